@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from resilient.core import coordinator
 from resilient.core import events as ev
 from resilient.core.layout import MeshLayout, Refusal, choose
-from resilient.core.model import Config, Holding, Phase, Plan, State, Worker
+from resilient.core.model import Config, Phase, Plan, State, StateCopy, Worker
 from resilient.core.parallel import Parallel
 from resilient.core.ranks import from_ranks, full, spans
 from resilient.sim import fleet
@@ -131,7 +131,7 @@ class Script:
         """The others of the generation come out of it, in portions."""
         self.expect(Phase.STOPPING)
         plan, here = self.plan, full(self.plan.world_size) & ~from_ranks(gone)
-        held = (Holding(self.step, "live", plan.generation),)
+        held = (StateCopy(self.step, "live", plan.generation),)
         size = -(-plan.world_size // NUM_PORTIONS)
         for first in range(0, plan.world_size, size):
             part = spans(here & full(size) << first)

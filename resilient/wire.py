@@ -14,7 +14,7 @@ from typing import Any, Union
 import msgspec
 
 from resilient.core import events
-from resilient.core.model import Cut, ErrorInfo, Holding
+from resilient.core.model import ErrorInfo, ResumePoint, StateCopy
 from resilient.core.parallel import Parallel
 from resilient.errors import ResilientError
 
@@ -85,7 +85,7 @@ class LeftAfterAbort(Message, frozen=True):
 
     generation: int
     step: int
-    holdings: tuple[Holding, ...]
+    state_copies: tuple[StateCopy, ...]
     persisted_step: int | None = None
 
 
@@ -99,7 +99,7 @@ class Failed(Message, frozen=True):
     step: int
     error: ErrorInfo
     in_collective: bool
-    holdings: tuple[Holding, ...]
+    state_copies: tuple[StateCopy, ...]
     persisted_step: int | None = None
 
 
@@ -108,7 +108,7 @@ class Finished(Message, frozen=True):
 
     generation: int
     step: int
-    holdings: tuple[Holding, ...]
+    state_copies: tuple[StateCopy, ...]
     persisted_step: int | None = None
 
 
@@ -148,8 +148,8 @@ class Start(Message, frozen=True):
 
     Attributes:
         environment: variables to set in os.environ before the entry, such as RANK and MASTER_ADDR.
-        cut: the resume point: the step from which the generation continues, and the ranks that have
-            it.
+        resume_point: the resume point: the step from which the generation continues, and the ranks
+            that have it.
         first_world_size: the world size of the first generation, from which the size of a
             microbatch follows. 0: this is the first generation.
         drills: the faults to inject that are still to happen (`--inject`).
@@ -165,7 +165,7 @@ class Start(Message, frozen=True):
     world_size: int
     store_host: str
     store_port: int
-    cut: Cut
+    resume_point: ResumePoint
     environment: dict[str, str]
     first_world_size: int = 0
     drills: tuple[str, ...] = ()
@@ -186,7 +186,7 @@ class Donate(Message, frozen=True):
     donor: int
     store_host: str
     store_port: int
-    cut: Cut
+    resume_point: ResumePoint
 
 
 class Abort(Message, frozen=True):
@@ -200,7 +200,7 @@ class WriteCheckpoint(Message, frozen=True):
     """Write a checkpoint. See events.WriteCheckpoint."""
 
     step: int
-    tables: int = 0
+    sharding_id: int = 0
     shards: tuple[int, ...] = (0,)
 
 

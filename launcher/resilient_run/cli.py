@@ -343,7 +343,7 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
         )
     limits, detect_hangs = _make_limits(args)
     if limits.hang_timeout_s is not None:
-        config = replace(config, last_holder_timeout_s=limits.hang_timeout_s)
+        config = replace(config, last_source_timeout_s=limits.hang_timeout_s)
     if args.checkpoint_every and not args.checkpoint_dir:
         raise ConfigError("--checkpoint-every needs --checkpoint-dir")
     if args.checkpoint_every < 0:

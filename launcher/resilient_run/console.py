@@ -10,10 +10,10 @@ import sys
 from typing import Any, TextIO, cast
 
 from resilient.core import events as ev
-from resilient.core.cut import lost_text
-from resilient.core.model import CutKind, ErrorInfo, Fault, Outcome, Phase, Plan, State, Worker
+from resilient.core.model import ErrorInfo, Fault, Outcome, Phase, Plan, ResumeKind, State, Worker
 from resilient.core.policy import CONFIG_ERROR
 from resilient.core.ranks import describe, from_ranks
+from resilient.core.resume_point import lost_text
 from resilient.errors import ConfigError
 from resilient.report.journal import read_journal
 from resilient.report.summary import summarize
@@ -103,7 +103,7 @@ class Console:
         else:
             self.say(
                 f"generation {plan.generation}: {plan.world_size} ranks on {plan.num_nodes} nodes "
-                f"go on from step {plan.cut.step}"
+                f"go on from step {plan.resume_point.step}"
             )
 
     def _tell_effect(
@@ -111,8 +111,10 @@ class Console:
     ) -> None:
         if isinstance(effect, ev.PublishPlan) and effect.plan.generation > 0:
             plan = effect.plan
-            source = {CutKind.INITIAL: "the beginning", CutKind.DISK: "disk"}.get(plan.cut.kind)
-            lost, num_shards = plan.cut.lost, plan.cut.num_shards
+            source = {ResumeKind.INITIAL: "the beginning", ResumeKind.DISK: "disk"}.get(
+                plan.resume_point.kind
+            )
+            lost, num_shards = plan.resume_point.lost, plan.resume_point.num_shards
             note = f"; in memory {lost_text(lost, num_shards)}" if lost else ""
             after = f", after {fault_text(cause)}" if cause is not None else ""
             if cause is not None and cause.hang:  # the text would make the next line too long
@@ -120,10 +122,12 @@ class Console:
                 after = ""
             self.say(
                 f"generation {plan.generation}{after}: {plan.world_size} ranks go on from step "
-                f"{plan.cut.step} (from {source or _memory_of(plan, last)}{note})"
+                f"{plan.resume_point.step} (from {source or _memory_of(plan, last)}{note})"
             )
-        elif isinstance(effect, ev.PublishPlan) and effect.plan.cut.kind is CutKind.DISK:
-            self.say(f"going on from step {effect.plan.cut.step}, from disk")
+        elif (
+            isinstance(effect, ev.PublishPlan) and effect.plan.resume_point.kind is ResumeKind.DISK
+        ):
+            self.say(f"going on from step {effect.plan.resume_point.step}, from disk")
         elif isinstance(effect, ev.KillWorker) and effect.reason != "the job has ended":
             what = "worker {} ends" if effect.after_s else "killing worker {}"
             self.say(f"{what.format(effect.worker.number)}: {effect.reason}")
@@ -222,8 +226,8 @@ def _who(state: State, worker: Worker) -> str:
 
 
 def _memory_of(plan: Plan, last: Plan | None) -> str:
-    cut = plan.cut
-    holders = {plan.members[rank].worker for rank in cut.holders}
-    if last is None or holders.isdisjoint(member.worker for member in last.members):
+    resume_point = plan.resume_point
+    source_ranks = {plan.members[rank].worker for rank in resume_point.source_ranks}
+    if last is None or source_ranks.isdisjoint(member.worker for member in last.members):
         return "a memory checkpoint"  # none of these processes has trained
-    return f"the memory of {describe(from_ranks(cut.holders))}"
+    return f"the memory of {describe(from_ranks(resume_point.source_ranks))}"

@@ -71,7 +71,7 @@ class RankPages:
         if worker in self._restored:
             return None
         for former, page in reversed(held):
-            if former != worker and page.kept(plan.cut.step) is not None:
+            if former != worker and page.kept(plan.resume_point.step) is not None:
                 return page
         return None
 

@@ -27,7 +27,7 @@ from resilient import wire
 from resilient.core import events as ev
 from resilient.core.detector import Detector
 from resilient.core.mesh import show
-from resilient.core.model import ErrorInfo, Holding, Member, Plan, Worker
+from resilient.core.model import ErrorInfo, Member, Plan, StateCopy, Worker
 from resilient.core.slow_ranks import WorkSummary
 from resilient.errors import ConfigError
 from resilient.health.host import num_oom_kills
@@ -106,7 +106,7 @@ class WorkerPool:
         self.detector = Detector(options.limits)
         self.rank_pages = RankPages()
         self._memory = NodeMemory.create()
-        self._reported_checkpoints: tuple[Holding, ...] = ()
+        self._reported_checkpoints: tuple[StateCopy, ...] = ()
         self.work = WorkSummary()
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
         self._see, self._say, self._resume = see, say, resume
@@ -327,7 +327,7 @@ class WorkerPool:
                 world_size=plan.world_size,
                 store_host=plan.store[0],
                 store_port=plan.store[1],
-                cut=plan.cut,
+                resume_point=plan.resume_point,
                 first_world_size=plan.first_world_size,
                 environment=environment.of_member(
                     self.options, plan, member, self.roles, self.restart_count
@@ -343,10 +343,12 @@ class WorkerPool:
                 process.kill(signal.SIGCONT)  # the spare may have been stopped with SIGSTOP
         for number, (donor, _) in enumerate(plan.donors):
             if donor.node == self.options.node:
-                self._send(donor, wire.Donate(plan.generation, number, *plan.store, plan.cut))
+                self._send(
+                    donor, wire.Donate(plan.generation, number, *plan.store, plan.resume_point)
+                )
         now_s = time.monotonic()
         self.detector.watch(plan.generation, [m.worker for m in members], now_s)
-        self._steps_read = {member.rank: plan.cut.step for member in members}
+        self._steps_read = {member.rank: plan.resume_point.step for member in members}
         self.work.begin(self._steps_read)
         self.rank_pages.enter(plan, {w: p.page for w, p in self.processes.items()})
         self.loop.call_soon(self._finish_entering, plan, members)
@@ -370,7 +372,9 @@ class WorkerPool:
         if 0 in effect.shards:
             for rank, page in self.rank_pages.orphaned(effect.step):
                 self._send(effect.worker, wire.LeaveRandom(effect.step, rank), (page.fd,))
-        self._send(effect.worker, wire.WriteCheckpoint(effect.step, effect.tables, effect.shards))
+        self._send(
+            effect.worker, wire.WriteCheckpoint(effect.step, effect.sharding_id, effect.shards)
+        )
 
     def _abort_generation(self, effect: ev.AbortGeneration) -> None:
         self._abort(effect.generation, effect.workers, effect.reason)
@@ -403,12 +407,12 @@ class WorkerPool:
         state.
         """
         assert process.left is not None and self.plan is not None
-        copies, step = process.left.holdings, self.plan.cut.step
+        copies, step = process.left.state_copies, self.plan.resume_point.step
         # The same choice as in `Protected.take_out`.
         taken = [copy for copy in copies if copy.step == step] or copies
-        holdings = tuple(replace(copy, ready=False) for copy in taken[:1])
+        state_copies = tuple(replace(copy, ready=False) for copy in taken[:1])
         persisted_step = process.left.persisted_step
-        report = wire.LeftAfterAbort(generation, process.left.step, holdings, persisted_step)
+        report = wire.LeftAfterAbort(generation, process.left.step, state_copies, persisted_step)
         self._see(_report_of(process.worker, report))
 
     def _dump_stacks(self, effect: ev.DumpStacks) -> None:
@@ -574,10 +578,10 @@ class WorkerPool:
         if self._is_closed:
             return
         found = self._memory.checkpoints()
-        holdings = tuple(Holding(its.step, "memory", its.generation) for its in found)
-        if holdings != self._reported_checkpoints:
-            self._reported_checkpoints = holdings
-            self._see(ev.CheckpointsInMemory(self.options.node, holdings))
+        state_copies = tuple(StateCopy(its.step, "memory", its.generation) for its in found)
+        if state_copies != self._reported_checkpoints:
+            self._reported_checkpoints = state_copies
+            self._see(ev.CheckpointsInMemory(self.options.node, state_copies))
 
     def _import_for_later_workers(self, modules: tuple[str, ...], known: dict[str, str]) -> None:
         if self._has_zygote and not self._is_closed:
@@ -723,8 +727,8 @@ def _report_of(
             *known,
             error=message.error,
             in_collective=message.in_collective,
-            holdings=message.holdings,
+            state_copies=message.state_copies,
             persisted_step=persisted_step,
         )
     event = ev.WorkerFinished if isinstance(message, wire.Finished) else ev.WorkerInterrupted
-    return event(worker, *known, holdings=message.holdings, persisted_step=persisted_step)
+    return event(worker, *known, state_copies=message.state_copies, persisted_step=persisted_step)

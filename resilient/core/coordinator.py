@@ -127,7 +127,7 @@ def _node_joined(move: Move, event: ev.NodeJoined) -> None:
         move.know(report.step)
         known = extra_of(report)
         move.own_extras()[report.worker] = replace(
-            known, holdings=move.usable(known.holdings, known.generation)
+            known, state_copies=move.usable(known.state_copies, known.generation)
         )
         if move.current(known.generation):
             # A rank of the last generation is back, and knows whether this generation has committed
@@ -135,7 +135,7 @@ def _node_joined(move: Move, event: ev.NodeJoined) -> None:
             move.set(commit_status_unknown=False)
             if known.status in INSIDE:
                 inside |= _rank_bit(move, report.worker)
-            if _is_beyond_cut(move, report.step):
+            if _is_beyond_resume_point(move, report.step):
                 _count_step(move, report.step)
     move.know(persisted_step=event.persisted_step)
     move.set(decorated=move.state.decorated or event.decorated)
@@ -260,7 +260,7 @@ def _is_dead(move: Move, node: str) -> None:
 
 def _may_hold(known: WorkerState) -> bool:
     """Return whether a worker without a rank has a copy of the state, or may still report one."""
-    return bool(known.holdings) or known.status in INSIDE
+    return bool(known.state_copies) or known.status in INSIDE
 
 
 def _rank_bit(move: Move, worker: Worker) -> Ranks:
@@ -300,7 +300,7 @@ def _persisted(move: Move, event: ev.Persisted) -> None:
 
 def _in_memory(move: Move, event: ev.CheckpointsInMemory) -> None:
     """Note which checkpoints the memory of a node has."""
-    move.set(in_memory={**move.state.in_memory, event.node: event.holdings})
+    move.set(in_memory={**move.state.in_memory, event.node: event.state_copies})
 
 
 def _health(move: Move, event: ev.HealthCheckFailed) -> None:
@@ -395,8 +395,8 @@ def _extra_left(move: Move, told: ev.MemberEvent | ev.WorkerFailed) -> None:
     if known.status not in INSIDE or told.generation != known.generation:
         return
     move.know(told.step, told.persisted_step)
-    holdings = move.usable(told.holdings, told.generation)
-    move.change(told.worker, status=Status.READY, holdings=holdings)
+    state_copies = move.usable(told.state_copies, told.generation)
+    move.change(told.worker, status=Status.READY, state_copies=state_copies)
     if isinstance(told, ev.WorkerFailed) and told.error.ends_process:
         move.kill([told.worker], LOST_DEVICE, ENDS_WITHIN_S)
     if move.current(told.generation):
@@ -431,10 +431,10 @@ def _count_step(move: Move, step: int) -> None:
         move.why(f"step {step - 1} is committed in this generation")
 
 
-def _is_beyond_cut(move: Move, step: int) -> bool:
+def _is_beyond_resume_point(move: Move, step: int) -> bool:
     """Return whether the generation has committed this step. The event of its first step may be
     lost, but the number of steps that a rank reports later shows it too."""
-    return move.state.plan is not None and step > move.state.plan.cut.step
+    return move.state.plan is not None and step > move.state.plan.resume_point.step
 
 
 @_of_ranks
@@ -449,9 +449,9 @@ def _leave(move: Move, event: Leaving, ranks: Ranks, status: Status) -> Ranks:
     ranks &= roster.inside
     if ranks:
         move.know(event.step, event.persisted_step)
-        if ranks & roster.restored and _is_beyond_cut(move, event.step):
+        if ranks & roster.restored and _is_beyond_resume_point(move, event.step):
             _count_step(move, event.step)
-        move.put(ranks, status, move.usable(event.holdings, event.generation))
+        move.put(ranks, status, move.usable(event.state_copies, event.generation))
     return ranks
 
 
@@ -493,7 +493,7 @@ def _exited(move: Move, event: ev.WorkerExited) -> None:
     if member is None:
         _lose_extra(move, event, known)
         return
-    if known.status is Status.RESTORED and _is_beyond_cut(move, event.step):
+    if known.status is Status.RESTORED and _is_beyond_resume_point(move, event.step):
         _count_step(move, event.step)
     # If the coordinator has killed the process, its end is the consequence of a fault, and no new
     # fault.
@@ -636,7 +636,7 @@ def _hung(move: Move, event: ev.WorkersHung) -> None:
         return
     roster = move.state.roster
     move.know(event.step)
-    if _is_beyond_cut(move, event.step):
+    if _is_beyond_resume_point(move, event.step):
         _count_step(move, event.step)
     move.fault(FaultKind.HUNG, event.workers[0], event.step, began_s=event.began_s, note=event.note)
     move.do(ev.DumpStacks(tuple(move.workers(roster.alive & ~roster.killed))))
@@ -786,7 +786,7 @@ def _is_done_without(state: State, node: str) -> bool:
 
 def _holds(state: State, node: str) -> bool:
     """Return whether a worker without a rank on this node has a copy of the state."""
-    return any(known.holdings for w, known in state.extras.items() if w.node == node)
+    return any(known.state_copies for w, known in state.extras.items() if w.node == node)
 
 
 def _release_asked(move: Move) -> None:

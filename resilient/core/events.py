@@ -15,12 +15,12 @@ from resilient.core.model import (
     ErrorInfo,
     Fault,
     FaultKind,
-    Holding,
     Outcome,
     Plan,
     RankStack,
     Slot,
     State,
+    StateCopy,
     Worker,
     WorkerReport,
 )
@@ -53,7 +53,7 @@ class NodeJoined:
     persisted_step: int | None = None
     decorated: bool = False
     parallel: Parallel | None = None
-    in_memory: tuple[Holding, ...] = ()
+    in_memory: tuple[StateCopy, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -128,7 +128,7 @@ class WorkerInterrupted:
     worker: Worker
     generation: int
     step: int
-    holdings: tuple[Holding, ...]
+    state_copies: tuple[StateCopy, ...]
     persisted_step: int | None = None
 
 
@@ -147,7 +147,7 @@ class WorkerFailed:
     step: int
     error: ErrorInfo
     in_collective: bool
-    holdings: tuple[Holding, ...]
+    state_copies: tuple[StateCopy, ...]
     persisted_step: int | None = None
 
     @property
@@ -165,7 +165,7 @@ class WorkerFinished:
     worker: Worker
     generation: int
     step: int
-    holdings: tuple[Holding, ...]
+    state_copies: tuple[StateCopy, ...]
     persisted_step: int | None = None
 
 
@@ -199,7 +199,7 @@ class CheckpointsInMemory:
     """
 
     node: str
-    holdings: tuple[Holding, ...]
+    state_copies: tuple[StateCopy, ...]
 
 
 @dataclass(frozen=True)
@@ -480,13 +480,13 @@ class Persist:
     Persisted.
 
     Attributes:
-        tables: the sharding metadata of the copy; see Holding.
+        sharding_id: the sharding metadata of the copy; see StateCopy.
         shards: the shards that the worker writes.
     """
 
     worker: Worker
     step: int
-    tables: int = 0
+    sharding_id: int = 0
     shards: tuple[int, ...] = (0,)
 
 

@@ -168,7 +168,9 @@ def resume(
         extras = _extras(plan, reports)
         move = Move(state, now_s)
         for worker, known in extras.items():
-            extras[worker] = replace(known, holdings=move.usable(known.holdings, known.generation))
+            extras[worker] = replace(
+                known, state_copies=move.usable(known.state_copies, known.generation)
+            )
         state = replace(state, extras=extras)
         if not any(member.slot.node in same for member in plan.members):
             # No remaining rank knows whether the last generation has committed a step.
@@ -228,7 +230,7 @@ def resume(
 def _newest_held(joined: ev.NodeJoined) -> int:
     """Return the newest step that the workers of a node have, or will have when they leave their
     generation."""
-    held = [h.step for report in joined.workers for h in report.holdings]
+    held = [h.step for report in joined.workers for h in report.state_copies]
     held += [report.step for report in joined.workers if report.status in INSIDE]
     return max(held, default=-1)
 
@@ -275,7 +277,7 @@ def _waiting(plan: Plan, reports: Mapping[Worker, WorkerReport]) -> Roster:
 
 def _has_stepped(plan: Plan, report: WorkerReport) -> bool:
     """Return whether the worker has committed a step of the generation of this plan."""
-    return report.generation == plan.generation and report.step > plan.cut.step
+    return report.generation == plan.generation and report.step > plan.resume_point.step
 
 
 def _extras(plan: Plan, reports: Mapping[Worker, WorkerReport]) -> dict[Worker, WorkerState]:

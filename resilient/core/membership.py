@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 
 from resilient.core.model import (
     Group,
-    Holding,
     Member,
     Phase,
     Plan,
     Slot,
     State,
+    StateCopy,
     Status,
     Worker,
     WorkerState,
@@ -47,7 +47,7 @@ class Membership:
         coming: standby nodes that could join, but are not ready yet.
         idle: slots that had no place in the last mesh, on nodes that keep a rank, with their ready
             workers.
-        holder_comes: the job waits for a node, because it has a newer step than all others.
+        source_comes: the job waits for a node, because it has a newer step than all others.
     """
 
     filled: Ranks = field(repr=False)
@@ -60,7 +60,7 @@ class Membership:
     num_nodes: int = 1
     coming: tuple[Standby, ...] = ()
     idle: Mapping[Slot, Worker] = field(default_factory=dict)
-    holder_comes: bool = False
+    source_comes: bool = False
 
     @property
     def world_size(self) -> int:
@@ -128,12 +128,12 @@ class _Draft:
     def newest_held(self) -> int:
         """Return the newest step of which one of these ranks has a copy; -1 if none has any."""
         stay = self.filled & ~from_ranks(self.substitutes)
-        held = [what for ranks, what in self.state.roster.holdings if ranks & stay]
+        held = [what for ranks, what in self.state.roster.state_copies if ranks & stay]
         others = (*self.substitutes.values(), *self.idle.values())
-        held += [self.state.extras[worker].holdings for worker in others]
-        return max((holding.step for what in held for holding in what), default=-1)
+        held += [self.state.extras[worker].state_copies for worker in others]
+        return max((state_copy.step for what in held for state_copy in what), default=-1)
 
-    def keep_last_holder(self, nodes: Sequence[Standby]) -> None:
+    def keep_last_source(self, nodes: Sequence[Standby]) -> None:
         """Let an excluded slot keep its rank if only its worker has a copy of the state. It is left
         out later, when the other ranks have received the state.
 
@@ -143,8 +143,10 @@ class _Draft:
         if self.is_few(nodes):
             return
         waiting = self.barred & self.state.roster.waiting & ~self.state.roster.killed
-        holders = [held & waiting for held, _ in self.state.roster.holdings if held & waiting]
-        first = min((held & -held for held in holders), default=0)
+        source_ranks = [
+            held & waiting for held, _ in self.state.roster.state_copies if held & waiting
+        ]
+        first = min((held & -held for held in source_ranks), default=0)
         dropped = self.dropped & ~first
         num_nodes = self._num_nodes(dropped)
         if num_nodes + len(nodes) <= self.state.config.max_nodes:
@@ -189,7 +191,7 @@ def choose_members(state: State, *, give_up_waiting: bool = False) -> Membership
     # Finding the standby nodes takes time for every node, and this function runs for each of 80,000
     # workers that start. So look for them only if they could be used.
     has_room = chosen.num_nodes < config.max_nodes
-    wanted = has_room or any(known.holdings for known in state.extras.values())
+    wanted = has_room or any(known.state_copies for known in state.extras.values())
     standby = standby_nodes(state) if replaces and wanted else []
     if not replaces and chosen.last.idle:
         # The options forbid new nodes. But nodes that had no place in the last mesh belong to the
@@ -211,7 +213,7 @@ def choose_members(state: State, *, give_up_waiting: bool = False) -> Membership
     ready = [one for one in standby if one.ready][:room]
     late = [one for one in standby if not one.ready][: room - len(ready)]
     if max([chosen.newest_held(), *(one.held_step for one in ready)]) < 0:
-        chosen.keep_last_holder(ready)
+        chosen.keep_last_source(ready)
     chosen.come_in(ready)
     return Membership(
         chosen.filled,
@@ -285,10 +287,10 @@ def members_of(state: State, chosen: Membership) -> tuple[Member, ...]:
     return tuple(members)
 
 
-def whatever_the_rank(what: tuple[Holding, ...]) -> tuple[Holding, ...]:
+def whatever_the_rank(what: tuple[StateCopy, ...]) -> tuple[StateCopy, ...]:
     """Return the copies that a worker can use with any rank. Without sharding metadata, another
     rank has another shard, as far as can be known here."""
-    return tuple(h for h in what if h.tables or h.num_shards == 1)
+    return tuple(h for h in what if h.sharding_id or h.num_shards == 1)
 
 
 def memory_checkpoints_for(state: State, chosen: Membership) -> list[Group]:
@@ -305,7 +307,7 @@ def memory_checkpoints_for(state: State, chosen: Membership) -> list[Group]:
     for rank in iterate(chosen.filled | chosen.waiting):
         slot = chosen.slots[rank] if rank in chosen.slots else state.plan.members[rank].slot
         known = state.in_memory.get(slot.node, ())
-        held = tuple(holding for holding in known if state.is_continued(holding))
+        held = tuple(state_copy for state_copy in known if state.is_continued(state_copy))
         if held:
             groups.append((bit(new_rank.get(rank, rank)), held))
     return groups
@@ -316,7 +318,7 @@ def held_by(state: State, chosen: Membership) -> list[Group]:
     ranks, the ranks are those of the last plan."""
     stay = chosen.filled & ~from_ranks(chosen.substitutes)
     groups = []
-    for ranks, what in state.roster.holdings:
+    for ranks, what in state.roster.state_copies:
         held = ranks & stay
         moved = from_ranks([new for new, old in chosen.moves.items() if has(held, old)])
         if not chosen.waiting:
@@ -324,5 +326,5 @@ def held_by(state: State, chosen: Membership) -> list[Group]:
         groups += [(held, what), (moved, whatever_the_rank(what))]
     new_rank = {old: new for new, old in chosen.moves.items()}
     for rank, worker in chosen.substitutes.items():
-        groups.append((bit(new_rank.get(rank, rank)), state.extras[worker].holdings))
+        groups.append((bit(new_rank.get(rank, rank)), state.extras[worker].state_copies))
     return [(ranks, what) for ranks, what in groups if ranks and what]

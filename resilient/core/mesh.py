@@ -15,12 +15,22 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from resilient.core.cut import newest_cut, newest_whole
 from resilient.core.layout import Mesh, MeshLayout, Refusal, choose, fastest
 from resilient.core.membership import Membership, whatever_the_rank
-from resilient.core.model import Cut, CutKind, Group, Holding, Member, Plan, Slot, State, Worker
+from resilient.core.model import (
+    Group,
+    Member,
+    Plan,
+    ResumeKind,
+    ResumePoint,
+    Slot,
+    State,
+    StateCopy,
+    Worker,
+)
 from resilient.core.parallel import Parallel
 from resilient.core.ranks import bit, from_ranks, full, iterate
+from resilient.core.resume_point import newest_resume_point, newest_whole
 from resilient.errors import ConfigError
 
 
@@ -40,7 +50,7 @@ class PlacedMesh:
     members: tuple[Member, ...]
     idle: tuple[Slot, ...]
     held: list[Group]
-    others: tuple[tuple[Worker, tuple[Holding, ...]], ...]
+    others: tuple[tuple[Worker, tuple[StateCopy, ...]], ...]
 
 
 def allowed(state: State) -> Parallel | Refusal | None:
@@ -117,35 +127,39 @@ def layout_of(plan: Plan) -> MeshLayout | None:
     return MeshLayout(*plan.mesh, tuple(member.slot for member in plan.members), plan.idle)
 
 
-def cut_with_donors(
+def resume_point_with_donors(
     laid: PlacedMesh, *, committed_step: int, persisted_step: int | None
-) -> tuple[Cut | None, tuple[tuple[Worker, int], ...]]:
+) -> tuple[ResumePoint | None, tuple[tuple[Worker, int], ...]]:
     """Return the newest step that the members and the idle workers have together, and the donors.
 
     The ranks with the state include those that receive a part of it from a donor.
     """
     size = len(laid.members)
     giving = [
-        (bit(size + i), tuple(replace(h, ready=False) for h in holdings if h.tables))
-        for i, (_, holdings) in enumerate(laid.others)
+        (bit(size + i), tuple(replace(h, ready=False) for h in state_copies if h.sharding_id))
+        for i, (_, state_copies) in enumerate(laid.others)
     ]
     everyone = [*laid.held, *giving]
-    cut = newest_cut(everyone, committed_step=committed_step, persisted_step=persisted_step)
+    resume_point = newest_resume_point(
+        everyone, committed_step=committed_step, persisted_step=persisted_step
+    )
     whole = newest_whole(everyone)
-    if cut is None or cut.kind is not CutKind.MEMORY or whole is None:
-        return cut, ()
+    if resume_point is None or resume_point.kind is not ResumeKind.MEMORY or whole is None:
+        return resume_point, ()
     inside = full(size)
     donors: list[tuple[Worker, int]] = []
     given = 0
-    for _, ranks in sorted(whole.holders.items()):
+    for _, ranks in sorted(whole.source_ranks.items()):
         if not ranks & inside and not ranks & given:
             first = next(iterate(ranks))
             given |= bit(first)
             worker = laid.others[first - size][0]
             donors.append((worker, _taker(laid, worker, len(donors))))
     taken = {rank for _, rank in donors}
-    holders = tuple(sorted(taken.union(rank for rank in cut.holders if rank < size)))
-    return replace(cut, holders=holders), tuple(donors)
+    source_ranks = tuple(
+        sorted(taken.union(rank for rank in resume_point.source_ranks if rank < size))
+    )
+    return replace(resume_point, source_ranks=source_ranks), tuple(donors)
 
 
 def held_by_all(state: State, chosen: Membership) -> list[Group]:
@@ -153,10 +167,10 @@ def held_by_all(state: State, chosen: Membership) -> list[Group]:
     of the last plan. Workers without a rank get numbers beyond them."""
     assert state.plan is not None
     stay = chosen.filled & ~from_ranks(chosen.substitutes)
-    groups = [(ranks & stay, what) for ranks, what in state.roster.holdings]
+    groups = [(ranks & stay, what) for ranks, what in state.roster.state_copies]
     others = sorted({*chosen.substitutes.values(), *chosen.idle.values()})
     for rank, worker in enumerate(others, state.plan.world_size):
-        groups.append((bit(rank), state.extras[worker].holdings))
+        groups.append((bit(rank), state.extras[worker].state_copies))
     return [(ranks, what) for ranks, what in groups if ranks and what]
 
 
@@ -260,15 +274,15 @@ def _idle_slots(state: State, chosen: Membership, layout: MeshLayout) -> tuple[S
 
 def _held_by(
     state: State, chosen: Membership, workers: Mapping[Slot, Worker], layout: MeshLayout
-) -> tuple[list[Group], list[tuple[Worker, tuple[Holding, ...]]]]:
+) -> tuple[list[Group], list[tuple[Worker, tuple[StateCopy, ...]]]]:
     """Return the copies that the new ranks have, and those that the workers of idle slots have."""
     assert state.plan is not None
     new = {workers[slot]: rank for rank, slot in enumerate(layout.slots)}
     members, extras = state.plan.members, state.extras
     stay = chosen.filled & ~from_ranks(chosen.substitutes)
     groups: list[Group] = []
-    others: list[tuple[Worker, tuple[Holding, ...]]] = []
-    for ranks, what in state.roster.holdings:
+    others: list[tuple[Worker, tuple[StateCopy, ...]]] = []
+    for ranks, what in state.roster.state_copies:
         same: list[int] = []
         moved: list[int] = []
         for old in iterate(ranks & stay):
@@ -280,7 +294,7 @@ def _held_by(
         groups.append((from_ranks(same), what))
         groups.append((from_ranks(moved), whatever_the_rank(what)))
     for worker in {*chosen.substitutes.values(), *chosen.idle.values()}:
-        rank, what = new.get(worker), extras[worker].holdings
+        rank, what = new.get(worker), extras[worker].state_copies
         if rank is None:
             others.append((worker, what))
         else:

@@ -173,7 +173,7 @@ class RankStack:
     stall_s: float = 0.0
 
 
-class CutKind(Enum):
+class ResumeKind(Enum):
     """Where the state of a resume point comes from."""
 
     INITIAL = "initial"  # no step was ever committed, so the job begins at step 0
@@ -182,31 +182,31 @@ class CutKind(Enum):
 
 
 @dataclass(frozen=True)
-class Cut:
+class ResumePoint:
     """A resume point: the step from which a generation continues, and the ranks that have its
     state.
 
     Attributes:
         step: number of committed steps.
-        holders: ranks of the new generation that have the state of this step in memory, ascending.
-            Empty unless kind is MEMORY. All other ranks receive the state from them;
-            `cut.source_of` and `cut.sources` say who sends to whom.
-        rollers: ranks that have the state of the step before and the gradients of this step. They
-            replay the step, and then have its state too. They are only used for shards that no
+        source_ranks: ranks of the new generation that have the state of this step in memory,
+            ascending. Empty unless kind is MEMORY. All other ranks receive the state from them;
+            `resume_point.source_of` and `resume_point.sources` say who sends to whom.
+        replay_ranks: ranks that have the state of the step before and the gradients of this step.
+            They replay the step, and then have its state too. They are only used for shards that no
             holder has.
         lost: shards that no rank has any more. This is why an older step has to do.
         num_shards: the number of shards that `lost` counts in.
-        tables: the sharding metadata of the copies; see Holding. If it is set, a rank that has any
-            of the shards is a holder.
+        sharding_id: the sharding metadata of the copies; see StateCopy. If it is set, a rank that
+            has any of the shards is a holder.
     """
 
-    kind: CutKind
+    kind: ResumeKind
     step: int
-    holders: tuple[int, ...] = ()
-    rollers: tuple[int, ...] = ()
+    source_ranks: tuple[int, ...] = ()
+    replay_ranks: tuple[int, ...] = ()
     lost: tuple[int, ...] = ()
     num_shards: int = 1
-    tables: int = 0
+    sharding_id: int = 0
 
 
 @dataclass(frozen=True)
@@ -225,7 +225,7 @@ class Plan:
     Attributes:
         members: one for each rank, in the order of the ranks 0..world_size-1.
         store: (host, port) of the TCPStore of this generation.
-        cut: the resume point.
+        resume_point: the resume point.
         first_world_size: world size of the first generation, which determines the size of the
             microbatches for the whole job. With a mesh, it is the data-parallel size.
         mesh: sizes of the axes (pp, dp, tp). Rank (p * dp + d) * tp + t is at (p, d, t). None if
@@ -239,7 +239,7 @@ class Plan:
     generation: int
     members: tuple[Member, ...]
     store: tuple[str, int]
-    cut: Cut
+    resume_point: ResumePoint
     first_world_size: int = 0
     mesh: tuple[int, int, int] | None = None
     idle: tuple[Slot, ...] = ()
@@ -330,7 +330,7 @@ but a fault interrupted the code of the script that follows it."""
 
 
 @dataclass(frozen=True)
-class Holding:
+class StateCopy:
     """One copy of the state that a worker can give.
 
     Attributes:
@@ -345,9 +345,9 @@ class Holding:
             replicas.
         ready: the rank also has the complete gradients of the next step, and has voted for this
             step. So it can replay the step, if another rank has committed it.
-        tables: identifies the sharding metadata (state/sharding.py) that says which elements each
-            shard has. Only shards with the same metadata make a complete state. 0: there is none,
-            and then the copy is useless for a rank that gets another shard.
+        sharding_id: identifies the sharding metadata (state/sharding.py) that says which elements
+            each shard has. Only shards with the same metadata make a complete state. 0: there is
+            none, and then the copy is useless for a rank that gets another shard.
     """
 
     step: int
@@ -356,9 +356,9 @@ class Holding:
     shard: int = 0
     num_shards: int = 1
     ready: bool = False
-    tables: int = 0
+    sharding_id: int = 0
 
-    def of(self, generation: int) -> Holding:
+    def of(self, generation: int) -> StateCopy:
         """Return the copy with this generation, if the report has not named one."""
         return self if self.generation >= 0 else replace(self, generation=generation)
 
@@ -373,7 +373,8 @@ class WorkerReport:
         slot: None for a spare.
         generation: the generation that the worker is in, or has left last; -1 before the first one.
         step: number of committed steps that the node has heard of.
-        holdings: the copies of the state that the worker has. Empty while it is in a generation.
+        state_copies: the copies of the state that the worker has. Empty while it is in a
+            generation.
     """
 
     worker: Worker
@@ -381,7 +382,7 @@ class WorkerReport:
     slot: Slot | None = None
     generation: int = -1
     step: int = 0
-    holdings: tuple[Holding, ...] = ()
+    state_copies: tuple[StateCopy, ...] = ()
 
 
 class Outcome(Enum):
@@ -417,7 +418,7 @@ class Config:
         start_timeout_s: the time from the first worker that reaches the train function to the last
             one, at the start of the job. Late workers are killed and replaced.
         rendezvous_timeout_s: how long a recovery waits for replacements, before the world shrinks.
-        last_holder_timeout_s: extra time to leave the generation for ranks that have the only copy
+        last_source_timeout_s: extra time to leave the generation for ranks that have the only copy
             of the state. If their node may not have heard of the generation, they get
             orphan_timeout_s.
         grace_s: the time from SIGTERM to SIGKILL. It also limits a drain.
@@ -442,7 +443,7 @@ class Config:
     kill_timeout_s: float = 10.0
     start_timeout_s: float = 600.0
     rendezvous_timeout_s: float = 60.0
-    last_holder_timeout_s: float = 30.0
+    last_source_timeout_s: float = 30.0
     grace_s: float = 30.0
     persists: bool = False
     min_nodes: int = 1
@@ -477,7 +478,7 @@ class WorkerState:
     Attributes:
         slot: None for a spare.
         generation: the generation that the worker is in, or has left last; -1 before the first one.
-        holdings: the copies of the state that the worker reported when it left its generation.
+        state_copies: the copies of the state that the worker reported when it left its generation.
             Empty while it is in a generation.
         killed: the worker was sent SIGKILL, and the coordinator waits for its end.
     """
@@ -485,7 +486,7 @@ class WorkerState:
     status: Status = Status.STARTING
     slot: Slot | None = None
     generation: int = -1
-    holdings: tuple[Holding, ...] = ()
+    state_copies: tuple[StateCopy, ...] = ()
     killed: bool = False
 
 
@@ -494,10 +495,10 @@ def extra_of(report: WorkerReport, taken: Container[Slot | None] = ()) -> Worker
     spare."""
     slot = None if report.slot in taken else report.slot
     status = Status.READY if report.status is Status.FINISHED else report.status
-    return WorkerState(status, slot, report.generation, report.holdings)
+    return WorkerState(status, slot, report.generation, report.state_copies)
 
 
-Group: TypeAlias = tuple[Ranks, tuple[Holding, ...]]
+Group: TypeAlias = tuple[Ranks, tuple[StateCopy, ...]]
 """A set of ranks that have the same copies of the state."""
 
 
@@ -512,8 +513,8 @@ class Roster:
     Attributes:
         killed: living ranks that were sent SIGKILL.
         lost: ranks whose node has left the job. Their process and their slot are gone.
-        holdings: the copies that ranks reported when they left the generation. A rank is in at most
-            one of the groups, and in none if it has no copy or is still inside.
+        state_copies: the copies that ranks reported when they left the generation. A rank is in at
+            most one of the groups, and in none if it has no copy or is still inside.
     """
 
     starting: Ranks = 0
@@ -524,7 +525,7 @@ class Roster:
     finished: Ranks = 0
     killed: Ranks = 0
     lost: Ranks = 0
-    holdings: tuple[Group, ...] = ()
+    state_copies: tuple[Group, ...] = ()
 
     @property
     def alive(self) -> Ranks:
@@ -550,19 +551,19 @@ class Roster:
     def status_of(self, rank: int) -> Status | None:
         return next((status for status in Status if has(self.of(status), rank)), None)
 
-    def holdings_of(self, rank: int) -> tuple[Holding, ...]:
-        return next((held for ranks, held in self.holdings if has(ranks, rank)), ())
+    def state_copies_of(self, rank: int) -> tuple[StateCopy, ...]:
+        return next((held for ranks, held in self.state_copies if has(ranks, rank)), ())
 
-    def put(self, ranks: Ranks, status: Status, holdings: tuple[Holding, ...] = ()) -> Roster:
+    def put(self, ranks: Ranks, status: Status, state_copies: tuple[StateCopy, ...] = ()) -> Roster:
         """Set the status of these ranks, and the copies that they have."""
         rest = self._before(ranks)
-        groups = rest.holdings
-        if holdings and ranks:
-            same = next((held for held, what in groups if what == holdings), 0)
-            others = (group for group in groups if group[1] != holdings)
-            groups = (*others, (same | ranks, holdings))
+        groups = rest.state_copies
+        if state_copies and ranks:
+            same = next((held for held, what in groups if what == state_copies), 0)
+            others = (group for group in groups if group[1] != state_copies)
+            groups = (*others, (same | ranks, state_copies))
         changes = {status.value: rest.of(status) | ranks}
-        return replace(rest, holdings=groups, **changes)
+        return replace(rest, state_copies=groups, **changes)
 
     def without(self, ranks: Ranks) -> Roster:
         """Remove these ranks, because their processes have ended."""
@@ -571,18 +572,18 @@ class Roster:
     def _before(self, ranks: Ranks) -> Roster:
         """Remove these ranks from all statuses and from all groups of copies."""
         others = ~ranks
-        groups = ((held & others, what) for held, what in self.holdings)
+        groups = ((held & others, what) for held, what in self.state_copies)
         return replace(
             self,
             **{status.value: self.of(status) & others for status in Status},
-            holdings=tuple(group for group in groups if group[0]),
+            state_copies=tuple(group for group in groups if group[0]),
         )
 
     def __repr__(self) -> str:
         sets = {status.value: self.of(status) for status in Status}
         sets |= {"killed": self.killed, "lost": self.lost}
         shown = [f"{name}={show(ranks)}" for name, ranks in sets.items() if ranks]
-        shown += [f"{show(ranks)} hold {held}" for ranks, held in self.holdings]
+        shown += [f"{show(ranks)} hold {held}" for ranks, held in self.state_copies]
         return f"Roster({'; '.join(shown)})"
 
 
@@ -608,9 +609,9 @@ class State:
         reached_step: the value of `committed_step` when the current generation began.
         persisted_step: the newest step that is known to be complete on disk.
         in_memory: the complete checkpoints in the memory of each node.
-        cuts: (generation, step) of the resume points so far. If a generation resumed from a step,
-            all later steps of older generations were given up. Entries that rule out nothing more
-            are removed.
+        resume_steps: (generation, step) of the resume points so far. If a generation resumed from a
+            step, all later steps of older generations were given up. Entries that rule out nothing
+            more are removed.
         usual_step_s: the measured time of a step, from which some limits are derived; None before
             it is known.
         began_s: when the current generation was published, or an unmodified script was started.
@@ -673,8 +674,8 @@ class State:
     committed_step: int = 0
     reached_step: int = 0
     persisted_step: int | None = None
-    in_memory: Mapping[str, tuple[Holding, ...]] = field(default_factory=dict)
-    cuts: tuple[tuple[int, int], ...] = ()
+    in_memory: Mapping[str, tuple[StateCopy, ...]] = field(default_factory=dict)
+    resume_steps: tuple[tuple[int, int], ...] = ()
     usual_step_s: float | None = None
     began_s: float = 0.0
     unreachable_nodes: frozenset[str] = frozenset()
@@ -716,24 +717,24 @@ class State:
         """Return whether other nodes can join. Without a rendezvous, nodes have no incarnation."""
         return self.config.max_nodes > 1 or any(self.incarnations.values())
 
-    def is_continued(self, holding: Holding) -> bool:
+    def is_continued(self, state_copy: StateCopy) -> bool:
         """Return whether the job has continued from the state in this copy.
 
         A later generation may have resumed from an older step. Then the copy is of a branch that
         the job has given up, and mixing both would corrupt the parameters.
         """
-        return self._continues(holding.generation, holding.step)
+        return self._continues(state_copy.generation, state_copy.step)
 
-    def may_roll(self, holding: Holding) -> bool:
+    def may_replay(self, state_copy: StateCopy) -> bool:
         """Return whether the rank with this copy may still replay the next step.
 
         It may not if a later generation has resumed from the step of the copy, and has made the
         next step anew.
         """
-        return holding.ready and self._continues(holding.generation, holding.step + 1)
+        return state_copy.ready and self._continues(state_copy.generation, state_copy.step + 1)
 
     def _continues(self, generation: int, step: int) -> bool:
-        return all(step <= cut for later, cut in self.cuts if later > generation)
+        return all(step <= resumed for later, resumed in self.resume_steps if later > generation)
 
     def member_state(self, rank: int) -> WorkerState | None:
         """Return what is known of the member with that rank; None if its process has ended."""
@@ -744,7 +745,7 @@ class State:
             status,
             self.plan.members[rank].slot,
             self.plan.generation if self.plan.first_world_size else -1,
-            self.roster.holdings_of(rank),
+            self.roster.state_copies_of(rank),
             has(self.roster.killed, rank),
         )
 

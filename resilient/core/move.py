@@ -18,12 +18,12 @@ from resilient.core.model import (
     Fault,
     FaultKind,
     Group,
-    Holding,
     Member,
     Phase,
     Roster,
     Slot,
     State,
+    StateCopy,
     Status,
     Worker,
     WorkerState,
@@ -75,9 +75,9 @@ class Move:
 
     # ---------------------------------------------------------------- members, as sets of ranks
 
-    def put(self, ranks: Ranks, status: Status, holdings: tuple[Holding, ...] = ()) -> None:
+    def put(self, ranks: Ranks, status: Status, state_copies: tuple[StateCopy, ...] = ()) -> None:
         """Set the status of these ranks, and the copies of the state that they have."""
-        self.set(roster=self.state.roster.put(ranks, status, holdings))
+        self.set(roster=self.state.roster.put(ranks, status, state_copies))
 
     def inside(self) -> Ranks:
         """Return the living ranks that have not left the current generation."""
@@ -98,7 +98,7 @@ class Move:
         out."""
         roster = self.state.roster
         waiting = roster.waiting & ~roster.killed
-        return [(ranks & waiting, what) for ranks, what in roster.holdings if ranks & waiting]
+        return [(ranks & waiting, what) for ranks, what in roster.state_copies if ranks & waiting]
 
     # ---------------------------------------------------------------- workers, by name
 
@@ -228,15 +228,17 @@ class Move:
 
     # ---------------------------------------------------------------- faults and knowledge
 
-    def usable(self, holdings: Iterable[Holding], generation: int) -> tuple[Holding, ...]:
+    def usable(self, state_copies: Iterable[StateCopy], generation: int) -> tuple[StateCopy, ...]:
         """Return the copies that a worker has reported, without those of steps that the job has
         given up."""
-        named = (holding.of(generation) for holding in holdings)
+        named = (state_copy.of(generation) for state_copy in state_copies)
         state = self.state
         return tuple(
-            holding if holding.ready == state.may_roll(holding) else replace(holding, ready=False)
-            for holding in named
-            if state.is_continued(holding)
+            state_copy
+            if state_copy.ready == state.may_replay(state_copy)
+            else replace(state_copy, ready=False)
+            for state_copy in named
+            if state.is_continued(state_copy)
         )
 
     def know(self, committed_step: int = 0, persisted_step: int | None = None) -> None:

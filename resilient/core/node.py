@@ -34,7 +34,16 @@ from typing import Any, NamedTuple
 from resilient.core import events as ev
 from resilient.core import log as ch
 from resilient.core.frozen import replace
-from resilient.core.model import INSIDE, Holding, Outcome, Plan, Slot, Status, Worker, WorkerReport
+from resilient.core.model import (
+    INSIDE,
+    Outcome,
+    Plan,
+    Slot,
+    StateCopy,
+    Status,
+    Worker,
+    WorkerReport,
+)
 from resilient.core.node_events import (
     Advise,
     Campaign,
@@ -223,7 +232,7 @@ class NodeState:
     usual_step_s: float = 0.0
     workers: Mapping[Worker, WorkerReport] = field(default_factory=dict)
     persisted_step: int | None = None
-    in_memory: tuple[Holding, ...] = ()
+    in_memory: tuple[StateCopy, ...] = ()
     decorated: bool = False
     parallel: Parallel | None = None
     deferred: tuple[ev.Effect, ...] = ()
@@ -426,7 +435,7 @@ def _enter_if_due(state: NodeState, now_s: float) -> _Result:
         if known is not None and known.status not in INSIDE:
             workers[member.worker] = replace(
                 known, status=Status.ENTERED, slot=member.slot, generation=plan.generation,
-                step=plan.cut.step, holdings=(),
+                step=plan.resume_point.step, state_copies=(),
             )  # fmt: skip
     state = replace(state, entered=plan.generation, workers=workers)
     return state, [EnterGeneration(plan)], f"generation {plan.generation}"
@@ -489,7 +498,7 @@ def _aborted(state: NodeState, generation: int, now_s: float) -> NodeState:
     for member in _members(state):
         known = state.workers.get(member)
         if known is not None and known.status in (Status.READY, Status.FINISHED):
-            left = ev.WorkerInterrupted(member, generation, known.step, known.holdings)
+            left = ev.WorkerInterrupted(member, generation, known.step, known.state_copies)
             state = _enqueue(state, left)
     return state
 
@@ -530,7 +539,7 @@ def _seen(state: NodeState, event: Seen, now_s: float) -> _Result:
         rest = {slot: note for slot, note in state.unfit.items() if slot != event.event.slot}
         state = replace(state, unfit=rest)
     if isinstance(event.event, ev.CheckpointsInMemory):
-        state = replace(state, in_memory=event.event.holdings)
+        state = replace(state, in_memory=event.event.state_copies)
     if persisted_step is not None and persisted_step > (state.persisted_step or -1):
         state = replace(state, persisted_step=persisted_step)
     if isinstance(event.event, _ADVICE):
@@ -568,7 +577,9 @@ def _note(workers: Mapping[Worker, WorkerReport], event: ev.Event) -> Mapping[Wo
                 status=Status.FINISHED if finished else Status.READY,
                 generation=event.generation,
                 step=event.step,
-                holdings=tuple(holding.of(event.generation) for holding in event.holdings),
+                state_copies=tuple(
+                    state_copy.of(event.generation) for state_copy in event.state_copies
+                ),
             )
         case _:
             return workers

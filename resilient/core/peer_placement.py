@@ -31,7 +31,7 @@ class PeerCopy(NamedTuple):
 
 
 def place(
-    holders: Mapping[int, Collection[int]],
+    source_ranks: Mapping[int, Collection[int]],
     nodes: Sequence[str],
     *,
     num_bytes: Mapping[int, int] | int = 1,
@@ -43,7 +43,7 @@ def place(
     goes to another rank. A single rank has nowhere to put a copy.
 
     Args:
-        holders: for each shard, the ranks that hold it.
+        source_ranks: for each shard, the ranks that hold it.
         nodes: for each rank, its node.
         num_bytes: the size of each shard, or one size for all shards.
     Raises:
@@ -59,8 +59,12 @@ def place(
     needed: list[tuple[int, int, int]] = []  # position of the source in the ring, shard, bytes
     sent = [0] * len(nodes)
     position = {rank: index for index, rank in enumerate(ring)}
-    for shard in sorted(holders):
-        ranks = sorted(set(holders[shard])) if len(holders[shard]) != 1 else [*holders[shard]]
+    for shard in sorted(source_ranks):
+        ranks = (
+            sorted(set(source_ranks[shard]))
+            if len(source_ranks[shard]) != 1
+            else [*source_ranks[shard]]
+        )
         if not ranks or not 0 <= ranks[0] <= ranks[-1] < len(nodes):
             raise ValueError(f"shard {shard} is held by {ranks} in a world of {len(nodes)} ranks")
         if len(ranks) > 1 and any(homes[rank] != homes[ranks[0]] for rank in ranks):

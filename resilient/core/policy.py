@@ -129,7 +129,7 @@ def _is_repeated(state: State) -> bool:
     plan = state.plan
     return (
         plan is not None
-        and plan.cut.step < state.reached_step - 1
+        and plan.resume_point.step < state.reached_step - 1
         and state.committed_step <= state.reached_step
     )
 

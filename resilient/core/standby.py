@@ -58,9 +58,9 @@ def standby_nodes(state: State) -> list[Standby]:
     held: dict[str, int] = {}
     for worker, known in state.extras.items():
         if worker.node in wanted and known.status is Status.READY and not known.killed:
-            if known.slot is not None and (known.slot not in ready or known.holdings):
+            if known.slot is not None and (known.slot not in ready or known.state_copies):
                 ready[known.slot] = worker
-            steps = [holding.step for holding in known.holdings]
+            steps = [state_copy.step for state_copy in known.state_copies]
             held[worker.node] = max([held.get(worker.node, -1), *steps])
     idle = idle_nodes(plan) if plan.idle else set()
     found = []
@@ -100,6 +100,6 @@ def idle_workers(state: State) -> dict[Slot, Worker]:
     for worker, known in sorted(state.extras.items()):
         if known.status is not Status.READY or known.killed or known.slot not in wanted:
             continue
-        if known.slot not in found or known.holdings:
+        if known.slot not in found or known.state_copies:
             found[known.slot] = worker
     return found

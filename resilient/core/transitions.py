@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 
 from resilient.core import events as ev
-from resilient.core.cut import Whole, lost_shards, lost_text, newest_cut, newest_whole
 from resilient.core.frozen import replace
 from resilient.core.membership import (
     Membership,
@@ -24,18 +23,16 @@ from resilient.core.membership import (
 )
 from resilient.core.mesh import (
     PlacedMesh,
-    cut_with_donors,
     held_by_all,
     lay_out,
     place_of,
+    resume_point_with_donors,
     show,
     why_no_mesh,
     without_waiting,
 )
 from resilient.core.model import (
     INSIDE,
-    Cut,
-    CutKind,
     Fault,
     FaultKind,
     Group,
@@ -43,6 +40,8 @@ from resilient.core.model import (
     Outcome,
     Phase,
     Plan,
+    ResumeKind,
+    ResumePoint,
     Roster,
     Slot,
     State,
@@ -53,12 +52,19 @@ from resilient.core.move import Move
 from resilient.core.policy import count_deaths, judge
 from resilient.core.ranks import Ranks, bit, from_ranks, full, iterate
 from resilient.core.ranks import count as count_ranks
+from resilient.core.resume_point import (
+    Whole,
+    lost_shards,
+    lost_text,
+    newest_resume_point,
+    newest_whole,
+)
 from resilient.core.scale_up import growth_due_s, script_growth_due_s
 from resilient.core.standby import Standby, slots_of, usable_nodes
 
 MAX_SPARE_DEATHS = 3
 _NODE_OF = operator.attrgetter("node")
-MAX_CUTS = 1000
+MAX_RESUME_STEPS = 1000
 SIGKILL_STATUS = -9
 LAST_STEP_TIMEOUT_S = 1200.0
 """How long a finished job may take to write its last step to disk. A large state needs many
@@ -262,7 +268,7 @@ def _form(move: Move, store: tuple[str, int]) -> None:
         for rank, slot in enumerate(slots)
     )
     generation = move.state.num_restarts
-    plan = Plan(generation, members, store, Cut(CutKind.INITIAL, 0))
+    plan = Plan(generation, members, store, ResumePoint(ResumeKind.INITIAL, 0))
     statuses: dict[Status, list[int]] = {Status.STARTING: [], Status.READY: []}
     for member in members:
         known = move.state.extras.get(member.worker)
@@ -321,8 +327,8 @@ def _enforce(move: Move, inside: Ranks) -> None:
     # get more time once, unless the job must end now.
     may_extend = not (is_held_outside(move) or move.state.grace_extended or move.drain_is_over)
     if may_extend and move.state.committed_step > 0:
-        more_s = config.last_holder_timeout_s
-        if _has_unheard_holder(move):
+        more_s = config.last_source_timeout_s
+        if _has_unreported_source(move):
             more_s = max(more_s, config.orphan_timeout_s)
         move.set(grace_extended=True)
         move.enter(Phase.STOPPING, more_s)
@@ -338,11 +344,13 @@ def is_held_outside(move: Move) -> bool:
     """Return whether the ranks that have left the generation have copies of its newest step."""
     newest, _ = _newest_held(move)
     held = newest.step if newest is not None else 0
-    at_least = max(move.state.committed_step, move.state.plan.cut.step if move.state.plan else 0)
+    at_least = max(
+        move.state.committed_step, move.state.plan.resume_point.step if move.state.plan else 0
+    )
     return held >= at_least
 
 
-def _has_unheard_holder(move: Move) -> bool:
+def _has_unreported_source(move: Move) -> bool:
     """Return whether a rank with the state may not have heard of this generation.
 
     Such a rank has not joined the generation, and nobody on its node has joined it or reported a
@@ -355,7 +363,7 @@ def _has_unheard_holder(move: Move) -> bool:
         return False
     joined = move.workers(state.roster.alive & ~state.roster.entered)
     heard = {fault.worker.node for fault in state.faults} | {worker.node for worker in joined}
-    entered = from_ranks(state.plan.cut.holders) & state.roster.entered
+    entered = from_ranks(state.plan.resume_point.source_ranks) & state.roster.entered
     return any(worker.node not in heard for worker in move.workers(entered))
 
 
@@ -448,8 +456,8 @@ def _advance_collecting(move: Move) -> None:
         elif not _waits_for_newer_step(move):
             end(move, Outcome.DRAINED, f"asked to stop by signal {move.state.draining}")
         return
-    holder = move.state.persisting
-    if holder is not None and (move.worker(holder) is None or move.expired):
+    writer = move.state.persisting
+    if writer is not None and (move.worker(writer) is None or move.expired):
         move.set(persisting=None)
         # The worker that writes the last step has died or takes too long. Another worker may have a
         # copy.
@@ -487,16 +495,16 @@ def _try_plan(move: Move) -> None:
         # The ranks have no complete copy of any step. A node may still have a checkpoint in its
         # memory.
         held += memory_checkpoints_for(state, chosen)
-    cut = newest_cut(
+    resume_point = newest_resume_point(
         held,
         committed_step=state.committed_step,
         persisted_step=state.persisted_step,
     )
-    waits = chosen.holder_comes or _looks_at_disk(move, chosen, cut)
-    waits = waits or _may_hold_more(move, cut, needs_checkpoint=needs_checkpoint)
+    waits = chosen.source_comes or _looks_at_disk(move, chosen, resume_point)
+    waits = waits or _may_hold_more(move, resume_point, needs_checkpoint=needs_checkpoint)
     # Give up only if no copy of the state can appear any more. A worker that is still starting may
     # find a checkpoint on disk.
-    if cut is None and not waits and not (chosen.waiting and state.config.persists):
+    if resume_point is None and not waits and not (chosen.waiting and state.config.persists):
         cause = state.root_cause
         if cause is not None and cause.kind is FaultKind.RAISED and cause.error is not None:
             end(
@@ -532,13 +540,13 @@ def _try_plan(move: Move) -> None:
         if late:
             end(move, Outcome.UNRECOVERABLE, "no store could be opened for the next generation")
         return
-    assert cut is not None
+    assert resume_point is not None
     if state.parallel is not None:
-        _publish_laid_out(move, chosen, Plan(generation, (), store, cut))
+        _publish_laid_out(move, chosen, Plan(generation, (), store, resume_point))
         return
     members = members_of(state, chosen)
     first_world_size = last.first_world_size or len(members)
-    plan = Plan(generation, members, store, cut, first_world_size)
+    plan = Plan(generation, members, store, resume_point, first_world_size)
     _publish(move, plan, chosen.substitutes.values())
 
 
@@ -553,17 +561,17 @@ def _publish_laid_out(move: Move, chosen: Membership, draft: Plan) -> None:
     assert last is not None
     laid = lay_out(state, chosen)
     assert isinstance(laid, PlacedMesh)  # _too_few() has checked that a mesh fits
-    cut, donors = cut_with_donors(
+    resume_point, donors = resume_point_with_donors(
         laid, committed_step=state.committed_step, persisted_step=state.persisted_step
     )
-    if cut is None:
-        why = f"no rank in the mesh has the state of step {draft.cut.step}"
+    if resume_point is None:
+        why = f"no rank in the mesh has the state of step {draft.resume_point.step}"
         end(move, Outcome.UNRECOVERABLE, why)
         return
     plan = replace(
         draft,
         members=laid.members,
-        cut=cut,
+        resume_point=resume_point,
         first_world_size=last.first_world_size or laid.layout.dp,
         mesh=laid.layout.mesh,
         idle=laid.idle,
@@ -658,7 +666,7 @@ def _wait_for_workers(move: Move) -> None:
     move.enter(move.state.phase, bound_s)
 
 
-def _may_hold_more(move: Move, cut: Cut | None, *, needs_checkpoint: bool) -> bool:
+def _may_hold_more(move: Move, resume_point: ResumePoint | None, *, needs_checkpoint: bool) -> bool:
     """Return whether to wait for lost nodes, whose workers may have a newer step than the resume
     point.
 
@@ -669,10 +677,11 @@ def _may_hold_more(move: Move, cut: Cut | None, *, needs_checkpoint: bool) -> bo
         needs_checkpoint: the resume point is from a checkpoint, in memory or on disk.
     """
     state = move.state
-    is_newest = cut is not None and not (
-        state.commit_status_unknown and (needs_checkpoint or cut.kind is not CutKind.MEMORY)
+    is_newest = resume_point is not None and not (
+        state.commit_status_unknown
+        and (needs_checkpoint or resume_point.kind is not ResumeKind.MEMORY)
     )
-    if cut is not None and cut.step >= state.committed_step and is_newest:
+    if resume_point is not None and resume_point.step >= state.committed_step and is_newest:
         return False
     leaving = any(k.status in INSIDE and not k.killed for k in state.extras.values())
     # These workers are about to report which copies they have.
@@ -680,7 +689,9 @@ def _may_hold_more(move: Move, cut: Cut | None, *, needs_checkpoint: bool) -> bo
         return True
     if not state.unreachable_nodes:
         return False
-    if cut is not None and (cut.kind is CutKind.DISK or (needs_checkpoint and cut.holders)):
+    if resume_point is not None and (
+        resume_point.kind is ResumeKind.DISK or (needs_checkpoint and resume_point.source_ranks)
+    ):
         return _wait_until(
             move, state.newer_copy_deadline_s, "unreachable nodes may have a newer step"
         )
@@ -689,15 +700,21 @@ def _may_hold_more(move: Move, cut: Cut | None, *, needs_checkpoint: bool) -> bo
     return _wait_until(move, state.away_until_s, "only unreachable nodes may have the state")
 
 
-def _looks_at_disk(move: Move, chosen: Membership, cut: Cut | None) -> bool:
+def _looks_at_disk(move: Move, chosen: Membership, resume_point: ResumePoint | None) -> bool:
     """Return whether the job must wait until a worker has found the newest checkpoint on disk. If
     no worker is looking for it yet, let one do so.
 
     Ranks that were lost with their nodes may have written a newer step than anybody has reported.
     """
     state = move.state
-    newest = cut is not None and cut.kind is CutKind.MEMORY and cut.step >= state.committed_step
-    needed = state.checkpoint_scan_needed or (cut is None and not state.checkpoint_scan_done)
+    newest = (
+        resume_point is not None
+        and resume_point.kind is ResumeKind.MEMORY
+        and resume_point.step >= state.committed_step
+    )
+    needed = state.checkpoint_scan_needed or (
+        resume_point is None and not state.checkpoint_scan_done
+    )
     if not needed or not state.config.persists or newest or move.expired:
         return False
     if (
@@ -800,24 +817,24 @@ def _publish(move: Move, plan: Plan, newcomers: Iterable[Worker]) -> None:
     )
     _continue_from(move, plan)
     move.set(reached_step=move.state.committed_step)
-    if plan.cut.kind is not CutKind.INITIAL:
-        move.know(plan.cut.step)
+    if plan.resume_point.kind is not ResumeKind.INITIAL:
+        move.know(plan.resume_point.step)
     move.do(ev.PublishPlan(plan), ev.StartGeneration(plan), ev.OpenStore(plan.generation + 1))
     move.enter(Phase.RESTORING)
     mesh = f" ({show(plan)})" if plan.mesh is not None else ""
     ranks = f"{plan.world_size} ranks{mesh}"
-    move.why(f"generation {plan.generation}: {ranks} from step {plan.cut.step}")
+    move.why(f"generation {plan.generation}: {ranks} from step {plan.resume_point.step}")
 
 
 def _continue_from(move: Move, plan: Plan) -> None:
     """Drop all copies of steps after the resume point, because the job has given up these steps. A
     rank that used such a copy later would have different parameters."""
-    step = plan.cut.step
-    kept = tuple(cut for cut in move.state.cuts if cut[1] < step)[-MAX_CUTS:]
-    move.set(cuts=(*kept, (plan.generation, step)))
-    held = [(w, known) for w, known in move.state.extras.items() if known.holdings]
+    step = plan.resume_point.step
+    kept = tuple(pair for pair in move.state.resume_steps if pair[1] < step)[-MAX_RESUME_STEPS:]
+    move.set(resume_steps=(*kept, (plan.generation, step)))
+    held = [(w, known) for w, known in move.state.extras.items() if known.state_copies]
     for worker, known in held:
-        move.change(worker, holdings=move.usable(known.holdings, known.generation))
+        move.change(worker, state_copies=move.usable(known.state_copies, known.generation))
 
 
 def _hand_over(move: Move, plan: Plan, newcomers: Iterable[Worker]) -> None:
@@ -890,14 +907,14 @@ def end(move: Move, outcome: Outcome, reason: str, *, given_up: bool = False) ->
         given_up: do not write to disk, because this has already failed.
     """
     move.set(outcome=outcome, outcome_reason=reason)
-    newest, holders = _newest_held(move)
+    newest, source_ranks = _newest_held(move)
     given_up = given_up or move.drain_is_over
     on_disk = move.state.persisted_step or 0
     if newest is not None and newest.step > on_disk and move.state.config.persists and not given_up:
-        move.set(persisting=holders[0])
-        for holder in dict.fromkeys(holders):
-            shards = tuple(shard for shard, its in enumerate(holders) if its == holder)
-            move.do(ev.Persist(holder, newest.step, newest.tables, shards))
+        move.set(persisting=source_ranks[0])
+        for writer in dict.fromkeys(source_ranks):
+            shards = tuple(shard for shard, its in enumerate(source_ranks) if its == writer)
+            move.do(ev.Persist(writer, newest.step, newest.sharding_id, shards))
         is_done = outcome is Outcome.DONE
         timeout_s = LAST_STEP_TIMEOUT_S if is_done else move.state.config.grace_s
         move.enter(Phase.COLLECTING, timeout_s)
@@ -911,18 +928,18 @@ def _newest_held(move: Move) -> tuple[Whole | None, list[Worker]]:
     worker that has it."""
     members = move.state.plan.members if move.state.plan is not None else ()
     outside = [
-        (worker, known.holdings)
+        (worker, known.state_copies)
         for worker, known in sorted(move.state.extras.items())
         if not known.killed and known.status in (Status.READY, Status.FINISHED)
     ]
     held = move.held()
-    held += [(bit(len(members) + i), holdings) for i, (_, holdings) in enumerate(outside)]
-    newest = newest_whole(held, may_roll=False)
+    held += [(bit(len(members) + i), state_copies) for i, (_, state_copies) in enumerate(outside)]
+    newest = newest_whole(held, may_replay=False)
     if newest is None:
         return None, []
     inside = full(len(members))
     found = []
-    for _, ranks in sorted(newest.holders.items()):
+    for _, ranks in sorted(newest.source_ranks.items()):
         workers = move.workers(ranks & inside)[:1]
         workers += [outside[place][0] for place in iterate(ranks >> len(members))]
         found.append(min(workers))

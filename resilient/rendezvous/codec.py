@@ -27,12 +27,12 @@ from resilient.core import events as ev
 from resilient.core import log as ch
 from resilient.core.leader import Record
 from resilient.core.model import (
-    Cut,
-    CutKind,
     Fault,
     Member,
     Outcome,
     Plan,
+    ResumeKind,
+    ResumePoint,
     Roster,
     Slot,
     State,
@@ -63,7 +63,7 @@ class _PlanRecord(msgspec.Struct, frozen=True, array_like=True):
     nodes: tuple[str, ...]
     runs: tuple[Run, ...]
     store: tuple[str, int]
-    cut: tuple[CutKind, int, tuple[tuple[int, int], ...]]
+    resume_point: tuple[ResumeKind, int, tuple[tuple[int, int], ...]]
     first_world_size: int
     shards: tuple[tuple[tuple[int, int], ...], tuple[int, ...], int] = ((), (), 1)
     mesh: _MeshRecord | None = None
@@ -73,7 +73,7 @@ class _MeshRecord(msgspec.Struct, frozen=True, array_like=True):
     sizes: tuple[int, int, int] | None
     idle: tuple[tuple[str, int], ...]
     parallel: Parallel | None
-    tables: int = 0
+    sharding_id: int = 0
     donors: tuple[tuple[str, int, int], ...] = ()
 
 
@@ -254,19 +254,19 @@ def _encode_plan(plan: Plan) -> _PlanRecord:
                 last[4] += 1
                 continue
         runs.append([slot_node, worker_node, local_rank, number, 1])
-    known = plan.cut
-    cut = (known.kind, known.step, spans(from_ranks(known.holders)))
-    more = (spans(from_ranks(known.rollers)), known.lost, known.num_shards)
+    known = plan.resume_point
+    resume_point = (known.kind, known.step, spans(from_ranks(known.source_ranks)))
+    more = (spans(from_ranks(known.replay_ranks)), known.lost, known.num_shards)
     made: tuple[Any, ...] = tuple(map(tuple, runs))
     donors = tuple((*worker, rank) for worker, rank in plan.donors)
-    mesh = _MeshRecord(plan.mesh, plan.idle, plan.parallel, known.tables, donors)
+    mesh = _MeshRecord(plan.mesh, plan.idle, plan.parallel, known.sharding_id, donors)
     bare = mesh == _MeshRecord(None, (), None)
     return _PlanRecord(
         plan.generation,
         tuple(nodes),
         made,
         plan.store,
-        cut,
+        resume_point,
         plan.first_world_size,
         more,
         None if bare else mesh,
@@ -289,11 +289,17 @@ def _decode_plan(plan: _PlanRecord) -> Plan:
         for offset in range(count):
             slot = Slot(slots, local_rank + offset)
             members.append(Member(len(members), slot, Worker(workers, number + offset)))
-    kind, step, holders = plan.cut
-    rollers, lost, num_shards = plan.shards
+    kind, step, source_ranks = plan.resume_point
+    replay_ranks, lost, num_shards = plan.shards
     mesh = plan.mesh or _MeshRecord(None, (), None)
-    cut = Cut(
-        kind, step, _decode_ranks(holders), _decode_ranks(rollers), lost, num_shards, mesh.tables
+    resume_point = ResumePoint(
+        kind,
+        step,
+        _decode_ranks(source_ranks),
+        _decode_ranks(replay_ranks),
+        lost,
+        num_shards,
+        mesh.sharding_id,
     )
     if mesh.sizes is not None and (min(mesh.sizes) < 1 or prod(mesh.sizes) != len(members)):
         raise ValueError("the mesh does not fit the number of ranks")
@@ -303,7 +309,7 @@ def _decode_plan(plan: _PlanRecord) -> Plan:
         plan.generation,
         tuple(members),
         plan.store,
-        cut,
+        resume_point,
         plan.first_world_size,
         mesh.sizes,
         tuple(Slot(*slot) for slot in mesh.idle),

@@ -491,9 +491,9 @@ class Summarizer:
             self.open.started_s = now_s
             self.open.joined_s = self.open.restored_s = None
             self.open.next_generation = self.generation
-            self.open.resume_step = plan["cut"]["step"]
+            self.open.resume_step = plan["resume_point"]["step"]
             # The steps of a lost node are unknown. The other nodes had the same number of steps.
-            self.open.step = max(self.open.step, plan["cut"]["step"])
+            self.open.step = max(self.open.step, plan["resume_point"]["step"])
             self.open.world_size = self.world_size
             self.open.attempts.append(self._attempt())
 

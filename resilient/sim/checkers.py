@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NoReturn
 from resilient.core import events as ev
 from resilient.core import leader, node
 from resilient.core import log as ch
-from resilient.core.model import CutKind, ErrorInfo, Phase, Plan, Slot, Worker
+from resilient.core.model import ErrorInfo, Phase, Plan, ResumeKind, Slot, Worker
 from resilient.sim.outcome_checks import OutcomeChecks
 from resilient.sim.state_lineage import ROOT
 
@@ -92,7 +92,7 @@ class Checks:
         self._check_members(plan)
         if record.archive is not None:
             self._excluded = self._excluded | record.archive.excluded
-        base = self._check_cut(plan, self.bases.get(last))
+        base = self._check_resume_point(plan, self.bases.get(last))
         self.plans[generation] = plan
         self.bases[generation] = base
 
@@ -113,7 +113,11 @@ class Checks:
             "number of nodes",
             f"{name}: {len(nodes)} nodes",
         )
-        alone = {slots[rank] for rank in plan.cut.holders} if len(plan.cut.holders) == 1 else set()
+        alone = (
+            {slots[rank] for rank in plan.resume_point.source_ranks}
+            if len(plan.resume_point.source_ranks) == 1
+            else set()
+        )
         # An excluded slot may keep its rank if it has the only copy, until the others have received
         # the state.
         barred = sorted((set(slots) & self._excluded) - alone)
@@ -133,10 +137,14 @@ class Checks:
                 f"{name}: {worker} is still in generation {process.generation}",
             )
 
-    def _check_cut(self, plan: Plan, base: int | None) -> int:
+    def _check_resume_point(self, plan: Plan, base: int | None) -> int:
         """Check that a plan resumes from the newest step that can be recovered, and return the
         state that its ranks must restore."""
-        steps, cut, name = self.cluster.lineage.steps, plan.cut, f"plan {plan.generation}"
+        steps, resume_point, name = (
+            self.cluster.lineage.steps,
+            plan.resume_point,
+            f"plan {plan.generation}",
+        )
         # `surest` is the newest step that living members have. `newest` also counts dead members
         # and the disk.
         surest = newest = -1
@@ -148,31 +156,39 @@ class Checks:
             if process.stage != "gone":
                 surest = max([surest, *held])
         self._check_others(plan, base)
-        if cut.kind is CutKind.INITIAL:
+        if resume_point.kind is ResumeKind.INITIAL:
             self.ensure(
-                surest <= 0, "cut", f"{name} begins at step 0, but a rank has step {surest}"
+                surest <= 0,
+                "resume_point",
+                f"{name} begins at step 0, but a rank has step {surest}",
             )
             return ROOT
         self.ensure(
-            cut.step >= surest, "cut", f"{name} resumes from {cut.step}, but a rank has {surest}"
+            resume_point.step >= surest,
+            "resume_point",
+            f"{name} resumes from {resume_point.step}, but a rank has {surest}",
         )
         self.ensure(
-            cut.step <= newest, "cut", f"{name} resumes from {cut.step}, but {newest} is the newest"
+            resume_point.step <= newest,
+            "resume_point",
+            f"{name} resumes from {resume_point.step}, but {newest} is the newest",
         )
-        if cut.kind is CutKind.DISK:
-            return self.cluster.read_disk(cut.step)
+        if resume_point.kind is ResumeKind.DISK:
+            return self.cluster.read_disk(resume_point.step)
         given = set()
-        for rank in cut.holders:
+        for rank in resume_point.source_ranks:
             process = self.cluster.processes[plan.members[rank].worker]
-            valid = [c for c in self.valid_copies(process, base) if steps[c] == cut.step]
+            valid = [c for c in self.valid_copies(process, base) if steps[c] == resume_point.step]
             self.ensure(
                 bool(valid),
-                "holders",
-                f"{name}: rank {rank} ({process.worker}) has no copy of step {cut.step}",
+                "source_ranks",
+                f"{name}: rank {rank} ({process.worker}) has no copy of step {resume_point.step}",
             )
             given.update(valid)
         self.ensure(
-            len(given) == 1, "holders", f"{name}: ranks have different states of step {cut.step}"
+            len(given) == 1,
+            "source_ranks",
+            f"{name}: ranks have different states of step {resume_point.step}",
         )
         return given.pop()
 
@@ -196,9 +212,10 @@ class Checks:
             for content in self.valid_copies(process, base):
                 step = self.cluster.lineage.steps[content]
                 self.ensure(
-                    step <= plan.cut.step,
+                    step <= plan.resume_point.step,
                     "no step is lost",
-                    f"plan {plan.generation} resumes from {plan.cut.step}, but {worker} has {step}",
+                    f"plan {plan.generation} resumes from {plan.resume_point.step}, but {worker} "
+                    f"has {step}",
                 )
 
     def valid_copies(self, process: Process, base: int | None) -> list[int]:
@@ -316,9 +333,10 @@ class Checks:
             f"{self.cluster.lineage.generations[base]}",
         )
         self.ensure(
-            steps[content] == model.plan.cut.step,
+            steps[content] == model.plan.resume_point.step,
             "replicas are equal",
-            f"{process.worker} has restored step {steps[content]}, not {model.plan.cut.step}",
+            f"{process.worker} has restored step {steps[content]}, not "
+            f"{model.plan.resume_point.step}",
         )
 
     def on_step(self, model: GenerationModel) -> None:

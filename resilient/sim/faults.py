@@ -177,7 +177,7 @@ def settings(seed: int, num_nodes: int) -> Settings:
         max_barren_generations=rng.choice([3, 10, 30]),
         start_timeout_s=60.0,
         rendezvous_timeout_s=rng.choice([20.0, 60.0]),
-        last_holder_timeout_s=rng.choice([10.0, 30.0]),
+        last_source_timeout_s=rng.choice([10.0, 30.0]),
         persists=checkpoints,
         min_nodes=min_nodes,
         max_nodes=max_nodes,

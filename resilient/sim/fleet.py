@@ -24,12 +24,12 @@ from resilient.core import coordinator
 from resilient.core import events as ev
 from resilient.core.model import (
     Config,
-    CutKind,
     ErrorInfo,
-    Holding,
     Member,
     Phase,
+    ResumeKind,
     State,
+    StateCopy,
     Worker,
 )
 from resilient.core.ranks import Ranks, bit, from_ranks, full, has, iterate, spans
@@ -301,19 +301,22 @@ class Fleet:
     def _publish(self, effect: ev.PublishPlan) -> None:
         plan, last = effect.plan, self._generation
         try:
-            holding, state_of = self._oracle.enter(plan, last)
+            source_ranks, state_of = self._oracle.enter(plan, last)
         except ValueError as error:
             self._fail("plan", f"generation {plan.generation}: {error}")
         gone = from_ranks(
             [self._oracle.rank_of[w] for w in self._gone if w in self._oracle.rank_of]
         )
-        self._generation = ActualGeneration(plan, state_of, holding, gone)
+        self._generation = ActualGeneration(plan, state_of, source_ranks, gone)
         self._changed_s = self.now_s
         if last is not None:
             grown = plan.world_size > last.plan.world_size and not last.gone
             self.counts.num_growths += grown
             self.counts.num_recoveries += not grown
-        line = f"plan {plan.generation} {plan.world_size} {plan.cut.step} {len(plan.cut.holders)}"
+        line = (
+            f"plan {plan.generation} {plan.world_size} "
+            f"{plan.resume_point.step} {len(plan.resume_point.source_ranks)}"
+        )
         self._trace.update(f"{line}\n".encode())
 
     def _enter(self, effect: ev.StartGeneration) -> None:
@@ -343,7 +346,7 @@ class Fleet:
     def _restore(self, generation: ActualGeneration) -> None:
         if generation.well:
             everybody = full(generation.plan.world_size)
-            generation.holding, generation.state_of = everybody, generation.plan.generation
+            generation.source_ranks, generation.state_of = everybody, generation.plan.generation
             generation.began_s = self.now_s
             for delay_s, ranks in self._portions(everybody):
                 self._timeline.after(delay_s, partial(self._restored, generation, ranks))
@@ -360,7 +363,7 @@ class Fleet:
         if generation.well:
             number, step = generation.plan.generation, self._step()
             self._tell(ev.WorkerStepped(generation.plan.members[0].worker, number, step), step)
-            if generation.plan.cut.kind is CutKind.INITIAL:
+            if generation.plan.resume_point.kind is ResumeKind.INITIAL:
                 self._tell(ev.PaceMeasured(self.settings.step_s))
 
     def _step(self) -> int:
@@ -391,23 +394,27 @@ class Fleet:
             generation.stuck |= stuck
             leaving &= ~stuck
         generation.left |= leaving
-        for part, step, holdings in self._held(generation, leaving):
+        for part, step, state_copies in self._held(generation, leaving):
             for delay_s, portion in self._portions(part):
-                said = partial(self._interrupted, generation, portion, step, holdings)
+                said = partial(self._interrupted, generation, portion, step, state_copies)
                 self._timeline.after(delay_s, said)
 
     def _interrupted(
-        self, generation: ActualGeneration, ranks: Ranks, step: int, holdings: tuple[Holding, ...]
+        self,
+        generation: ActualGeneration,
+        ranks: Ranks,
+        step: int,
+        state_copies: tuple[StateCopy, ...],
     ) -> None:
         ranks &= ~generation.gone
         if ranks:
-            generation.told += [(ranks, held.step, held.generation) for held in holdings]
+            generation.told += [(ranks, held.step, held.generation) for held in state_copies]
             worker, number = _first(generation, ranks), generation.plan.generation
-            self._tell_alike(ev.WorkerInterrupted(worker, number, step, holdings), ranks)
+            self._tell_alike(ev.WorkerInterrupted(worker, number, step, state_copies), ranks)
 
     def _held(
         self, generation: ActualGeneration, ranks: Ranks
-    ) -> Iterator[tuple[Ranks, int, tuple[Holding, ...]]]:
+    ) -> Iterator[tuple[Ranks, int, tuple[StateCopy, ...]]]:
         """Return the copies of these ranks. Most ranks have the same copy. Some are one step ahead,
         or were interrupted in the middle of a step."""
         rng, step = self._rng, self._step()
@@ -415,12 +422,12 @@ class Fleet:
             ahead = ranks & self._some(0.5) if rng.random() < 0.2 else 0
             dirty = ranks & self._some(0.05) & ~ahead if rng.random() < 0.3 else 0
             number = generation.plan.generation
-            yield ahead, step + 1, (Holding(step + 1, "live", number),)
-            undo = (Holding(step, "undo", number),)
+            yield ahead, step + 1, (StateCopy(step + 1, "live", number),)
+            undo = (StateCopy(step, "undo", number),)
             yield dirty, step, undo if rng.random() < 0.5 else ()
             ranks &= ~(ahead | dirty)
-        yield ranks & generation.holding, step, (Holding(step, "live", generation.state_of),)
-        yield ranks & ~generation.holding, step, ()
+        yield ranks & generation.source_ranks, step, (StateCopy(step, "live", generation.state_of),)
+        yield ranks & ~generation.source_ranks, step, ()
 
     # ------------------------------------------------------------ draws
 
@@ -506,7 +513,7 @@ class Fleet:
         generation.left |= raised
         number, step = generation.plan.generation, self._step()
         for rank in iterate(raised):
-            held = Holding(step, "live", number)
+            held = StateCopy(step, "live", number)
             worker = generation.plan.members[rank].worker
             generation.told.append((bit(rank), step, number))
             self._tell(ev.WorkerFailed(worker, number, step, REFUSED, True, (held,)), worker)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import compress, count
 
-from resilient.core.model import Config, Cut, CutKind, Member, Plan, Slot, Worker
+from resilient.core.model import Config, Member, Plan, ResumeKind, ResumePoint, Slot, Worker
 from resilient.core.ranks import Ranks, bit, from_ranks, full, has, iterate
 
 
@@ -23,8 +23,8 @@ class ActualGeneration:
 
     Attributes:
         state_of: the generation from which the current state of the ranks comes.
-        holding: ranks that have the state from which the generation resumes. First these are the
-            ranks that the plan names, and later all ranks.
+        source_ranks: ranks that have the state from which the generation resumes. First these are
+            the ranks that the plan names, and later all ranks.
         gone: ranks whose process has ended, whether the coordinator knows it or not.
         stuck: ranks that do not leave the generation.
         left: ranks that have left their train function, or are leaving it.
@@ -36,7 +36,7 @@ class ActualGeneration:
 
     plan: Plan
     state_of: int
-    holding: Ranks
+    source_ranks: Ranks
     gone: Ranks
     stuck: Ranks = 0
     left: Ranks = 0
@@ -51,9 +51,9 @@ class ActualGeneration:
     def step(self, now_s: float, step_s: float) -> int:
         """Return the number of committed steps."""
         if self.began_s is None:
-            return self.plan.cut.step
+            return self.plan.resume_point.step
         until_s = now_s if self.stopped_s is None else self.stopped_s
-        return self.plan.cut.step + int((until_s - self.began_s) / step_s)
+        return self.plan.resume_point.step + int((until_s - self.began_s) / step_s)
 
 
 class FleetOracle:
@@ -103,15 +103,17 @@ class FleetOracle:
             raise ValueError("ranks are not 0..n-1")
         self._check_members(plan)
         same = full(both) & ~from_ranks(changed)
-        cut, state_of = self._expected_cut(last, same, coming, rank_before)
-        if plan.cut != cut:
+        resume_point, state_of = self._expected_resume_point(last, same, coming, rank_before)
+        if plan.resume_point != resume_point:
             raise ValueError(
-                f"resumes from {plan.cut.kind.value} {plan.cut.step} with {len(plan.cut.holders)} "
-                f"holders, where {len(cut.holders)} hold {cut.kind.value} {cut.step}"
+                f"resumes from {plan.resume_point.kind.value} {plan.resume_point.step} with "
+                f"{len(plan.resume_point.source_ranks)} sources, where "
+                f"{len(resume_point.source_ranks)} hold {resume_point.kind.value} "
+                f"{resume_point.step}"
             )
-        self._keep(last, rank_before, cut.step)
+        self._keep(last, rank_before, resume_point.step)
         self.members, self.generation = new, plan.generation
-        return from_ranks(cut.holders), state_of
+        return from_ranks(resume_point.source_ranks), state_of
 
     def _move(self, leaving: Sequence[Member], coming: Sequence[Member]) -> None:
         for member in leaving:
@@ -142,13 +144,13 @@ class FleetOracle:
         if not self.rank_of.keys().isdisjoint(self.dead):
             raise ValueError(f"has {min(self.rank_of.keys() & self.dead)}, which is gone")
 
-    def _expected_cut(
+    def _expected_resume_point(
         self,
         last: ActualGeneration | None,
         same: Ranks,
         coming: Sequence[Member],
         rank_before: dict[Worker, int],
-    ) -> tuple[Cut, int]:
+    ) -> tuple[ResumePoint, int]:
         """Return the newest step that members of the new plan have reported, with all members that
         have it."""
         held = [(ranks & same, step, of) for ranks, step, of in last.told] if last else []
@@ -162,16 +164,16 @@ class FleetOracle:
                 held.append((bit(member.rank), *told))
         held = [group for group in held if group[0]]
         if not held:
-            return Cut(CutKind.INITIAL, 0), -1
+            return ResumePoint(ResumeKind.INITIAL, 0), -1
         newest = max(step for _, step, _ in held)
-        holders = 0
+        source_ranks = 0
         for ranks, step, _ in held:
-            holders |= ranks if step == newest else 0
+            source_ranks |= ranks if step == newest else 0
         state_of = max(of for _, step, of in held if step == newest)
-        return Cut(CutKind.MEMORY, newest, tuple(iterate(holders))), state_of
+        return ResumePoint(ResumeKind.MEMORY, newest, tuple(iterate(source_ranks))), state_of
 
     def _keep(
-        self, last: ActualGeneration | None, rank_before: dict[Worker, int], cut: int
+        self, last: ActualGeneration | None, rank_before: dict[Worker, int], resume_point: int
     ) -> None:
         """Remember the copies of workers without a rank. Copies beyond the resume point are
         dropped, because no later generation continues from them."""
@@ -184,5 +186,5 @@ class FleetOracle:
         self.kept = {
             worker: (step, of)
             for worker, (step, of) in self.kept.items()
-            if step <= cut and worker not in self.rank_of and worker not in self.dead
+            if step <= resume_point and worker not in self.rank_of and worker not in self.dead
         }

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from resilient.core import events as ev
-from resilient.core.cut import source_of
-from resilient.core.model import CutKind, ErrorInfo, Plan
+from resilient.core.model import ErrorInfo, Plan, ResumeKind
+from resilient.core.resume_point import source_of
 from resilient.sim.processes import COLLECTIVE_ERROR, Process
 from resilient.sim.state_lineage import ROOT
 
@@ -121,16 +121,17 @@ class GenerationModel:
         process.stage = "joined"
         process.progress()
         process.say(ev.WorkerJoined(process.worker, self.generation))
-        cut, rank = self.plan.cut, self.rank_of(process)
-        if cut.kind is CutKind.INITIAL:
+        resume_point, rank = self.plan.resume_point, self.rank_of(process)
+        if resume_point.kind is ResumeKind.INITIAL:
             self._given[rank] = ROOT
-        elif cut.kind is CutKind.DISK:
-            self._given[rank] = self.cluster.read_disk(cut.step)
-        elif rank in cut.holders:
-            held = process.copy_at(cut.step)
+        elif resume_point.kind is ResumeKind.DISK:
+            self._given[rank] = self.cluster.read_disk(resume_point.step)
+        elif rank in resume_point.source_ranks:
+            held = process.copy_at(resume_point.step)
             if held is None:
                 self.cluster.checks.fail(
-                    "holders", f"{process.worker} is to give step {cut.step} and does not hold it"
+                    "source_ranks",
+                    f"{process.worker} is to give step {resume_point.step} and does not hold it",
                 )
             self._given[rank] = held if held is not None else ROOT
         else:
@@ -326,7 +327,7 @@ def sources(plan: Plan) -> dict[int, int]:
     """Return for each receiving rank the rank that sends it the state."""
     found = {}
     for rank in range(plan.world_size):
-        source = source_of(plan.cut, rank, plan.world_size)
+        source = source_of(plan.resume_point, rank, plan.world_size)
         if source is not None:
             found[rank] = source
     return found

@@ -65,7 +65,7 @@ class OutcomeChecks:
     def on_step(self, model: GenerationModel) -> None:
         if self._stepped:
             self._stepped[-1] = model
-        self._newest_step = max(self._newest_step, model.plan.cut.step + model.num_steps)
+        self._newest_step = max(self._newest_step, model.plan.resume_point.step + model.num_steps)
 
     def _made_progress(self, model: GenerationModel | None, newest_step: int) -> bool:
         """Return whether the generation has made a new step that a living process knows of.
@@ -76,7 +76,7 @@ class OutcomeChecks:
             newest_step: the newest step of the earlier generations.
         """
         return model is not None and any(
-            process.agent.runs and process.step > max(model.plan.cut.step, newest_step)
+            process.agent.runs and process.step > max(model.plan.resume_point.step, newest_step)
             for process in model.ranks.values()
         )
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from resilient.core import events as ev
-from resilient.core.model import ErrorInfo, Holding, Plan, Slot, Worker
+from resilient.core.model import ErrorInfo, Plan, Slot, StateCopy, Worker
 
 if TYPE_CHECKING:
     from resilient.sim.agent import SimulatedAgent
@@ -195,18 +195,18 @@ class Process:
         if self.stage == "training" and length is not None and self.step >= length:
             self.stage = "finished"
             event = ev.WorkerFinished(
-                self.worker, self.generation, self.step, self.holdings(), self.persisted
+                self.worker, self.generation, self.step, self.state_copies(), self.persisted
             )
             self.say(event)
 
-    def holdings(self) -> tuple[Holding, ...]:
+    def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that the process would report if it left its generation now."""
         steps = self.cluster.lineage.steps
         found = []
         if self.live is not None and not self.dirty:
-            found.append(Holding(steps[self.live[0]], "live", self.live[1]))
+            found.append(StateCopy(steps[self.live[0]], "live", self.live[1]))
         if self.undo is not None and not (found and found[0].step == steps[self.undo[0]]):
-            found.append(Holding(steps[self.undo[0]], "undo", self.undo[1]))
+            found.append(StateCopy(steps[self.undo[0]], "undo", self.undo[1]))
         return tuple(found)
 
     def copies(self) -> list[Copy]:
@@ -245,7 +245,7 @@ class Process:
             return
         self._come_out()
         event = ev.WorkerInterrupted(
-            self.worker, self.generation, self.step, self.holdings(), self.persisted
+            self.worker, self.generation, self.step, self.state_copies(), self.persisted
         )
         self._out(event)
 
@@ -265,7 +265,7 @@ class Process:
             self.step,
             error,
             in_collective,
-            self.holdings(),
+            self.state_copies(),
             self.persisted,
         )
         self._out(event)

@@ -202,7 +202,7 @@ def brief(value: object) -> str:
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
         return _named(type(value).__name__, fields)
-    if isinstance(value, Mapping) and {"generation", "members", "cut"} <= value.keys():
+    if isinstance(value, Mapping) and {"generation", "members", "resume_point"} <= value.keys():
         try:
             return _plan(value)
         except (KeyError, TypeError):
@@ -234,8 +234,13 @@ def _named(name: str, fields: Mapping[str, object]) -> str:
 def _plan(plan: Mapping[str, Any]) -> str:
     """Return a text like `1[0=a/0 1=a/3] memory 5 from [0]`: the generation, the worker of each
     rank, and the resume point."""
-    members, cut = plan["members"], plan["cut"]
+    members, resume_point = plan["members"], plan["resume_point"]
     ranks = [f"{member['rank']}={brief(member['worker'])}" for member in members[:MAX_ITEMS]]
     ranks += [f"... {len(members) - MAX_ITEMS} more"] * (len(members) > MAX_ITEMS)
-    holders = f" from {brief(cut['holders'])}" if cut["holders"] else ""
-    return f"{plan['generation']}[{' '.join(ranks)}] {cut['kind']} {cut['step']}{holders}"
+    source_ranks = (
+        f" from {brief(resume_point['source_ranks'])}" if resume_point["source_ranks"] else ""
+    )
+    return (
+        f"{plan['generation']}[{' '.join(ranks)}] "
+        f"{resume_point['kind']} {resume_point['step']}{source_ranks}"
+    )

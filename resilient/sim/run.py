@@ -118,7 +118,7 @@ def bound_s(chosen: Settings) -> float:
         + chosen.hang_timeout_s
         + chosen.group_timeout_s
         + max(config.interrupt_timeout_s, 9 * chosen.step_s)
-        + config.last_holder_timeout_s
+        + config.last_source_timeout_s
         + 2 * config.kill_timeout_s
         + config.rendezvous_timeout_s
         + config.start_timeout_s

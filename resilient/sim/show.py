@@ -6,7 +6,7 @@ from dataclasses import MISSING, fields, is_dataclass
 from enum import Enum
 
 from resilient.core import log as ch
-from resilient.core.model import ErrorInfo, Holding, Plan, Slot, State, Worker, WorkerReport
+from resilient.core.model import ErrorInfo, Plan, Slot, State, StateCopy, Worker, WorkerReport
 from resilient.sim.faults import Settings
 
 
@@ -23,20 +23,31 @@ def show(value: object) -> str:
             return f"{value.node}:{value.local_rank}"
         case Enum():
             return str(value.value)
-        case Holding():
+        case StateCopy():
             undo = "u" if value.source == "undo" else ""
             part = f"/{value.shard}" if value.num_shards > 1 else ""
             return f"{value.step}{undo}{part}{'+' * value.ready}@{value.generation}"
         case Plan():
             ranks = " ".join(f"{show(m.worker)}:{m.slot.local_rank}" for m in value.members)
-            cut = value.cut
-            holders = f" from {','.join(map(str, cut.holders))}" if cut.holders else ""
-            holders += f" rolled {','.join(map(str, cut.rollers))}" if cut.rollers else ""
-            return f"{value.generation}[{ranks}] {cut.kind.value} {cut.step}{holders}"
+            resume_point = value.resume_point
+            source_ranks = (
+                f" from {','.join(map(str, resume_point.source_ranks))}"
+                if resume_point.source_ranks
+                else ""
+            )
+            source_ranks += (
+                f" rolled {','.join(map(str, resume_point.replay_ranks))}"
+                if resume_point.replay_ranks
+                else ""
+            )
+            return (
+                f"{value.generation}[{ranks}] "
+                f"{resume_point.kind.value} {resume_point.step}{source_ranks}"
+            )
         case ErrorInfo():
             return f"{value.type_name} {value.frame}"
         case WorkerReport():
-            held = ",".join(show(holding) for holding in value.holdings)
+            held = ",".join(show(state_copy) for state_copy in value.state_copies)
             slot = value.slot.local_rank if value.slot else "-"
             where = f"{show(value.worker)}:{slot}"
             return f"{where} {value.status.value} g{value.generation} s{value.step} ({held})"
@@ -76,7 +87,7 @@ def settings_lines(chosen: Settings) -> list[str]:
         f"lease {chosen.ttl_s:g} s, renewed every {chosen.renew_s:g} s; timeouts in s: "
         f"interrupt {config.interrupt_timeout_s:g}, kill {config.kill_timeout_s:g}, "
         f"start {config.start_timeout_s:g}, rendezvous {config.rendezvous_timeout_s:g}, "
-        f"last holder {config.last_holder_timeout_s:g}, quorum {config.quorum_timeout_s:g}, "
+        f"last holder {config.last_source_timeout_s:g}, quorum {config.quorum_timeout_s:g}, "
         f"orphans {config.orphan_timeout_s:g}, last call {config.last_call_s:g}, "
         f"growth {config.grow_delay_s:g}, hang {chosen.hang_timeout_s:g}, "
         f"collective {f'{chosen.group_timeout_s:g}' if chosen.group_timeout_s else 'never'}",

@@ -239,11 +239,11 @@ class PeerCopies:
     ) -> None:
         self._placements, self._rank, self._generation = placements, rank, generation
         self._every = every
-        holders: dict[int, list[int]] = {}
+        source_ranks: dict[int, list[int]] = {}
         for other, placement in enumerate(placements):
-            holders.setdefault(placement.shard, []).append(other)
-        sizes = {shard: num_bytes[ranks[0]] for shard, ranks in holders.items()}
-        copies = core.place(holders, [str(node) for node in nodes], num_bytes=sizes)
+            source_ranks.setdefault(placement.shard, []).append(other)
+        sizes = {shard: num_bytes[ranks[0]] for shard, ranks in source_ranks.items()}
+        copies = core.place(source_ranks, [str(node) for node in nodes], num_bytes=sizes)
         self.is_needed = bool(copies)
         self.num_bytes = sum(copy.num_bytes for copy in copies if copy.source == rank)
         self._ring = _Ring(

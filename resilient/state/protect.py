@@ -22,8 +22,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from resilient.core.cut import Sources, source_of, sources
-from resilient.core.model import Cut, CutKind, Holding
+from resilient.core.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.resume_point import Sources, source_of, sources
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.page import Page
 from resilient.state import step_replay, transfer
@@ -161,7 +161,7 @@ class Protected:
         self,
         objects: Mapping[str, Any],
         *,
-        cut: Cut,
+        resume_point: ResumePoint,
         rank: int,
         world_size: int,
         generation: int = -1,
@@ -175,7 +175,7 @@ class Protected:
 
         Args:
             objects: the protected objects by name.
-            cut: the resume point.
+            resume_point: the resume point.
             generation: the new generation. The state that is kept from now on belongs to it.
             group: the process group of all ranks, or None if there is only one rank.
             predecessor: the progress page of the process that had this rank before.
@@ -198,64 +198,68 @@ class Protected:
         for param in inventory.parameters.values():
             param.grad = None
         if shard.num_shards == 1:
-            self._agree_on_options(cut.step, predecessor)
+            self._agree_on_options(resume_point.step, predecessor)
         if self._checkpoints is not None:
             self._checkpoints.enter()
-        wanted, transfers = self._agree(inventory, cut, shard, shared, group)
+        wanted, transfers = self._agree(inventory, resume_point, shard, shared, group)
         replay_source, course = transfers.rests.get(rank), []
         source = transfers.states.get(rank)
-        has_own_variables = cut.kind is CutKind.MEMORY and source is None
-        if cut.kind is not CutKind.MEMORY:
+        has_own_variables = resume_point.kind is ResumeKind.MEMORY and source is None
+        if resume_point.kind is not ResumeKind.MEMORY:
             self._shard = shard
         first = [wanted.index(index) for index in range(shard.num_shards)]
         self._writes, self._publishes = rank == first[shard.index], rank == first[0]
-        if cut.kind is CutKind.INITIAL:
+        if resume_point.kind is ResumeKind.INITIAL:
             self._begin(inventory, group, wanted)
-        elif cut.kind is CutKind.DISK:
-            self._load(inventory, cut.step)
+        elif resume_point.kind is ResumeKind.DISK:
+            self._load(inventory, resume_point.step)
         elif source is not None:
             course = self._receive(inventory, source, group)
         else:
-            if self._held(cut.step - (replay_source is not None)) is None:
-                has_own_variables = not self._read_memory_checkpoint(cut.step)
-            self._keep_own(inventory, cut.step - (replay_source is not None))
-        if cut.kind is CutKind.MEMORY:
-            step = cut.step - (replay_source is not None)
+            if self._held(resume_point.step - (replay_source is not None)) is None:
+                has_own_variables = not self._read_memory_checkpoint(resume_point.step)
+            self._keep_own(inventory, resume_point.step - (replay_source is not None))
+        if resume_point.kind is ResumeKind.MEMORY:
+            step = resume_point.step - (replay_source is not None)
             self._generators.restore(step, rank, predecessor, self._rng_on_disk)
             self._generators.follow(step, course)
             if self.checkpoint_directory is not None:
-                disk_module().forget_rng(self.checkpoint_directory, rank, cut.step)
+                disk_module().forget_rng(self.checkpoint_directory, rank, resume_point.step)
         variables = inventory.objects.get(VARIABLES)
-        if variables is not None and not has_own_variables and cut.kind is not CutKind.INITIAL:
+        if (
+            variables is not None
+            and not has_own_variables
+            and resume_point.kind is not ResumeKind.INITIAL
+        ):
             # The restored variables belong to another rank. Replace them by this rank's own values,
             # which the page has kept.
-            variables.adopt(variables_in(self._generators.by_step.get(cut.step, b"")))
+            variables.adopt(variables_in(self._generators.by_step.get(resume_point.step, b"")))
         self._generation, self._shard = generation, shard
         self._big.needs_peers = shard.num_shards > 1
         if replay_source is None:
             self._voted = None
-            self._adopt(inventory, cut.step)
+            self._adopt(inventory, resume_point.step)
         else:
-            self._adopt(inventory, cut.step - 1)
-            self._roll(inventory, cut.step, replay_source, group)
+            self._adopt(inventory, resume_point.step - 1)
+            self._roll(inventory, resume_point.step, replay_source, group)
         replaying = [other for other, sender in transfers.rests.items() if sender == rank]
         if replaying:
-            transfer.send(self._rest(cut.step), replaying, group, self._progress)
+            transfer.send(self._rest(resume_point.step), replaying, group, self._progress)
         receivers = [other for other, sender in transfers.states.items() if sender == rank]
         if receivers:
-            snapshot = self._image(cut.step)
+            snapshot = self._image(resume_point.step)
             snapshot.tree = {
                 **snapshot.tree,
-                _COURSE: self._generators.course(cut.step),
+                _COURSE: self._generators.course(resume_point.step),
                 _IS_SPLIT: self._big.is_split,  # the new process runs the same script
             }
             transfer.send(snapshot, receivers, group, self._progress)
-        return cut.step
+        return resume_point.step
 
     def _agree(
         self,
         inventory: ProtectedObjects,
-        cut: Cut,
+        resume_point: ResumePoint,
         shard: Shard,
         shared: frozenset[str],
         group: Any,
@@ -273,7 +277,7 @@ class Protected:
             CheckpointMissing: no rank with the right shard has the state of the resume point.
         """
         rank, world_size = self._rank, self._world_size
-        in_memory = cut.kind is CutKind.MEMORY
+        in_memory = resume_point.kind is ResumeKind.MEMORY
         self._big.votes = self._may_roll = False
         if shard.num_shards == 1:
             if in_memory and self._shard.num_shards > 1 and self.holds_anything:
@@ -281,13 +285,13 @@ class Protected:
                     f"the state has {self._shard.num_shards} shards: call job.shard() with the "
                     "same number of shards each time the train function is called"
                 )
-            states = dict.fromkeys(transfer.receivers_of(cut, rank, world_size), rank)
-            source = source_of(cut, rank, world_size) if in_memory else None
+            states = dict.fromkeys(transfer.receivers_of(resume_point, rank, world_size), rank)
+            source = source_of(resume_point, rank, world_size) if in_memory else None
             if source is not None:
                 states[rank] = source
             return [0] * world_size, Sources(states, {})
         own_copy = -1
-        if in_memory and (rank in cut.holders or rank in cut.rollers):
+        if in_memory and (rank in resume_point.source_ranks or rank in resume_point.replay_ranks):
             # -2: this rank has a copy, but with another number of shards.
             own_copy = self._shard.index if self._shard.num_shards == shard.num_shards else -2
         can_replay = not step_replay.what_cannot_be_derived(inventory, shared)
@@ -325,7 +329,9 @@ class Protected:
         self._big.votes = min(wanted.count(index) for index in range(shard.num_shards)) < 2
         self._may_roll = can_replay and len({tuple(words[4:]) for words in reports}) == 1
         transfers = (
-            sources(cut, wanted, [words[2] for words in reports]) if in_memory else Sources({}, {})
+            sources(resume_point, wanted, [words[2] for words in reports])
+            if in_memory
+            else Sources({}, {})
         )
         if self._big.votes and not self._big.is_split and rank == wanted.index(shard.index):
             self._note(
@@ -899,7 +905,7 @@ class Protected:
         step."""
         return self._big.held(step) if step in self._small else None
 
-    def holdings(self) -> tuple[Holding, ...]:
+    def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, newest first. This ends the entry.
 
         It also releases the user's objects, which may keep the process groups of the generation
@@ -916,10 +922,10 @@ class Protected:
             # it.
             self.tentative(live.step + 1)
         if live is not None and self._held(live.step) is live:
-            found.append(self._holding(live, "live"))
-        steps = [holding.step for holding in found]
+            found.append(self._state_copy(live, "live"))
+        steps = [state_copy.step for state_copy in found]
         if undo is not None and undo.step not in steps and self._held(undo.step) is undo:
-            found.append(self._holding(undo, "undo"))
+            found.append(self._state_copy(undo, "undo"))
         if self.checkpoint_directory is not None and found:
             self._generators.leave(disk_module(), self.checkpoint_directory, self._rank)
         self.release()
@@ -930,9 +936,9 @@ class Protected:
         optimizers = self._inventory.optimizers if self._inventory is not None else ()
         return any(param.grad is not None for entry in optimizers for param in entry.params)
 
-    def _holding(self, big: TensorState, source: str) -> Holding:
+    def _state_copy(self, big: TensorState, source: str) -> StateCopy:
         ready = self._is_ready(big.step)
-        return Holding(
+        return StateCopy(
             big.step, source, big.generation, self._shard.index, self._shard.num_shards, ready
         )
 
@@ -1058,7 +1064,7 @@ class Protected:
         step: int,
         directory: str,
         wait: bool = False,
-        tables: int = 0,
+        sharding_id: int = 0,
         shards: Sequence[int] = (0,),
         *,
         keep: int = 2,
@@ -1075,7 +1081,7 @@ class Protected:
         left in time are missing in the checkpoint.
 
         Args:
-            tables: identifies the sharding metadata of the state; see `Holding`. Only with
+            sharding_id: identifies the sharding metadata of the state; see `StateCopy`. Only with
                 wait=True.
             shards: the shards that this process must write. Only with wait=True.
             keep, keep_every: which checkpoints stay, see `checkpoint_writer.prune`.
@@ -1118,7 +1124,7 @@ class Protected:
                 checkpoint_writer.write_rng(
                     directory, step, self._rank, self._generators.by_step[step]
                 )
-            self._finish(self._checkpoints, step, tables, shards)
+            self._finish(self._checkpoints, step, sharding_id, shards)
 
     def _image_for_disk(self, step: int) -> Callable[[], StateSnapshot]:
         """Start to copy the state, and return a function that returns the copy."""
@@ -1148,7 +1154,7 @@ class Protected:
         """
         return disk_module().ShardLabel(self._shard.index, self._shard.num_shards, attempt)
 
-    def _finish(self, checkpoints: Any, step: int, tables: int, shards: Sequence[int]) -> None:
+    def _finish(self, checkpoints: Any, step: int, sharding_id: int, shards: Sequence[int]) -> None:
         """Write a checkpoint, or a shard of it, in this thread."""
         has_changed = self._final is not None
         snapshot, part = self._image_to_write(step), self._part("end")

@@ -30,7 +30,7 @@ import torch
 from torch import Tensor
 
 from resilient.core import consistency
-from resilient.core.model import Cut, CutKind, Holding
+from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.page import Page
 from resilient.state import shard_checks as checks
@@ -133,7 +133,7 @@ class ShardedState(Protected):
         self,
         objects: Mapping[str, Any],
         *,
-        cut: Cut,
+        resume_point: ResumePoint,
         rank: int,
         world_size: int,
         generation: int = -1,
@@ -159,26 +159,26 @@ class ShardedState(Protected):
             param.grad = None
         checks.check_protectable(inventory)
         older = None
-        if cut.kind is CutKind.INITIAL:
+        if resume_point.kind is ResumeKind.INITIAL:
             tables = self._begin_sharded(inventory, group)
-        elif cut.kind is CutKind.MEMORY:
-            parts = self._parts_of(cut)
+        elif resume_point.kind is ResumeKind.MEMORY:
+            parts = self._parts_of(resume_point)
             older = parts.get(self._old_rank(parts))
-            tables = self._reshard(inventory, cut, parts, predecessor, group)
+            tables = self._reshard(inventory, resume_point, parts, predecessor, group)
         else:
-            tables = self._load_sharded(inventory, cut, group)
+            tables = self._load_sharded(inventory, resume_point, group)
         self._generation, self._big.votes = generation, False
         self._placement = placement = ShardPlacement.of(tables, self._mesh, rank, world_size)
-        self._enter_disk(cut, classes_of(layouts_of(tables), world_size))
+        self._enter_disk(resume_point, classes_of(layouts_of(tables), world_size))
         self._big.needs_peers = placement.num_shards > 1
         self._big.drop_undo()
         self._older = older
         self._param_names = {e.name: inventory.param_names(e) for e in inventory.optimizers}
         self._aliases = dict(inventory.aliases)
-        self._adopt(inventory, cut.step)
+        self._adopt(inventory, resume_point.step)
         self._begin_copies(generation, group)
         self._say_what_is_copied(inventory)
-        return cut.step
+        return resume_point.step
 
     def _begin_sharded(self, inventory: ProtectedObjects, group: Any) -> bytes:
         """Begin at step 0. All replicas take the values of the first one. Return the new sharding
@@ -201,7 +201,7 @@ class ShardedState(Protected):
     def _reshard(
         self,
         inventory: ProtectedObjects,
-        cut: Cut,
+        resume_point: ResumePoint,
         parts: Mapping[int, _HeldPart],
         predecessor: Page | None,
         group: Any,
@@ -219,14 +219,14 @@ class ShardedState(Protected):
         old = with_states(old, states)
         old_rank = self._old_rank(parts)
         rngs = {rank: held_part.part.rng for rank, held_part in parts.items() if held_part.part.rng}
-        if cut.kind is CutKind.DISK:
+        if resume_point.kind is ResumeKind.DISK:
             # The shards that this rank has read may belong to other ranks, but it gets the
             # generators of the rank with its own number.
-            rng = self._rng_on_disk(cut.step)
+            rng = self._rng_on_disk(resume_point.step)
             rngs.update({self._rank: rng} if rng else {})
             reports = self._tell(self._rank, parts, rngs, group)
         else:
-            kept = None if predecessor is None else predecessor.kept(cut.step)
+            kept = None if predecessor is None else predecessor.kept(resume_point.step)
             if old_rank < 0 and kept:
                 rngs.setdefault(self._rank, kept)
             reports = self._tell(old_rank, parts, rngs, group)
@@ -244,8 +244,10 @@ class ShardedState(Protected):
         state = checks.state_of(inventory, with_optimizers=True)
         moved = reshard(old, held, state, group, node=self._node, progress=self._progress)
         self._share_small(inventory, any_part, reports, group)
-        self._certify(inventory, layouts_of(moved.tables), checks.slots_in(old), cut.step, group)
-        self._take_rng(cut.step, reports)
+        self._certify(
+            inventory, layouts_of(moved.tables), checks.slots_in(old), resume_point.step, group
+        )
+        self._take_rng(resume_point.step, reports)
         return moved.tables
 
     def _tell(
@@ -257,21 +259,24 @@ class ShardedState(Protected):
         reports = gather(msgspec.msgpack.encode(report), group)
         return [msgspec.msgpack.decode(data, type=_RankReport) for data in reports]
 
-    def _parts_of(self, cut: Cut) -> dict[int, _HeldPart]:
+    def _parts_of(self, resume_point: ResumePoint) -> dict[int, _HeldPart]:
         """Return the parts of the resume point that this process has, by the rank that they belong
         to."""
         found: dict[int, _HeldPart] = {}
         for copy in self._kept:
-            if (copy.lying.name, copy.step) == (cut.tables, cut.step):
+            if (copy.lying.name, copy.step) == (resume_point.sharding_id, resume_point.step):
                 part = copy.part()
                 found[copy.lying.rank] = _HeldPart(copy.lying, copy.step, copy.generation, part)
         older = self._older
-        if older is not None and (older.lying.name, older.step) == (cut.tables, cut.step):
+        if older is not None and (older.lying.name, older.step) == (
+            resume_point.sharding_id,
+            resume_point.step,
+        ):
             found[older.lying.rank] = older
-        placement, big = self._placement, self._held(cut.step)
-        if placement is not None and placement.name == cut.tables and big is not None:
-            part = self._share_of(cut.step)
-            found[placement.rank] = _HeldPart(placement, cut.step, big.generation, part)
+        placement, big = self._placement, self._held(resume_point.step)
+        if placement is not None and placement.name == resume_point.sharding_id and big is not None:
+            part = self._share_of(resume_point.step)
+            found[placement.rank] = _HeldPart(placement, resume_point.step, big.generation, part)
         return found
 
     def _old_rank(self, parts: Mapping[int, _HeldPart]) -> int:
@@ -513,21 +518,21 @@ class ShardedState(Protected):
             copies.begin(live.step, self._share_of(live.step))
             copies.fence()  # the script may change parameters before the first optimizer step
 
-    def holdings(self) -> tuple[Holding, ...]:
+    def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, including those that belong to other ranks.
         This ends the entry."""
-        found = list(super().holdings())
+        found = list(super().state_copies())
         if self._copies is not None:
             self._interval = self._copies.interval
             self._kept = [*self._copies.held(), *self._kept]
         if self._older is not None:
-            found.append(_holding_of(self._older, "undo"))
-        found += [_holding_of(copy, "copy") for copy in self._kept]
+            found.append(_state_copy_of(self._older, "undo"))
+        found += [_state_copy_of(copy, "copy") for copy in self._kept]
         return tuple(dict.fromkeys(found))
 
     # ------------------------------------------------------------ the disk
 
-    def _enter_disk(self, cut: Cut, classes: list[int]) -> None:
+    def _enter_disk(self, resume_point: ResumePoint, classes: list[int]) -> None:
         """Prepare to write checkpoints in this generation.
 
         Args:
@@ -540,12 +545,14 @@ class ShardedState(Protected):
             self._checkpoints.enter()
         if directory is None:
             return
-        if cut.kind is CutKind.MEMORY:
-            disk_module().forget_rng(directory, self._rank, cut.step)
+        if resume_point.kind is ResumeKind.MEMORY:
+            disk_module().forget_rng(directory, self._rank, resume_point.step)
         else:
             self._clear_pending()
 
-    def _load_sharded(self, inventory: ProtectedObjects, cut: Cut, group: Any) -> bytes:
+    def _load_sharded(
+        self, inventory: ProtectedObjects, resume_point: ResumePoint, group: Any
+    ) -> bytes:
         """Restore the resume point from disk. The ranks divide the shards of the checkpoint among
         each other, and each rank reads some of them.
 
@@ -554,33 +561,33 @@ class ShardedState(Protected):
         """
         disk, directory = disk_module(), self.checkpoint_directory
         if directory is None:
-            raise CheckpointMissing("there is no checkpoint directory", step=cut.step)
+            raise CheckpointMissing("there is no checkpoint directory", step=resume_point.step)
         self._big.drop()
         self._older = self._placement = None
         self._kept = []
-        node, num_shards = disk.load_lying(directory, cut.step)
+        node, num_shards = disk.load_lying(directory, resume_point.step)
         if node is None:
             raise ConfigError(
-                f"the checkpoint of step {cut.step} was written by a job without parallel=: leave "
-                "parallel= out, or choose another --checkpoint-dir"
+                f"the checkpoint of step {resume_point.step} was written by a job without "
+                "parallel=: leave parallel= out, or choose another --checkpoint-dir"
             )
-        old = read_lying(node, cut.step)
+        old = read_lying(node, resume_point.step)
         try:
             classes = classes_of(layouts_of(old.tables), size_of(old.mesh))
         except (msgspec.MsgspecError, LookupError) as error:
             raise CheckpointCorrupt(
-                f"the sharding metadata cannot be read: {error}", step=cut.step
+                f"the sharding metadata cannot be read: {error}", step=resume_point.step
             ) from None
         parts = {}
         for shard in range(num_shards):
             rank = classes.index(shard) if shard in classes else shard
             if rank % self._world_size == self._rank:
-                snapshot, _ = disk.load(directory, cut.step, rank, shard, num_shards)
+                snapshot, _ = disk.load(directory, resume_point.step, rank, shard, num_shards)
                 parts[rank] = _HeldPart(
-                    replace(old, rank=rank, shard=shard), cut.step, -1, part_of(snapshot)
+                    replace(old, rank=rank, shard=shard), resume_point.step, -1, part_of(snapshot)
                 )
                 self._progress()
-        return self._reshard(inventory, cut, parts, None, group)
+        return self._reshard(inventory, resume_point, parts, None, group)
 
     def _image_to_write(self, step: int) -> StateSnapshot:
         assert self._placement is not None
@@ -590,10 +597,10 @@ class ShardedState(Protected):
         assert self._placement is not None
         return disk_module().ShardLabel(self._placement.shard, self._placement.num_shards, attempt)
 
-    def _finish(self, checkpoints: Any, step: int, tables: int, shards: Sequence[int]) -> None:
+    def _finish(self, checkpoints: Any, step: int, sharding_id: int, shards: Sequence[int]) -> None:
         """Write shards that this process has, also those of other ranks. Shard 0 comes last,
         because whoever writes it waits for all others."""
-        found = self._parts_of(Cut(CutKind.MEMORY, step, tables=tables))
+        found = self._parts_of(ResumePoint(ResumeKind.MEMORY, step, sharding_id=sharding_id))
         by_shard = {held_part.lying.shard: held_part for held_part in found.values()}
         for shard in sorted(shards, reverse=True):
             if shard not in by_shard:
@@ -609,13 +616,13 @@ class ShardedState(Protected):
 
     # ------------------------------------------------------------ sending parts of idle processes
 
-    def give(self, cut: Cut, put: Callable[[Tensor], object]) -> None:
+    def give(self, resume_point: ResumePoint, put: Callable[[Tensor], object]) -> None:
         """Send all parts of the resume point that this process has to another process.
 
         Args:
             put: sends a tensor to this process.
         """
-        parts = self._parts_of(cut)
+        parts = self._parts_of(resume_point)
         put(torch.tensor([len(parts)]))
         for held in parts.values():
             placement, stored = held.lying, Stored()
@@ -624,7 +631,10 @@ class ShardedState(Protected):
             head = encode([placement.tables, placement.name, *place, held.generation])
             put(torch.tensor([len(head)]))
             put(torch.frombuffer(bytearray(head), dtype=torch.uint8))
-            send_copy(Copy(placement, cut.step, held.generation, stored, small_of(held.part)), put)
+            send_copy(
+                Copy(placement, resume_point.step, held.generation, stored, small_of(held.part)),
+                put,
+            )
 
     def take(self, get: Callable[[Tensor], object]) -> None:
         """Receive the parts that another process sends with `give`, and keep them.
@@ -657,28 +667,28 @@ class ShardedState(Protected):
             self._copies.leave()
             self._copies = None
 
-    def _holding(self, big: Any, source: str) -> Holding:
+    def _state_copy(self, big: Any, source: str) -> StateCopy:
         placement = self._placement
         assert placement is not None
-        return Holding(
+        return StateCopy(
             big.step,
             source,
             big.generation,
             placement.shard,
             placement.num_shards,
-            tables=placement.name,
+            sharding_id=placement.name,
         )
 
 
-def _holding_of(held: _HeldPart | Copy, source: str) -> Holding:
+def _state_copy_of(held: _HeldPart | Copy, source: str) -> StateCopy:
     placement = held.lying
-    return Holding(
+    return StateCopy(
         held.step,
         source,
         held.generation,
         placement.shard,
         placement.num_shards,
-        tables=placement.name,
+        sharding_id=placement.name,
     )
 
 

@@ -554,7 +554,7 @@ class ShardPlacement:
 
     Attributes:
         tables: the tables of all ranks; see `exchange`.
-        name: a number that identifies the tables; see `Holding.tables`.
+        name: a number that identifies the tables; see `StateCopy.sharding_id`.
         rank: the rank in this generation.
         shard, num_shards: the part of the state that the rank has. Replicas have the same shard.
     """

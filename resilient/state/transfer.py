@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from resilient.core.model import Cut, CutKind
+from resilient.core.model import ResumeKind, ResumePoint
 from resilient.errors import CheckpointCorrupt
 from resilient.state.encoding import decode, encode
 from resilient.state.snapshot import SECTIONS, StateSnapshot
@@ -31,16 +31,16 @@ Memory = Callable[[str, str, torch.dtype, Sequence[int], str], Tensor]
 """A function (section, key, dtype, shape, device type) that returns the tensor to receive into."""
 
 
-def receivers_of(cut: Cut, rank: int, world_size: int) -> list[int]:
+def receivers_of(resume_point: ResumePoint, rank: int, world_size: int) -> list[int]:
     """Return the ranks to which this rank sends the state.
 
-    The receivers are numbered in ascending order, and receiver i gets the state from `holders[i %
-    len(holders)]`.
+    The receivers are numbered in ascending order, and receiver i gets the state from
+    `source_ranks[i % len(holders)]`.
     """
-    if cut.kind is not CutKind.MEMORY or rank not in cut.holders:
+    if resume_point.kind is not ResumeKind.MEMORY or rank not in resume_point.source_ranks:
         return []
-    receivers = [other for other in range(world_size) if other not in cut.holders]
-    mine, step = cut.holders.index(rank), len(cut.holders)
+    receivers = [other for other in range(world_size) if other not in resume_point.source_ranks]
+    mine, step = resume_point.source_ranks.index(rank), len(resume_point.source_ranks)
     return receivers[mine::step]
 
 

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import torch
 
 from resilient import wire
-from resilient.core.model import Cut
+from resilient.core.model import ResumePoint
 from resilient.core.parallel import Parallel
 from resilient.page import Page
 from resilient.state.fingerprint import Recorder
@@ -80,8 +80,8 @@ class Entry:
     """A call of the train function, in one generation.
 
     Attributes:
-        cut: the resume point: the step from which the training continues, and the ranks that have
-            the state of this step.
+        resume_point: the resume point: the step from which the training continues, and the ranks
+            that have the state of this step.
         predecessor: the page of the process that had this rank before. It has the rank's own
             random number generators.
         mesh: the sizes of the axes (pp, dp, tp), if the train function needs a mesh.
@@ -91,7 +91,7 @@ class Entry:
     rank: int
     local_rank: int
     world_size: int
-    cut: Cut
+    resume_point: ResumePoint
     predecessor: Page | None = None
     mesh: tuple[int, int, int] | None = None
 

@@ -116,7 +116,7 @@ class Gradients:
             if self._exact:
                 check_arithmetic(group, entry.rank, self._device)
         exchange = self._exchanges.add(module, on_last_bucket)
-        if isinstance(exchange, ExactExchange) and 0 in (entry.generation, entry.cut.step):
+        if isinstance(exchange, ExactExchange) and 0 in (entry.generation, entry.resume_point.step):
             self._self_checks.append(SelfCheck(exchange, self._device))
 
     def _add_to_mesh(

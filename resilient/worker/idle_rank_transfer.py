@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from resilient.core.model import Cut
+from resilient.core.model import ResumePoint
 from resilient.state.sharded import ShardedState
 
 _TIMEOUT = timedelta(minutes=30)
@@ -45,15 +45,15 @@ class _Pair:
         self._group.recv([data], self._other, self._tag).wait()
 
 
-def give(store: dist.Store, donor: int, cut: Cut, state: ShardedState) -> None:
+def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: ShardedState) -> None:
     """Send the state of this donor. Return when the receiver has everything.
 
     Args:
         donor: number of this donor in this generation.
-        cut: the resume point of the generation.
+        resume_point: the resume point of the generation.
     """
     pair = _Pair(store, donor, 0)
-    state.give(cut, pair.put)
+    state.give(resume_point, pair.put)
     pair.get(torch.zeros(1, dtype=torch.uint8))
 
 

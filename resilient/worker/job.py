@@ -109,7 +109,7 @@ class Job:
         self._data_mesh: DeviceMesh | None = None
         self._sizes = entry.mesh
         self._clock = StepClock(context.page, device)
-        self._rebalance_due = entry.cut.step + NUM_STEPS + 1
+        self._rebalance_due = entry.resume_point.step + NUM_STEPS + 1
         self._gradients = Gradients(
             entry, device, exact=context.exact, parallel=context.parallel, clock=self._clock
         )
@@ -151,7 +151,7 @@ class Job:
             self._follow_loop(sys._getframe(1))
         if self._restored or self._has_ended:
             return self._context.step
-        return self._entry.cut.step
+        return self._entry.resume_point.step
 
     def _follow_loop(self, frame: FrameType) -> None:
         """Keep the local variables of a training loop that reads `job.step` and has no loader.
@@ -385,7 +385,7 @@ class Job:
             epochs=self._sections.epochs,
             first_world_size=self._context.first_world_size,
             checkpoint_directory=(
-                checkpoints.directory if checkpoints and self._entry.cut.step else None
+                checkpoints.directory if checkpoints and self._entry.resume_point.step else None
             ),
             job_hooks=hooks,
             rank=self.rank,
@@ -706,7 +706,7 @@ class Job:
             )
         return protected.protect(
             objects,
-            cut=entry.cut,
+            resume_point=entry.resume_point,
             rank=entry.rank,
             world_size=entry.world_size,
             generation=entry.generation,

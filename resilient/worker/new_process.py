@@ -82,7 +82,7 @@ def start_again(
     page_fd = -1 if predecessor is None else predecessor.fd
     meta: list[Any] = [wire.encode(order), page_fd, context.step, context.first_random_state]
     try:
-        held, tensors = context.protected.take_out(order.cut.step)
+        held, tensors = context.protected.take_out(order.resume_point.step)
         data = torch.frombuffer(bytearray(encode([*meta, held])), dtype=torch.uint8)
         torch.save({_META: data, **tensors}, path)
     except Exception as error:

@@ -16,7 +16,7 @@ from typing import Any
 import torch.distributed as dist
 
 from resilient.core.batches import stream_seed
-from resilient.core.model import CutKind
+from resilient.core.model import ResumeKind
 from resilient.errors import ConfigError
 from resilient.page import Activity, Page
 from resilient.state.gather import gather_words
@@ -88,11 +88,11 @@ class Sections:
         All ranks call this method before the state is restored, because it uses collectives.
         """
         context, entry = self._context, self._entry
-        was_interrupted, context.cut_section = context.cut_section == entry.cut.step, -1
-        if entry.cut.kind is not CutKind.MEMORY or not self._has_peers:
+        was_interrupted, context.cut_section = context.cut_section == entry.resume_point.step, -1
+        if entry.resume_point.kind is not ResumeKind.MEMORY or not self._has_peers:
             return
-        step = entry.cut.step
-        if entry.rank in entry.cut.holders:
+        step = entry.resume_point.step
+        if entry.rank in entry.resume_point.source_ranks:
             number = context.protected.num_sections(step)
         else:  # the process with this rank may have died in a section that the others have ended
             page = entry.predecessor or context.page
@@ -113,7 +113,7 @@ class Sections:
         runs_again = {task.name for task in self.recurring.tasks}
         return (
             seen.activity is Activity.SECTION
-            and seen.step == self._entry.cut.step
+            and seen.step == self._entry.resume_point.step
             and seen.section not in runs_again
             and not seen.section.startswith(AFTER_EPOCH)
         )

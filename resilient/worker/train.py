@@ -28,7 +28,7 @@ from typing import Any, NoReturn, TypeVar, overload
 
 from resilient import wire
 from resilient.core.layout import MeshLayout, choose
-from resilient.core.model import INTERRUPTED, Cut, CutKind, ErrorInfo, Harm
+from resilient.core.model import INTERRUPTED, ErrorInfo, Harm, ResumeKind, ResumePoint
 from resilient.core.parallel import Parallel
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
 from resilient.imports import import_all
@@ -332,7 +332,7 @@ def _run_alone(
         groups.join_from_environment(device)
     elif init_process_group:
         groups.join_alone(device)
-    entry = Entry(0, rank, local_rank, world_size, Cut(CutKind.INITIAL, 0), mesh=mesh)
+    entry = Entry(0, rank, local_rank, world_size, ResumePoint(ResumeKind.INITIAL, 0), mesh=mesh)
     job = Job(context, entry, device)
     try:
         call(job)
@@ -544,7 +544,7 @@ class _Worker:
             start.rank,
             start.local_rank,
             start.world_size,
-            start.cut,
+            start.resume_point,
             predecessor,
             start.mesh,
         )
@@ -573,7 +573,7 @@ class _Worker:
         try:
             check()
             store = groups.connect(order.store_host, order.store_port, check)
-            idle_rank_transfer.give(store, order.donor, order.cut, self._sharded)
+            idle_rank_transfer.give(store, order.donor, order.resume_point, self._sharded)
         except (RuntimeError, Interrupted, ResilientError) as error:
             if not link.is_aborted(order.generation):
                 say(f"this idle process could not send its part of the state to a rank: {error}")
@@ -588,7 +588,7 @@ class _Worker:
             context.first_random_state = context.random_state.read()
         else:  # the function may draw random numbers before `job.protect`
             context.random_state.write(context.first_random_state)
-        if start.cut.kind in (CutKind.MEMORY, CutKind.DISK):
+        if start.resume_point.kind in (ResumeKind.MEMORY, ResumeKind.DISK):
             return
         context.builds.drop()
         context.step = 0
@@ -623,13 +623,13 @@ class _Worker:
         if harm in (Harm.CONTEXT, Harm.HARDWARE):
             self._end_process(start, failure.describe(error, harm), error)
         is_interrupted = job is not None and job._save_interrupted_step()
-        holdings = context.protected.holdings()
+        state_copies = context.protected.state_copies()
         if is_interrupted:
-            holdings = (replace(holdings[0], source=INTERRUPTED), *holdings[1:])
+            state_copies = (replace(state_copies[0], source=INTERRUPTED), *state_copies[1:])
         context.drills.reached("stopping", context.step)
         if link.is_aborted(start.generation):
             report: wire.Message = wire.LeftAfterAbort(
-                start.generation, context.step, holdings, self._persisted_step()
+                start.generation, context.step, state_copies, self._persisted_step()
             )
         else:
             failure.strip_own_frames(error)
@@ -649,7 +649,7 @@ class _Worker:
                     reentered=reentered and not in_collective,
                 ),
                 in_collective,
-                holdings,
+                state_copies,
                 self._persisted_step(),
             )
         link.send(report)
@@ -704,10 +704,10 @@ class _Worker:
         # data from this process.
         link.leave()
         job._close()
-        holdings = context.protected.holdings()
+        state_copies = context.protected.state_copies()
         persisted = self._persisted_step()
         link.page.act(Activity.FINISHED)
-        link.send(wire.Finished(start.generation, context.step, holdings, persisted))
+        link.send(wire.Finished(start.generation, context.step, state_copies, persisted))
 
     # ------------------------------------------------------------ checkpoints on disk
 
@@ -768,7 +768,7 @@ class _Worker:
                 order.step,
                 checkpoints.directory,
                 True,
-                order.tables,
+                order.sharding_id,
                 order.shards,
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from resilient.core import events as ev
 from resilient.core import leader as ld
 from resilient.core import log as ch
-from resilient.core.model import Config, Holding, Phase, State
+from resilient.core.model import Config, Phase, State, StateCopy
 from tests.core.scenario import parse_report, parse_worker, show_effect
 
 CONFIG = Config(min_nodes=1, max_nodes=2, num_spares=0)
@@ -184,8 +184,10 @@ class Job:
     ) -> ch.Reported:
         """Not fed: it came out of its generation."""
         worker = parse_worker(word)
-        holdings = () if dirty else (Holding(step),)
-        return self.reported(worker.node, ev.WorkerInterrupted(worker, generation, step, holdings))
+        state_copies = () if dirty else (StateCopy(step),)
+        return self.reported(
+            worker.node, ev.WorkerInterrupted(worker, generation, step, state_copies)
+        )
 
 
 def training(config: Config = CONFIG, num_nodes: int = 2) -> Job:

@@ -50,15 +50,15 @@ from resilient.core import coordinator
 from resilient.core import events as ev
 from resilient.core.model import (
     Config,
-    Cut,
     ErrorInfo,
     Fault,
     Harm,
-    Holding,
     Phase,
     RankStack,
+    ResumePoint,
     Slot,
     State,
+    StateCopy,
     Status,
     Worker,
     WorkerReport,
@@ -83,11 +83,23 @@ def show_slot(slot: Slot) -> str:
     return f"{slot.node}/{slot.local_rank}"
 
 
-def show_cut(cut: Cut) -> str:
-    holders = f" from {','.join(map(str, cut.holders))}" if cut.holders else ""
-    rollers = f" rolled by {','.join(map(str, cut.rollers))}" if cut.rollers else ""
-    lost = f" lost {','.join(map(str, cut.lost))}/{cut.num_shards}" if cut.lost else ""
-    return f"{cut.kind.value} {cut.step}{holders}{rollers}{lost}"
+def show_resume_point(resume_point: ResumePoint) -> str:
+    source_ranks = (
+        f" from {','.join(map(str, resume_point.source_ranks))}"
+        if resume_point.source_ranks
+        else ""
+    )
+    replay_ranks = (
+        f" rolled by {','.join(map(str, resume_point.replay_ranks))}"
+        if resume_point.replay_ranks
+        else ""
+    )
+    lost = (
+        f" lost {','.join(map(str, resume_point.lost))}/{resume_point.num_shards}"
+        if resume_point.lost
+        else ""
+    )
+    return f"{resume_point.kind.value} {resume_point.step}{source_ranks}{replay_ranks}{lost}"
 
 
 def show_fault(fault: Fault | None) -> str:
@@ -109,7 +121,7 @@ def show_effect(effect: ev.Effect) -> str:
             )
         case ev.PublishPlan(plan):
             ranks = " ".join(f"{m.rank}={show_worker(m.worker)}" for m in plan.members)
-            return f"publish {plan.generation}: {ranks}; {show_cut(plan.cut)}"
+            return f"publish {plan.generation}: {ranks}; {show_resume_point(plan.resume_point)}"
         case ev.StartGeneration(plan):
             return f"start-generation {plan.generation}"
         case ev.AbortGeneration(generation, workers, _):
@@ -176,10 +188,10 @@ def _generation(line: Line, state: State) -> int:
     return line.number("gen", current)
 
 
-def parse_holding(source: str, word: str) -> Holding:
+def parse_state_copy(source: str, word: str) -> StateCopy:
     """STEP or STEP@GENERATION."""
     step, _, generation = word.partition("@")
-    return Holding(int(step), source, int(generation or -1))
+    return StateCopy(int(step), source, int(generation or -1))
 
 
 def parse_report(word: str) -> WorkerReport:
@@ -189,32 +201,32 @@ def parse_report(word: str) -> WorkerReport:
     worker = parse_worker(name)
     slot = Slot(worker.node, int(local_rank)) if local_rank else None
     numbers = {"g": -1, "s": 0}
-    holdings = []
+    state_copies = []
     for part in parts:
         match = re.fullmatch(r"(g|s|live|undo)(\d+(?:@\d+)?)", part)
         assert match, part
         if match[1] in numbers:
             numbers[match[1]] = int(match[2])
         else:
-            holdings.append(parse_holding(match[1], match[2]))
-    held = tuple(holding.of(numbers["g"]) for holding in holdings)
+            state_copies.append(parse_state_copy(match[1], match[2]))
+    held = tuple(state_copy.of(numbers["g"]) for state_copy in state_copies)
     return WorkerReport(worker, Status(status), slot, numbers["g"], numbers["s"], held)
 
 
-def _holdings(line: Line, step: int) -> tuple[Holding, ...]:
+def _state_copies(line: Line, step: int) -> tuple[StateCopy, ...]:
     """The state of that step, unless the line says otherwise."""
     shard, _, num_shards = line.options.get("shard", "0/1").partition("/")
     part = {"shard": int(shard), "num_shards": int(num_shards), "ready": "ready" in line.words}
-    return tuple(replace(holding, **part) for holding in _copies(line, step))
+    return tuple(replace(state_copy, **part) for state_copy in _copies(line, step))
 
 
-def _copies(line: Line, step: int) -> tuple[Holding, ...]:
+def _copies(line: Line, step: int) -> tuple[StateCopy, ...]:
     said = [source for source in ("live", "undo") if source in line.options]
     if said:
-        return tuple(parse_holding(source, line.options[source]) for source in said)
+        return tuple(parse_state_copy(source, line.options[source]) for source in said)
     if "none" in line.words or "dirty" in line.words:
         return ()
-    return (Holding(step, "live"),)
+    return (StateCopy(step, "live"),)
 
 
 def _error(line: Line) -> ErrorInfo:
@@ -234,7 +246,7 @@ def _leaving(cls: type[Any]) -> Callable[[Line, State], ev.Event]:
             worker=line.worker(),
             generation=_generation(line, state),
             step=step,
-            holdings=_holdings(line, step),
+            state_copies=_state_copies(line, step),
             persisted_step=line.number("persisted"),
             **more,
         )
@@ -285,7 +297,7 @@ def _node(line: Line, state: State) -> ev.Event:
 
 def _in_memory(line: Line, state: State) -> ev.Event:
     found = (word.partition("@") for word in line.words[1:])
-    held = (Holding(int(step), "memory", int(generation or 0)) for step, _, generation in found)
+    held = (StateCopy(int(step), "memory", int(generation or 0)) for step, _, generation in found)
     return ev.CheckpointsInMemory(line.words[0], tuple(held))
 
 
@@ -424,7 +436,11 @@ class Scenario:
             worker = plan.members[rank].worker
             if worker.node in nodes:
                 told = ev.WorkerInterrupted(
-                    worker, plan.generation, step, _holdings(line, step), line.number("persisted")
+                    worker,
+                    plan.generation,
+                    step,
+                    _state_copies(line, step),
+                    line.number("persisted"),
                 )
                 effects += self.feed(told)
         return effects

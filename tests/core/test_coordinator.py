@@ -9,21 +9,21 @@ from typing import Any
 
 import pytest
 
-from resilient.core import coordinator, cut, policy
+from resilient.core import coordinator, policy, resume_point
 from resilient.core import events as ev
 from resilient.core.model import (
     Config,
-    Cut,
-    CutKind,
     ErrorInfo,
     Fault,
     FaultKind,
-    Holding,
     Outcome,
     Phase,
     RankStack,
+    ResumeKind,
+    ResumePoint,
     Slot,
     State,
+    StateCopy,
     Worker,
 )
 from resilient.core.ranks import bit
@@ -37,7 +37,7 @@ FORBIDDEN = {
 }  # fmt: skip
 W0, W1, W2 = (Worker("n0", number) for number in range(3))
 ERROR = ErrorInfo("builtins.ValueError", "train.py:7")
-LIVE = (Holding(5, "live"),)
+LIVE = (StateCopy(5, "live"),)
 
 
 @pytest.mark.parametrize("path", sorted(CORE.glob("*.py")), ids=lambda path: path.stem)
@@ -194,31 +194,33 @@ def test_root_cause(faults: list[Fault], expected: int | None) -> None:
 @pytest.mark.parametrize(
     ("held", "committed", "persisted", "expected"),
     [
-        ({}, 0, None, Cut(CutKind.INITIAL, 0)),
+        ({}, 0, None, ResumePoint(ResumeKind.INITIAL, 0)),
         ({}, 7, None, None),
-        ({}, 7, 4, Cut(CutKind.DISK, 4)),
-        ({0: [7], 1: [7]}, 7, None, Cut(CutKind.MEMORY, 7, (0, 1))),
-        ({0: [7], 1: [8]}, 8, None, Cut(CutKind.MEMORY, 8, (1,))),
-        ({0: [7], 1: [6, 7], 2: [6]}, 8, 5, Cut(CutKind.MEMORY, 7, (0, 1))),
-        ({0: [4]}, 7, 4, Cut(CutKind.MEMORY, 4, (0,))),
-        ({0: [3]}, 7, 4, Cut(CutKind.DISK, 4)),
-        ({0: [0], 1: [0]}, 0, None, Cut(CutKind.MEMORY, 0, (0, 1))),
+        ({}, 7, 4, ResumePoint(ResumeKind.DISK, 4)),
+        ({0: [7], 1: [7]}, 7, None, ResumePoint(ResumeKind.MEMORY, 7, (0, 1))),
+        ({0: [7], 1: [8]}, 8, None, ResumePoint(ResumeKind.MEMORY, 8, (1,))),
+        ({0: [7], 1: [6, 7], 2: [6]}, 8, 5, ResumePoint(ResumeKind.MEMORY, 7, (0, 1))),
+        ({0: [4]}, 7, 4, ResumePoint(ResumeKind.MEMORY, 4, (0,))),
+        ({0: [3]}, 7, 4, ResumePoint(ResumeKind.DISK, 4)),
+        ({0: [0], 1: [0]}, 0, None, ResumePoint(ResumeKind.MEMORY, 0, (0, 1))),
     ],
 )
-def test_the_cut(
-    held: dict[int, list[int]], committed: int, persisted: int | None, expected: Cut | None
+def test_the_resume_point(
+    held: dict[int, list[int]], committed: int, persisted: int | None, expected: ResumePoint | None
 ) -> None:
-    groups = [(bit(rank), tuple(map(Holding, steps))) for rank, steps in held.items()]
-    found = cut.newest_cut(groups, committed_step=committed, persisted_step=persisted)
+    groups = [(bit(rank), tuple(map(StateCopy, steps))) for rank, steps in held.items()]
+    found = resume_point.newest_resume_point(
+        groups, committed_step=committed, persisted_step=persisted
+    )
     assert found == expected
 
 
-def test_receivers_are_spread_over_the_holders() -> None:
-    memory = Cut(CutKind.MEMORY, 5, (1, 3))
-    sources = [cut.source_of(memory, rank, 6) for rank in range(6)]
+def test_receivers_are_spread_over_the_sources() -> None:
+    memory = ResumePoint(ResumeKind.MEMORY, 5, (1, 3))
+    sources = [resume_point.source_of(memory, rank, 6) for rank in range(6)]
     assert sources == [1, None, 3, None, 1, 3]
     with pytest.raises(ValueError):
-        cut.source_of(Cut(CutKind.DISK, 5), 0, 2)
+        resume_point.source_of(ResumePoint(ResumeKind.DISK, 5), 0, 2)
 
 
 # ---------------------------------------------------------------- configuration
@@ -269,7 +271,7 @@ def test_the_first_world_size_stays_in_every_plan() -> None:
         decision = coordinator.step(state, event, float(now_s))
         state = decision.state
         plans += [e.plan for e in decision.effects if isinstance(e, ev.PublishPlan)]
-    assert [(p.world_size, p.first_world_size, p.cut.kind) for p in plans] == [
-        (3, 3, CutKind.INITIAL),
-        (2, 3, CutKind.INITIAL),
+    assert [(p.world_size, p.first_world_size, p.resume_point.kind) for p in plans] == [
+        (3, 3, ResumeKind.INITIAL),
+        (2, 3, ResumeKind.INITIAL),
     ]

@@ -12,18 +12,18 @@ from resilient.core import events as ev
 from resilient.core import leader as ld
 from resilient.core import log as ch
 from resilient.core.model import (
-    Cut,
-    CutKind,
     Fault,
     FaultKind,
-    Holding,
     Member,
     Outcome,
     Phase,
     Plan,
+    ResumeKind,
+    ResumePoint,
     Roster,
     Slot,
     State,
+    StateCopy,
     Worker,
     WorkerState,
 )
@@ -163,7 +163,9 @@ def test_a_node_that_went_and_came_while_nobody_led() -> None:
 def test_a_node_that_only_the_last_leader_took_for_lost_comes_in_again() -> None:
     """It read nothing for a while, and never lost its lease: its incarnation is the old one."""
     archive = State(CONFIG, nodes={"n0": 1}, incarnations={"n0": 2, "n1": 1}, decorated=True)
-    plan = Plan(2, (Member(0, Slot("n0", 0), Worker("n0", 0)),), ("h", 1), Cut(CutKind.DISK, 45))
+    plan = Plan(
+        2, (Member(0, Slot("n0", 0), Worker("n0", 0)),), ("h", 1), ResumePoint(ResumeKind.DISK, 45)
+    )
     back = ev.NodeJoined("n1", 1, 1, (parse_report("w1@n1/0:ready:g0:s41:live41"),))
     resumed = failover.resume(CONFIG, ch.Published(plan, archive=archive), [back], [], 0.0)
     assert resumed.events[0] == back
@@ -176,7 +178,7 @@ def test_who_holds_the_state_is_known_before_ranks_are_lost() -> None:
         Member(0, Slot("n0", 0), Worker("n0", 0)),
         Member(1, Slot("n2", 0), Worker("n2", 2)),
     )
-    plan = Plan(2, members, ("h", 1), Cut(CutKind.DISK, 45))
+    plan = Plan(2, members, ("h", 1), ResumePoint(ResumeKind.DISK, 45))
     empty = ev.NodeJoined("n0", 1, 5)
     standing_by = ev.NodeJoined("n1", 1, 1, (parse_report("w1@n1/0:ready:g2:s40:live40"),))
     newest = ev.NodeJoined("n2", 1, 6, (parse_report("w2@n2/0:ready:g2:s50:live50"),))
@@ -195,7 +197,12 @@ def test_a_node_that_was_away_may_still_come_with_the_state(is_dead: bool) -> No
         unreachable_nodes=frozenset({"n1"}),
         decorated=True,
     )
-    plan = Plan(2, (Member(0, Slot("n0", 0), Worker("n0", 0)),), ("h", 1), Cut(CutKind.MEMORY, 45))
+    plan = Plan(
+        2,
+        (Member(0, Slot("n0", 0), Worker("n0", 0)),),
+        ("h", 1),
+        ResumePoint(ResumeKind.MEMORY, 45),
+    )
     back = ev.NodeJoined("n0", 1, 3)
     dead = [("n1", 1)] if is_dead else []
     published = ch.Published(plan, archive=archive)
@@ -346,25 +353,27 @@ def test_a_copy_of_an_abandoned_branch_is_none_for_the_next_leader_either() -> N
     job.joined("n0", "w0/0:restored:g1:s45")
     job.joined("n1", "w1@n1/0:restored:g1:s45")
     job.joined("n2", "w2@n2/0:ready:g0:s41:live41:undo40")
-    held = job.core.extras[Worker("n2", 2)].holdings
-    assert held == (Holding(40, "undo", 0),)
+    held = job.core.extras[Worker("n2", 2)].state_copies
+    assert held == (StateCopy(40, "undo", 0),)
 
 
 def test_nor_is_one_on_a_node_that_the_last_plan_knew_already() -> None:
     standing = Worker("n0", 0)
-    plan = Plan(2, (Member(0, Slot("n1", 0), Worker("n1", 1)),), ("h", 1), Cut(CutKind.DISK, 45))
+    plan = Plan(
+        2, (Member(0, Slot("n1", 0), Worker("n1", 1)),), ("h", 1), ResumePoint(ResumeKind.DISK, 45)
+    )
     archive = State(
         CONFIG,
         nodes={"n0": 1, "n1": 1},
         incarnations={"n0": 3, "n1": 2},
-        cuts=((1, 40), (2, 45)),
+        resume_steps=((1, 40), (2, 45)),
     )
     inventories = [
         ev.NodeJoined("n0", 1, 3, (parse_report("w0/0:ready:g0:s41:live41:undo40"),)),
         ev.NodeJoined("n1", 1, 2, (parse_report("w1@n1/0:restored:g2:s50"),)),
     ]
     resumed = failover.resume(CONFIG, ch.Published(plan, archive=archive), inventories, [], 0.0)
-    assert resumed.state.extras[standing].holdings == (Holding(40, "undo", 0),)
+    assert resumed.state.extras[standing].state_copies == (StateCopy(40, "undo", 0),)
     assert resumed.events == ()
 
 
@@ -399,7 +408,7 @@ def test_an_outcome_that_workers_were_told_of_stands(
     job.orders.append(ch.Ordered(1, 99, (effect,), {}))
     for word in ("w0", "w1@n1"):
         worker = parse_worker(word)
-        told = ev.WorkerFinished(worker, 0, 50, (Holding(50),))
+        told = ev.WorkerFinished(worker, 0, 50, (StateCopy(50),))
         job.reports.append(job.reported(worker.node, told))
     job.elect("n1")
     job.joined("n0", "w0/0:finished:g0:s50:live50")
@@ -448,7 +457,11 @@ def test_an_archive_has_no_times_and_no_members() -> None:
         0,
         frozenset({"n2"}),
     )
-    assert archive.usual_step_s == 0.5 and archive.cuts == ((0, 0), (1, 40)) and archive.decorated
+    assert (
+        archive.usual_step_s == 0.5
+        and archive.resume_steps == ((0, 0), (1, 40))
+        and archive.decorated
+    )
     assert archive.losses == {"n2": 1} and archive.committed_step == 40
     assert archive.deaths == {Slot("n1", 0): 1}
 

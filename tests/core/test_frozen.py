@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 
 from resilient.core.frozen import replace
-from resilient.core.model import Config, Cut, CutKind, Member, Plan, Slot, State, Worker
+from resilient.core.model import Config, Member, Plan, ResumeKind, ResumePoint, Slot, State, Worker
 from resilient.core.parallel import Parallel
 from resilient.errors import ConfigError
 
@@ -29,7 +29,7 @@ def test_a_field_that_there_is_not_is_refused() -> None:
 def test_what_was_computed_from_the_old_fields_is_not_kept() -> None:
     first, second = Worker("n0", 0), Worker("n0", 1)
     members = (Member(0, Slot("n0", 0), first),)
-    plan = Plan(0, members, ("n0", 1), Cut(CutKind.INITIAL, 0))
+    plan = Plan(0, members, ("n0", 1), ResumePoint(ResumeKind.INITIAL, 0))
     assert plan.rank_of(first) == 0
     other = replace(plan, members=(Member(0, Slot("n0", 0), second),))
     assert (other.rank_of(first), other.rank_of(second)) == (None, 0)

@@ -159,7 +159,7 @@ def test_ranks_are_in_row_major_order():
         layout.coordinate(12)
 
 
-def test_a_dead_node_leaves_a_twin_of_each_shard():
+def test_a_dead_node_leaves_a_replica_of_each_shard():
     """Though a replica would fit on one node twice."""
     parallel = Parallel(pipeline=(2,), num_parts=2)
     layout = chosen(parallel, {"a": node(4), "b": node(2)})
@@ -190,14 +190,14 @@ def test_the_tensor_group_that_lost_the_fewest_stays():
     assert names(after.slots) == "b0 b1 b2 b3 a4 a2 a6 a7"
 
 
-def test_twins_part_by_an_idle_slot_and_whoever_came_makes_room():
+def test_replicas_part_by_an_idle_slot_and_whoever_came_makes_room():
     parallel = Parallel(pipeline=(2,), num_parts=2)
     last = MeshLayout(2, 2, 1, (Slot("c", 0), Slot("a", 0), Slot("b", 0), Slot("a", 1)))
     after = chosen(parallel, {"a": node(3), "b": node(2)}, last)
     assert (names(after.slots), names(after.idle)) == ("b1 a0 b0 a1", "a2")
 
 
-def test_twins_part_by_a_change_with_a_stage_that_can_spare_one():
+def test_replicas_part_by_a_change_with_a_stage_that_can_spare_one():
     """Stage 0 is a's alone; of the others only stage 2 has two of b."""
     places = ["a0", "a1", "a2", "a3", "a4", "b0", "c0", "b1", "b2"]
     last = MeshLayout(3, 3, 1, tuple(Slot(name, int(local)) for name, local in places))

@@ -9,7 +9,7 @@ import pytest
 from resilient.core import events as ev
 from resilient.core import leader as ld
 from resilient.core import log as ch
-from resilient.core.model import Config, Holding, Outcome, Phase, Plan, Slot, Status, Worker
+from resilient.core.model import Config, Outcome, Phase, Plan, Slot, StateCopy, Status, Worker
 from resilient.errors import ConfigError
 from tests.core.job import CONFIG, Job, show, training
 from tests.core.scenario import parse_worker
@@ -229,7 +229,7 @@ def test_what_many_say_alike_is_told_once_in_the_order_of_each() -> None:
     plan = job.core.plan
     assert plan is not None
     w = [member(plan, rank) for rank in range(5)]
-    out = [ev.WorkerInterrupted(worker, 0, 40, (Holding(40),)) for worker in w]
+    out = [ev.WorkerInterrupted(worker, 0, 40, (StateCopy(40),)) for worker in w]
     told = ld.merged([out[4], out[0], out[1], out[3]], plan)
     assert told == [ev.Alike(out[0], ((0, 1), (3, 4)))]
     other = replace(out[2], step=41)
@@ -237,7 +237,7 @@ def test_what_many_say_alike_is_told_once_in_the_order_of_each() -> None:
     steps = [ev.WorkerStepped(worker, 0, 40) for worker in w]
     told = ld.merged([steps[0], out[0], steps[1], out[1]], plan)
     assert told == [ev.Alike(steps[0], ((0, 1),)), ev.Alike(out[0], ((0, 1),))]
-    held = replace(out[1], holdings=(Holding(40, "undo"),))
+    held = replace(out[1], state_copies=(StateCopy(40, "undo"),))
     assert ld.merged([out[0], held], plan) == [out[0], held]
 
 

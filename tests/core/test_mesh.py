@@ -17,13 +17,13 @@ from resilient.core.log import Published
 from resilient.core.mesh import show
 from resilient.core.model import (
     Config,
-    Cut,
-    CutKind,
-    Holding,
     Outcome,
     Phase,
     Plan,
+    ResumeKind,
+    ResumePoint,
     Slot,
+    StateCopy,
     Worker,
     WorkerReport,
 )
@@ -32,7 +32,7 @@ from resilient.core.ranks import iterate
 from resilient.rendezvous import codec
 from tests.core.scenario import Scenario, show_effect, show_slot
 
-TABLES = 7
+SHARDING_ID = 7
 FREE = Parallel(tensor=(2, 1), pipeline=(2, 1), shard_data=True, num_parts=2)
 NO_SPARES = Config(num_spares=0, replace=False)
 
@@ -123,24 +123,28 @@ class World(Scenario):
         self.tell(ev.WorkerStepped(self.plan.members[0].worker, generation, step))
         assert self.state.phase is Phase.RUNNING
 
-    def own(self, rank: int, step: int) -> tuple[Holding, ...]:
+    def own(self, rank: int, step: int) -> tuple[StateCopy, ...]:
         """What a rank holds where the data axis is sharded, too."""
-        size, tables = self.plan.world_size, TABLES + self.plan.generation
-        return (Holding(step, "live", self.plan.generation, rank, size, tables=tables),)
+        size, sharding_id = self.plan.world_size, SHARDING_ID + self.plan.generation
+        return (StateCopy(step, "live", self.plan.generation, rank, size, sharding_id=sharding_id),)
 
-    def with_copy(self, rank: int, step: int) -> tuple[Holding, ...]:
+    def with_copy(self, rank: int, step: int) -> tuple[StateCopy, ...]:
         """And the copy of another rank's."""
         size = self.plan.world_size
         (other,) = self.own((rank + size // 2) % size, step)
         return (*self.own(rank, step), replace(other, source="copy"))
 
-    def replica(self, rank: int, step: int) -> tuple[Holding, ...]:
+    def replica(self, rank: int, step: int) -> tuple[StateCopy, ...]:
         """What it holds where the replicas have the same."""
         pp, dp, tp = self.plan.mesh or (1, 1, 1)
-        shard, tables = rank // (dp * tp) * tp + rank % tp, TABLES + self.plan.generation
-        return (Holding(step, "live", self.plan.generation, shard, pp * tp, tables=tables),)
+        shard, sharding_id = rank // (dp * tp) * tp + rank % tp, SHARDING_ID + self.plan.generation
+        return (
+            StateCopy(step, "live", self.plan.generation, shard, pp * tp, sharding_id=sharding_id),
+        )
 
-    def out(self, step: int, held: Callable[[int, int], tuple[Holding, ...]] | None = None) -> None:
+    def out(
+        self, step: int, held: Callable[[int, int], tuple[StateCopy, ...]] | None = None
+    ) -> None:
         """Whoever is inside comes out with what it holds (default: `replica`)."""
         plan, held = self.plan, held or self.replica
         for rank in iterate(self.state.roster.inside):
@@ -168,9 +172,9 @@ def test_from_eight_to_one() -> None:
         world.begin(10 * number + 1)
         world.die(*slots.split())
         world.out(10 * number + 1)
-        cut = world.plan.cut
-        assert (cut.step, cut.kind, cut.tables) == (
-            10 * number + 1, CutKind.MEMORY, TABLES + number,
+        resume_point = world.plan.resume_point
+        assert (resume_point.step, resume_point.kind, resume_point.sharding_id) == (
+            10 * number + 1, ResumeKind.MEMORY, SHARDING_ID + number,
         )  # fmt: skip
         seen.append((show(world.plan), world.slots, world.idle))
         assert world.plan.first_world_size == 2
@@ -194,7 +198,7 @@ def test_back_to_eight() -> None:
     assert show(world.plan) == "pp 1 x dp 2 x tp 2, 2 slots idle"
     assert world.idle == "d/0 d/1"
     waiting = {world.at("d/0"), world.at("d/1")}
-    assert world.plan.cut.holders == (0, 1, 2, 3)
+    assert world.plan.resume_point.source_ranks == (0, 1, 2, 3)
     world.begin(2)
     world.join("c")
     assert world.wake_s == world.config.grow_delay_s * 2
@@ -203,7 +207,9 @@ def test_back_to_eight() -> None:
     assert show(world.plan) == "pp 2 x dp 2 x tp 2"
     assert sorted(world.slots.split()) == sorted(first.split())
     assert waiting < {member.worker for member in world.plan.members}
-    assert world.plan.cut.step == 5 and world.plan.cut.tables == TABLES + 1
+    assert (
+        world.plan.resume_point.step == 5 and world.plan.resume_point.sharding_id == SHARDING_ID + 1
+    )
     world.begin(6)
     assert world.wake_s is None
 
@@ -228,8 +234,10 @@ def test_a_spare_keeps_the_mesh_and_the_places() -> None:
     world.die("b/0")
     world.out(1)
     assert (show(world.plan), world.slots) == ("pp 2 x dp 2 x tp 2", before)
-    assert world.plan.changes_since(Plan(0, members, ("h", 1), Cut(CutKind.INITIAL, 0))) == (4,)
-    assert world.plan.cut.holders == (0, 1, 2, 3, 5, 6, 7)
+    assert world.plan.changes_since(
+        Plan(0, members, ("h", 1), ResumePoint(ResumeKind.INITIAL, 0))
+    ) == (4,)
+    assert world.plan.resume_point.source_ranks == (0, 1, 2, 3, 5, 6, 7)
 
 
 def test_an_idle_slot_takes_over_where_nobody_has_to_be_waited_for() -> None:
@@ -276,10 +284,10 @@ def test_where_no_mesh_fits_the_job_waits_for_a_node() -> None:
     assert len(world.state.workers) == 2  # state is kept
     world.join("c")
     assert show(world.plan) == "pp 2 x dp 1 x tp 2" and world.slots == "a/0 a/1 c/0 c/1"
-    assert world.plan.cut.step == 1 and world.plan.cut.holders == (0, 1)
+    assert world.plan.resume_point.step == 1 and world.plan.resume_point.source_ranks == (0, 1)
 
 
-def copy(world: World, stage: int, rank: int) -> tuple[Holding, ...]:
+def copy(world: World, stage: int, rank: int) -> tuple[StateCopy, ...]:
     """Of a rank of another stage, in host memory."""
     (held,) = world.replica(stage * 2 + rank % 2, 1)
     return (replace(held, source="copy"),)
@@ -327,7 +335,7 @@ def test_a_copy_counts_as_what_it_is_a_copy_of() -> None:
     world.lose("b")
     world.out(1, lambda rank, step: world.replica(rank, step) + copy(world, 1, rank))
     assert show(world.plan) == "pp 1 x dp 1 x tp 2"
-    assert (world.plan.cut.step, world.plan.cut.holders) == (1, (0, 1))
+    assert (world.plan.resume_point.step, world.plan.resume_point.source_ranks) == (1, (0, 1))
 
 
 @pytest.mark.parametrize("may_grow", [False, True])
@@ -362,14 +370,14 @@ def test_who_has_no_place_gives_what_nobody_else_holds() -> None:
     assert show(plan) == "pp 1 x dp 2 x tp 2, 2 slots idle" and world.idle == "a/0 c/1"
     assert sorted(world.slots.split()) == ["b/0", "b/1", "d/0", "d/1"]
     assert plan.donors == ((world.at("a/0"), 0), (world.at("c/1"), 1))
-    assert (plan.cut.step, plan.cut.tables) == (1, TABLES)
-    assert plan.cut.holders == (0, 1, 2, 3)
+    assert (plan.resume_point.step, plan.resume_point.sharding_id) == (1, SHARDING_ID)
+    assert plan.resume_point.source_ranks == (0, 1, 2, 3)
     world.begin(2)
     assert world.state.phase is Phase.RUNNING
     # They hold it still, and are not asked for what is older than what the others have.
     world.die("b/1")
     world.out(2)
-    assert world.plan.cut.step == 2 and not world.plan.donors
+    assert world.plan.resume_point.step == 2 and not world.plan.donors
 
 
 @pytest.mark.parametrize("what", ["process", "node"])
@@ -393,12 +401,12 @@ def test_an_older_step_is_named_where_only_it_is_whole() -> None:
     world.begin(1)
     world.die("b/1")
 
-    def held(rank: int, step: int) -> tuple[Holding, ...]:
+    def held(rank: int, step: int) -> tuple[StateCopy, ...]:
         (own,) = world.replica(rank, step)
-        return (replace(own, tables=own.tables + rank % 2, step=2), replace(own, step=1))
+        return (replace(own, sharding_id=own.sharding_id + rank % 2, step=2), replace(own, step=1))
 
     world.out(2, held)
-    assert (world.plan.cut.step, world.plan.cut.tables) == (1, TABLES)
+    assert (world.plan.resume_point.step, world.plan.resume_point.sharding_id) == (1, SHARDING_ID)
 
 
 # ---------------------------------------------------------------- leaders and journals
@@ -408,7 +416,7 @@ def inventories(world: World) -> list[ev.NodeJoined]:
     found = []
     for node, num_slots in sorted(world.state.nodes.items()):
         workers = tuple(
-            WorkerReport(worker, known.status, known.slot, known.generation, 1, known.holdings)
+            WorkerReport(worker, known.status, known.slot, known.generation, 1, known.state_copies)
             for worker, known in sorted(world.state.workers.items())
             if worker.node == node
         )
@@ -491,7 +499,7 @@ def test_whatever_happens_every_place_is_filled_and_nothing_is_lost_without_need
         if world.state.phase is Phase.COLLECTING:
             world.later(config.rendezvous_timeout_s)
         if world.plan is not before:
-            assert world.plan.cut.step == step
+            assert world.plan.resume_point.step == step
 
 
 def places(world: World) -> set[str]:
@@ -513,11 +521,12 @@ def check(world: World) -> None:
     slotted = [k.slot for k in state.extras.values() if k.slot and k.slot.node in plan.nodes]
     assert len(set(slotted)) == len(slotted) and {*slotted} <= {*plan.idle}
     for donor, rank in plan.donors:
-        assert donor in state.extras and rank in plan.cut.holders
+        assert donor in state.extras and rank in plan.resume_point.source_ranks
     found = {
-        holding.shard
+        state_copy.shard
         for known in state.extras.values()
-        for holding in known.holdings
-        if (holding.step, holding.tables) == (plan.cut.step, plan.cut.tables)
+        for state_copy in known.state_copies
+        if (state_copy.step, state_copy.sharding_id)
+        == (plan.resume_point.step, plan.resume_point.sharding_id)
     }
     assert found or not plan.donors

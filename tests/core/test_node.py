@@ -10,14 +10,14 @@ from resilient.core import events as ev
 from resilient.core import log as ch
 from resilient.core import node as n
 from resilient.core.model import (
-    Cut,
-    CutKind,
     ErrorInfo,
-    Holding,
     Member,
     Outcome,
     Plan,
+    ResumeKind,
+    ResumePoint,
     Slot,
+    StateCopy,
     Status,
     Worker,
     WorkerReport,
@@ -34,7 +34,7 @@ def plan(generation: int, *nodes: str) -> Plan:
     members = tuple(
         Member(rank, Slot(node, 0), Worker(node, rank)) for rank, node in enumerate(nodes)
     )
-    return Plan(generation, members, ("h", 1), Cut(CutKind.INITIAL, 0))
+    return Plan(generation, members, ("h", 1), ResumePoint(ResumeKind.INITIAL, 0))
 
 
 def published(plan: Plan, answered: int = 0, inc: int = 1) -> n.Changed:
@@ -45,7 +45,7 @@ def ordered(*effects: ev.Effect, term: int = 1, number: int = 1) -> n.Changed:
     return n.Changed(ch.Ordered(term, number, effects, {"n0": 1}))
 
 
-LEFT = n.Seen(ev.WorkerInterrupted(Worker("n0", 0), 0, 5, (Holding(5),)))
+LEFT = n.Seen(ev.WorkerInterrupted(Worker("n0", 0), 0, 5, (StateCopy(5),)))
 LATE = "did not leave its generation in time"
 W0, W1, OTHER = Worker("n0", 0), Worker("n0", 1), Worker("n1", 1)
 
@@ -172,12 +172,12 @@ def test_each_leader_is_told_what_the_node_runs() -> None:
         WorkerReport(W0, Status.RESTORED, Slot("n0", 0), 0),
         WorkerReport(Worker("n0", 7), Status.STARTING),
     )
-    held = (Holding(5), Holding(4, "undo", 0))
+    held = (StateCopy(5), StateCopy(4, "undo", 0))
     agent.tell(n.Seen(ev.WorkerInterrupted(W0, 3, 5, held)))
     agent.store()
     (effect,) = agent.tell(n.Changed(ch.LeaderChanged("n1", 3)))
     joined = inventory(effect)
-    left = WorkerReport(W0, Status.READY, Slot("n0", 0), 3, 5, (Holding(5, "live", 3), held[1]))
+    left = WorkerReport(W0, Status.READY, Slot("n0", 0), 3, 5, (StateCopy(5, "live", 3), held[1]))
     assert joined.workers[0] == left
 
 
@@ -205,14 +205,14 @@ def test_without_a_lease_nothing_is_persisted() -> None:
 def test_an_abort_that_comes_before_the_entry_is_answered_at_once() -> None:
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0", "n1"))
-    agent.tell(n.Seen(ev.WorkerInterrupted(W0, 0, 5, (Holding(5),))))
+    agent.tell(n.Seen(ev.WorkerInterrupted(W0, 0, 5, (StateCopy(5),))))
     agent.store()
     agent.now_s = 8.5
     assert agent.tell(published(plan(1, "n0", "n1"))) == []
     agent.tell(ordered(ev.AbortGeneration(1, (W0,), "late"), number=5))
     effects = agent.tell(n.Renewed(18.0))
     assert not [e for e in effects if isinstance(e, n.EnterGeneration)]
-    left = ev.WorkerInterrupted(W0, 1, 5, (Holding(5, "live", 0),))
+    left = ev.WorkerInterrupted(W0, 1, 5, (StateCopy(5, "live", 0),))
     assert agent.state.outbox[-1].event == left
 
 
@@ -593,7 +593,7 @@ def test_as_long_as_its_generation_goes_on_a_node_gives_nothing_up() -> None:
     agent.now_s = 100.0
     assert agent.tell(ev.TimePassed()) == []
     assert not agent.state.closed
-    effects = agent.tell(n.Seen(ev.WorkerFailed(W0, 0, 5, ERROR, True, (Holding(5),))))
+    effects = agent.tell(n.Seen(ev.WorkerFailed(W0, 0, 5, ERROR, True, (StateCopy(5),))))
     assert not any(isinstance(effect, n.End) for effect in effects)
     agent.now_s = 160.0
     assert any(isinstance(effect, n.End) for effect in agent.tell(ev.TimePassed()))

@@ -16,10 +16,10 @@ import pytest
 from hypothesis import strategies as st
 
 from resilient.core import peer_placement
-from resilient.core.cut import newest_whole
-from resilient.core.model import Group, Holding
+from resilient.core.model import Group, StateCopy
 from resilient.core.peer_placement import PeerCopy, interval, place
 from resilient.core.ranks import bit
+from resilient.core.resume_point import newest_whole
 from tests.forms import examples
 
 SEEDS = st.integers(0, 1 << 40)
@@ -36,28 +36,28 @@ class Pattern:
         if draw.random() < 0.3:
             draw.shuffle(self.nodes)
         ranks = range(len(self.nodes))
-        self.holders: dict[int, tuple[int, ...]] = {}
+        self.source_ranks: dict[int, tuple[int, ...]] = {}
         if draw.random() < 0.5:  # one each, or so many of each
             each = draw.choice([1, 1, 2, 3])
-            self.holders = {shard: (shard // each,) for shard in range(each * len(ranks))}
+            self.source_ranks = {shard: (shard // each,) for shard in range(each * len(ranks))}
         else:
             for shard in range(draw.randint(1, 3 * len(ranks))):
                 num = draw.choice([1, 1, 1, 1, 2, 3])
-                self.holders[shard] = tuple(draw.sample(ranks, min(num, len(ranks))))
+                self.source_ranks[shard] = tuple(draw.sample(ranks, min(num, len(ranks))))
         sizes = draw.choice([[1], [7], [1, 2, 3], [0, 1, 5, 40], [1 << 30, (1 << 30) + 1, 3]])
-        self.num_bytes = {shard: draw.choice(sizes) for shard in self.holders}
+        self.num_bytes = {shard: draw.choice(sizes) for shard in self.source_ranks}
 
     @property
     def num_nodes(self) -> int:
         return len(set(self.nodes))
 
     def place(self) -> tuple[PeerCopy, ...]:
-        return place(self.holders, self.nodes, num_bytes=self.num_bytes)
+        return place(self.source_ranks, self.nodes, num_bytes=self.num_bytes)
 
     def survives(self, dead: set[int], targets: dict[int, int]) -> bool:
         return all(
             set(ranks) - dead or (shard in targets and targets[shard] not in dead)
-            for shard, ranks in self.holders.items()
+            for shard, ranks in self.source_ranks.items()
         )
 
     def share(self, copies: tuple[PeerCopy, ...]) -> Fraction:
@@ -106,17 +106,17 @@ def test_no_loss_of_a_node_or_a_rank_takes_a_shard_along(seed: int) -> None:
             on_it = {rank for rank, node in enumerate(nodes) if node == lost}
             assert pattern.survives(on_it, targets), lost
     for copy in copies:
-        holders = pattern.holders[copy.shard]
-        assert copy.source in holders and copy.num_bytes == pattern.num_bytes[copy.shard]
+        source_ranks = pattern.source_ranks[copy.shard]
+        assert copy.source in source_ranks and copy.num_bytes == pattern.num_bytes[copy.shard]
         if pattern.num_nodes > 1:
-            assert nodes[copy.target] not in {nodes[rank] for rank in holders}
+            assert nodes[copy.target] not in {nodes[rank] for rank in source_ranks}
         else:
-            assert copy.target not in holders
+            assert copy.target not in source_ranks
         # only those that need one
         if pattern.num_nodes == 1:
-            assert len(holders) == 1
+            assert len(source_ranks) == 1
         else:
-            assert len({nodes[rank] for rank in holders}) == 1
+            assert len({nodes[rank] for rank in source_ranks}) == 1
     assert [copy.shard for copy in copies] == sorted(targets)
 
 
@@ -150,8 +150,8 @@ def test_room_that_is_left_at_home_only_is_exchanged(monkeypatch: pytest.MonkeyP
     assert len(exchanges) >= 30 and max(exchanges) > 1
     # n0's only rank fills up with the others' before its own find no room: they change places.
     exchanges.clear()
-    holders = {0: (0,), 1: (0,), 2: (1,), 3: (1,), 4: (2,), 5: (2,)}
-    targets = targets_of(place(holders, ["n0", "n1", "n2"]))
+    source_ranks = {0: (0,), 1: (0,), 2: (1,), 3: (1,), 4: (2,), 5: (2,)}
+    targets = targets_of(place(source_ranks, ["n0", "n1", "n2"]))
     assert Counter(targets.values()) == {0: 2, 1: 2, 2: 2}
 
 
@@ -161,8 +161,8 @@ def test_room_that_is_left_at_home_only_is_exchanged(monkeypatch: pytest.MonkeyP
 def test_in_an_even_world_each_rank_sends_to_its_place_on_the_next_node() -> None:
     for each in (1, 3):
         nodes = [f"n{rank // 4}" for rank in range(16)]
-        holders = {shard: (shard // each,) for shard in range(16 * each)}
-        for copy in place(holders, nodes):
+        source_ranks = {shard: (shard // each,) for shard in range(16 * each)}
+        for copy in place(source_ranks, nodes):
             assert copy.target == (copy.source + 4) % 16
 
 
@@ -198,8 +198,8 @@ def test_nobody_is_loaded_to_the_bound_while_another_has_room(
 
 
 def test_small_tables() -> None:
-    def told(holders, nodes):
-        return targets_of(place(dict(enumerate(holders)), nodes))
+    def told(source_ranks, nodes):
+        return targets_of(place(dict(enumerate(source_ranks)), nodes))
 
     assert told([[0], [1]], ["a", "b"]) == {0: 1, 1: 0}
     assert told([[0], [1], [2]], ["a", "a", "a"]) == {0: 1, 1: 2, 2: 0}  # one node: another rank
@@ -216,19 +216,19 @@ def test_small_tables() -> None:
     assert {copy.source for copy in twins} == {0, 1}
 
 
-@pytest.mark.parametrize("holders", [{0: ()}, {0: (2,)}, {0: (-1, 0)}, {0: (0,), 1: (1,)}])
-def test_what_is_refused(holders) -> None:
+@pytest.mark.parametrize("source_ranks", [{0: ()}, {0: (2,)}, {0: (-1, 0)}, {0: (0,), 1: (1,)}])
+def test_what_is_refused(source_ranks) -> None:
     with pytest.raises(ValueError, match="shard"):
-        place(holders, ["a", "b"], num_bytes={0: 5})
+        place(source_ranks, ["a", "b"], num_bytes={0: 5})
 
 
 @examples(60, 300, SEEDS)
 def test_the_order_in_which_it_is_told_changes_nothing(seed: int) -> None:
     pattern = Pattern(seed)
     first = pattern.place()
-    shuffled = list(pattern.holders.items())
+    shuffled = list(pattern.source_ranks.items())
     pattern.draw.shuffle(shuffled)
-    pattern.holders = {shard: ranks[::-1] for shard, ranks in shuffled}
+    pattern.source_ranks = {shard: ranks[::-1] for shard, ranks in shuffled}
     assert pattern.place() == first
 
 
@@ -237,9 +237,9 @@ def test_ten_times_as_many_ranks_take_about_ten_times_as_long() -> None:
 
     def took_s(num_ranks: int) -> float:
         nodes = [f"n{rank // 8}" for rank in range(num_ranks)]
-        holders = {shard: (shard,) for shard in range(num_ranks)}
+        source_ranks = {shard: (shard,) for shard in range(num_ranks)}
         start = time.process_time()
-        assert len(place(holders, nodes)) == num_ranks
+        assert len(place(source_ranks, nodes)) == num_ranks
         return time.process_time() - start
 
     assert min(took_s(100_000) / took_s(10_000) for _ in range(5)) < 20
@@ -285,8 +285,10 @@ class Rounds:
             source = (rank - 1) % self.num_ranks
             steps = [(rank, step) for step in self.own[rank].values()]
             steps += [(source, step) for step in self.copies[source].values()]
-            holdings = [Holding(step, "copy", 0, shard, self.num_ranks) for shard, step in steps]
-            found.append((bit(rank), tuple(holdings)))
+            state_copies = [
+                StateCopy(step, "copy", 0, shard, self.num_ranks) for shard, step in steps
+            ]
+            found.append((bit(rank), tuple(state_copies)))
         del found[dead]
         return found
 

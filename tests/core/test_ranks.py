@@ -8,19 +8,19 @@ import random
 
 import pytest
 
-from resilient.core import coordinator, cut, ranks
+from resilient.core import coordinator, ranks, resume_point
 from resilient.core import events as ev
 from resilient.core.model import (
     Config,
-    Cut,
-    CutKind,
-    Holding,
     Member,
     Phase,
     Plan,
+    ResumeKind,
+    ResumePoint,
     Roster,
     Slot,
     State,
+    StateCopy,
     Status,
     Worker,
 )
@@ -55,7 +55,7 @@ def test_a_large_set_can_be_shown() -> None:
     """Python refuses to write out a number of 80,000 bits; a failing test must be able to."""
     large = ranks.full(80_000) & ~ranks.bit(7)
     assert ranks.show(large) == "0-6,8-79999" and ranks.show(0) == "-"
-    state = State(Config(), roster=Roster(ready=large, holdings=((large, (Holding(5),)),)))
+    state = State(Config(), roster=Roster(ready=large, state_copies=((large, (StateCopy(5),)),)))
     assert "ready=0-6,8-79999" in repr(state)
 
 
@@ -66,25 +66,25 @@ def test_the_roster_is_a_record_for_each_rank() -> None:
     rng = random.Random(9)
     roster = Roster(starting=ranks.full(12))
     known = dict.fromkeys(range(12), (Status.STARTING, ()))
-    held = [(), (Holding(4),), (Holding(5),), (Holding(4, "undo"),)]
+    held = [(), (StateCopy(4),), (StateCopy(5),), (StateCopy(4, "undo"),)]
     for _ in range(500):
         some = set(rng.sample(sorted(known), rng.randint(0, len(known))))
         if rng.random() < 0.05 and len(known) > 3:
             roster = roster.without(ranks.from_ranks(list(some)[:1]))
             known = {rank: was for rank, was in known.items() if rank not in list(some)[:1]}
         else:
-            status, holdings = rng.choice(list(Status)), rng.choice(held)
-            roster = roster.put(ranks.from_ranks(some), status, holdings)
-            known |= dict.fromkeys(some, (status, holdings))
+            status, state_copies = rng.choice(list(Status)), rng.choice(held)
+            roster = roster.put(ranks.from_ranks(some), status, state_copies)
+            known |= dict.fromkeys(some, (status, state_copies))
         assert set(ranks.iterate(roster.alive)) == set(known)
         for rank, was in known.items():
-            assert (roster.status_of(rank), roster.holdings_of(rank)) == was
-        assert all(group and what for group, what in roster.holdings)
-        assert len({what for _, what in roster.holdings}) == len(roster.holdings)
+            assert (roster.status_of(rank), roster.state_copies_of(rank)) == was
+        assert all(group and what for group, what in roster.state_copies)
+        assert len({what for _, what in roster.state_copies}) == len(roster.state_copies)
 
 
 def test_a_kill_is_forgotten_with_the_process() -> None:
-    roster = Roster(ready=0b11, killed=0b01).put(0b01, Status.READY, (Holding(3),))
+    roster = Roster(ready=0b11, killed=0b01).put(0b01, Status.READY, (StateCopy(3),))
     assert roster.killed == 0b01
     assert roster.without(0b01) == Roster(ready=0b10)
 
@@ -95,7 +95,7 @@ def test_a_kill_is_forgotten_with_the_process() -> None:
 def plan(*workers: Worker, generation: int = 0, slots: tuple[Slot, ...] = ()) -> Plan:
     slots = slots or tuple(Slot(w.node, rank) for rank, w in enumerate(workers))
     members = tuple(Member(r, s, w) for r, (s, w) in enumerate(zip(slots, workers, strict=True)))
-    return Plan(generation, members, ("h", 1), Cut(CutKind.INITIAL, 0))
+    return Plan(generation, members, ("h", 1), ResumePoint(ResumeKind.INITIAL, 0))
 
 
 def test_a_plan_finds_workers_slots_and_nodes() -> None:
@@ -114,12 +114,12 @@ def test_what_changed_between_plans_and_the_shared_index() -> None:
             slot = Slot(f"n{rng.randrange(6)}", number)
             members.insert(rng.randint(0, len(members)), Member(0, slot, Worker(slot.node, -1)))
         dense = (m if m.rank == r else Member(r, m.slot, m.worker) for r, m in enumerate(members))
-        new = Plan(number, tuple(dense), ("h", 1), old.cut)
+        new = Plan(number, tuple(dense), ("h", 1), old.resume_point)
         changed = new.changes_since(old)
         last = dict(enumerate(old.members))
         assert changed == tuple(m.rank for m in new.members if m != last.get(m.rank))
         new.share_index(old, changed)
-        fresh = Plan(number, new.members, ("h", 1), old.cut)
+        fresh = Plan(number, new.members, ("h", 1), old.resume_point)
         for node in (f"n{n}" for n in range(6)):
             assert new.ranks_on(node) == fresh.ranks_on(node)
         assert new == fresh
@@ -143,7 +143,7 @@ def test_a_new_plan_keeps_the_members_that_stay() -> None:
 
 
 def interrupted(generation: int, step: int = 5) -> ev.WorkerInterrupted:
-    return ev.WorkerInterrupted(Worker("n0", 0), generation, step, (Holding(step),))
+    return ev.WorkerInterrupted(Worker("n0", 0), generation, step, (StateCopy(step),))
 
 
 def feed(state: State, event: ev.Event, plans: list[Plan] | None = None) -> State:
@@ -187,7 +187,7 @@ def test_alike_is_the_same_as_one_by_one(
         ev.WorkerRestored(first, generation),
         ev.WorkerStepped(first, generation, 6),
         interrupted(generation, 6),
-        ev.WorkerFinished(first, generation, 6, (Holding(6),)),
+        ev.WorkerFinished(first, generation, 6, (StateCopy(6),)),
     ):
         at_once = feed(state, ev.Alike(event, spans))
         one_by_one = state
@@ -201,13 +201,13 @@ def test_sources_are_found_as_they_are_defined() -> None:
     rng = random.Random(2)
     for _ in range(50):
         size = rng.randint(2, 20)
-        holders = tuple(sorted(rng.sample(range(size), rng.randint(1, size))))
-        memory = Cut(CutKind.MEMORY, 5, holders)
-        receivers = [rank for rank in range(size) if rank not in holders]
+        source_ranks = tuple(sorted(rng.sample(range(size), rng.randint(1, size))))
+        memory = ResumePoint(ResumeKind.MEMORY, 5, source_ranks)
+        receivers = [rank for rank in range(size) if rank not in source_ranks]
         for rank in range(size):
             wanted = None
             if rank in receivers:
-                wanted = holders[receivers.index(rank) % len(holders)]
-            assert cut.source_of(memory, rank, size) == wanted
+                wanted = source_ranks[receivers.index(rank) % len(source_ranks)]
+            assert resume_point.source_of(memory, rank, size) == wanted
     with pytest.raises(ValueError, match="not in a world of 2"):
-        cut.source_of(Cut(CutKind.MEMORY, 5, (0,)), 2, 2)
+        resume_point.source_of(ResumePoint(ResumeKind.MEMORY, 5, (0,)), 2, 2)

@@ -298,7 +298,7 @@ def test_replicas_send_alike(shapes, num_replicas, num_new, data) -> None:
             assert max(sent) - min(sent) <= receivers * max(64, row_bytes)
 
 
-def test_one_newcomer_gets_as_much_from_each_twin() -> None:
+def test_one_newcomer_gets_as_much_from_each_replica() -> None:
     names = [f"layer{i}" for i in range(50)]
     grid = reshard.whole((1000, 1000), range(7))
     new = reshard.whole((1000, 1000), range(8))

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from resilient.core import membership, policy, transitions
-from resilient.core.model import Cut, CutKind, Phase, Status
+from resilient.core.model import Phase, ResumeKind, ResumePoint, Status
 from resilient.core.move import Move
 from resilient.core.ranks import iterate
 from tests.core import walk
@@ -59,14 +59,18 @@ def test_a_walk_does_not_depend_on_the_hash_seed() -> None:
 # ---------------------------------------------------------------- the walk bites
 
 
-def _oldest_cut(held: Any, **_: Any) -> Cut:
+def _oldest_resume_point(held: Any, **_: Any) -> ResumePoint:
     groups = list(held)
-    steps = [holding.step for _, holdings in groups for holding in holdings]
+    steps = [state_copy.step for _, state_copies in groups for state_copy in state_copies]
     if not steps:
-        return Cut(CutKind.INITIAL, 0)
+        return ResumePoint(ResumeKind.INITIAL, 0)
     oldest = min(steps)
-    holders = [ranks for ranks, holdings in groups if oldest in {h.step for h in holdings}]
-    return Cut(CutKind.MEMORY, oldest, tuple(sorted(r for g in holders for r in iterate(g))))
+    source_ranks = [
+        ranks for ranks, state_copies in groups if oldest in {h.step for h in state_copies}
+    ]
+    return ResumePoint(
+        ResumeKind.MEMORY, oldest, tuple(sorted(r for g in source_ranks for r in iterate(g)))
+    )
 
 
 def _no_killing(move: Move, inside: list[Any]) -> None:
@@ -105,7 +109,7 @@ def _no_check(move: Move, generation: int) -> bool:
 @pytest.mark.parametrize(
     ("where", "name", "mutant"),
     [
-        (transitions, "newest_cut", _oldest_cut),
+        (transitions, "newest_resume_point", _oldest_resume_point),
         (transitions, "_enforce", _no_killing),
         (transitions, "_decide", _decide_aloud),
         (Move, "enter", _no_deadline),

@@ -13,24 +13,24 @@ from hypothesis import strategies as st
 from resilient import wire
 from resilient.core import events as ev
 from resilient.core.model import (
-    Cut,
-    CutKind,
     ErrorInfo,
     Fault,
     FaultKind,
-    Holding,
     Member,
     Outcome,
     Plan,
+    ResumeKind,
+    ResumePoint,
     Slot,
+    StateCopy,
     Worker,
 )
 from resilient.core.parallel import Parallel
 from tests.core.test_coordinator import EXAMPLES
 
-HOLDINGS = (Holding(40, "live"), Holding(39, "undo"))
+STATE_COPIES = (StateCopy(40, "live"), StateCopy(39, "undo"))
 ERROR = ErrorInfo("builtins.ValueError", "train.py:7 in main", "Traceback ...")
-CUT = Cut(CutKind.MEMORY, 40, (0, 2))
+RESUME_POINT = ResumePoint(ResumeKind.MEMORY, 40, (0, 2))
 
 FROM_WORKER: list[wire.Message] = [
     wire.Ready(persisted_step=3),
@@ -39,8 +39,8 @@ FROM_WORKER: list[wire.Message] = [
     wire.Joined(1),
     wire.Restored(1),
     wire.Stepped(1, 41),
-    wire.LeftAfterAbort(1, 40, HOLDINGS, 30),
-    wire.Failed(1, 40, ERROR, True, HOLDINGS),
+    wire.LeftAfterAbort(1, 40, STATE_COPIES, 30),
+    wire.Failed(1, 40, ERROR, True, STATE_COPIES),
     wire.Finished(1, 40, ()),
     wire.CheckpointOnDisk(40),
     wire.CheckpointOnDisk(None, "disk full"),
@@ -48,9 +48,11 @@ FROM_WORKER: list[wire.Message] = [
     wire.Imported(("transformers", "transformers.models")),
 ]
 FROM_AGENT: list[wire.Message] = [
-    wire.Start(1, 2, 2, 4, "127.0.0.1", 29500, CUT, {"RANK": "2"}, 6, ("kill:rank=2,step=40",)),
-    wire.Start(1, 2, 2, 4, "127.0.0.1", 29500, CUT, {}, mesh=(2, 1, 2), donors=(0, 3)),
-    wire.Donate(1, 0, "127.0.0.1", 29500, CUT),
+    wire.Start(
+        1, 2, 2, 4, "127.0.0.1", 29500, RESUME_POINT, {"RANK": "2"}, 6, ("kill:rank=2,step=40",)
+    ),
+    wire.Start(1, 2, 2, 4, "127.0.0.1", 29500, RESUME_POINT, {}, mesh=(2, 1, 2), donors=(0, 3)),
+    wire.Donate(1, 0, "127.0.0.1", 29500, RESUME_POINT),
     wire.Abort(1, "rank 2 was killed by signal 9"),
     wire.LeaveRandom(40, 2),
     wire.WriteCheckpoint(40),
@@ -79,7 +81,9 @@ def test_an_agents_message_comes_back_as_it_was(message: wire.Message) -> None:
     back = wire.decode_from_agent(wire.encode(message))
     assert back == message
     if isinstance(back, wire.Start):
-        assert isinstance(back.cut, Cut) and isinstance(back.cut.kind, CutKind)
+        assert isinstance(back.resume_point, ResumePoint) and isinstance(
+            back.resume_point.kind, ResumeKind
+        )
     with pytest.raises(wire.WireError):
         wire.decode_from_worker(wire.encode(message))
 
@@ -105,7 +109,7 @@ def test_no_bytes_raise_anything_but_a_wire_error(
         {"type": "Joined"},
         {"type": "Joined", "generation": "1"},
         {"type": "Joined", "generation": 1.5},
-        {"type": "LeftAfterAbort", "generation": 1, "step": 2, "holdings": [{"step": "x"}]},
+        {"type": "LeftAfterAbort", "generation": 1, "step": 2, "state_copies": [{"step": "x"}]},
         {"type": "Nothing"},
         {"generation": 1},
         [1, 2],
@@ -152,7 +156,7 @@ def test_a_wrong_event_is_refused(value: dict[str, Any]) -> None:
         wire.event_from_json(value)
 
 
-PLAN = Plan(1, (Member(0, Slot("n0", 0), Worker("n0", 0)),), ("127.0.0.1", 1), CUT)
+PLAN = Plan(1, (Member(0, Slot("n0", 0), Worker("n0", 0)),), ("127.0.0.1", 1), RESUME_POINT)
 CAUSE = Fault(FaultKind.RAISED, Worker("n0", 0), 0, 1, 40, 12.5, error=ERROR)
 EFFECTS: list[ev.Effect] = [
     ev.OpenStore(1),

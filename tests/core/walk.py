@@ -20,13 +20,13 @@ from resilient.core import coordinator
 from resilient.core import events as ev
 from resilient.core.model import (
     Config,
-    CutKind,
     ErrorInfo,
     Harm,
-    Holding,
     Phase,
     Plan,
+    ResumeKind,
     Slot,
+    StateCopy,
     Status,
     Worker,
 )
@@ -46,7 +46,7 @@ class Process:
     stage: str = "starting"
     generation: int = -1
     step: int = 0
-    holdings: tuple[Holding, ...] = ()
+    state_copies: tuple[StateCopy, ...] = ()
     dirty: bool = False
     stuck: bool = False
     unkillable: bool = False
@@ -194,21 +194,27 @@ class Walk:
         assert len(set(workers)) == len(set(slots)) == len(workers)
         assert len(workers) >= self.config.min_world_size
         if set(slots) & self.state.excluded:  # for one generation, where they hold the only copy
-            assert plan.cut.kind is CutKind.MEMORY
-            assert self.state.excluded.issuperset(slots[rank] for rank in plan.cut.holders)
+            assert plan.resume_point.kind is ResumeKind.MEMORY
+            assert self.state.excluded.issuperset(
+                slots[rank] for rank in plan.resume_point.source_ranks
+            )
         for worker in workers:
             process = self.processes[worker]
             assert self.state.workers[worker].status is Status.ENTERED
             assert not self.state.workers[worker].killed
             assert process.stage in ("ready", "finished", "gone"), "entered before it had left"
-        held = {m.rank: {h.step for h in self.processes[m.worker].holdings} for m in plan.members}
+        held = {
+            m.rank: {h.step for h in self.processes[m.worker].state_copies} for m in plan.members
+        }
         newest = max((step for steps in held.values() for step in steps), default=None)
-        if plan.cut.kind is CutKind.MEMORY:
-            assert plan.cut.step == newest
-            assert plan.cut.holders == tuple(r for r in sorted(held) if newest in held[r])
-        elif plan.cut.kind is CutKind.DISK:
-            assert plan.cut.step == self.state.persisted_step == self.disk
-            assert newest is None or newest < plan.cut.step
+        if plan.resume_point.kind is ResumeKind.MEMORY:
+            assert plan.resume_point.step == newest
+            assert plan.resume_point.source_ranks == tuple(
+                r for r in sorted(held) if newest in held[r]
+            )
+        elif plan.resume_point.kind is ResumeKind.DISK:
+            assert plan.resume_point.step == self.state.persisted_step == self.disk
+            assert newest is None or newest < plan.resume_point.step
         else:
             assert newest is None and self.state.committed_step == 0
 
@@ -256,9 +262,13 @@ class Walk:
         if process.stage != "joining" or process.stuck or process.doomed:
             return
         process.stage = "restoring"
-        holds = any(h.step == self.plan.cut.step for h in process.holdings) if self.plan else False
+        holds = (
+            any(h.step == self.plan.resume_point.step for h in process.state_copies)
+            if self.plan
+            else False
+        )
         if not holds and self.rng.random() < 0.5:
-            process.holdings = ()  # a receiver in mid-restore
+            process.state_copies = ()  # a receiver in mid-restore
         self.decide(ev.WorkerJoined(worker, process.generation))
         self.tell(self.soon(), lambda: self._restore(worker))
 
@@ -270,8 +280,8 @@ class Walk:
         if any(self.processes[m.worker].stage == "joining" for m in self.plan.members):
             self.tell(0.2, lambda: self._restore(worker))
             return
-        process.stage, process.step = "training", self.plan.cut.step
-        process.holdings, process.dirty = (Holding(process.step),), False
+        process.stage, process.step = "training", self.plan.resume_point.step
+        process.state_copies, process.dirty = (StateCopy(process.step),), False
         self.decide(ev.WorkerRestored(worker, process.generation))
 
     def _do_AbortGeneration(self, effect: ev.AbortGeneration) -> None:
@@ -287,14 +297,16 @@ class Walk:
         if inside and process.generation == generation and not process.stuck and not process.doomed:
             self._report(worker)
             self.decide(
-                ev.WorkerInterrupted(worker, generation, process.step, process.holdings, self.disk)
+                ev.WorkerInterrupted(
+                    worker, generation, process.step, process.state_copies, self.disk
+                )
             )
 
     def _report(self, worker: Worker) -> None:
         process = self.processes[worker]
         if process.dirty:
             keeps = self.rng.random() < 0.5
-            process.holdings = (Holding(process.step, "undo"),) if keeps else ()
+            process.state_copies = (StateCopy(process.step, "undo"),) if keeps else ()
         process.stage, process.dirty = "ready", False
 
     def _do_DumpStacks(self, effect: ev.DumpStacks) -> None:
@@ -316,7 +328,7 @@ class Walk:
     def _do_Persist(self, effect: ev.Persist) -> None:
         process = self.processes[effect.worker]
         assert self.config.persists
-        assert process.stage == "gone" or effect.step in {h.step for h in process.holdings}
+        assert process.stage == "gone" or effect.step in {h.step for h in process.state_copies}
         if process.stuck or self.rng.random() < 0.1:
             return
 
@@ -364,7 +376,7 @@ class Walk:
                 return
             if process.stage != "gone":
                 process.stage = "gone"
-                process.holdings, step = (), process.step
+                process.state_copies, step = (), process.step
                 self.decide(ev.WorkerExited(worker, status, step, self.disk))
 
         if delay_s < 1.0:
@@ -410,14 +422,14 @@ class Walk:
         assert self.plan is not None
         process.step += 1
         process.dirty = False
-        process.holdings = (Holding(process.step),)
-        if process.step == self.plan.cut.step + 1:
+        process.state_copies = (StateCopy(process.step),)
+        if process.step == self.plan.resume_point.step + 1:
             self.decide(ev.WorkerStepped(worker, generation, process.step))
         over = self.now_s > HURT_S + 60 or process.step % LAST_STEP >= self.length
         if over and process.stage == "training" and process.generation == generation:
             process.stage = "finished"
             self.decide(
-                ev.WorkerFinished(worker, generation, process.step, process.holdings, self.disk)
+                ev.WorkerFinished(worker, generation, process.step, process.state_copies, self.disk)
             )
         if self.config.persists and process.step % 20 == 0:
             self.disk = max(self.disk or 0, process.step)
@@ -508,7 +520,7 @@ class Walk:
                 process.step,
                 dataclasses.replace(error),
                 in_collective,
-                () if error.ends_process else process.holdings,
+                () if error.ends_process else process.state_copies,
                 self.disk,
             )
         )

@@ -68,7 +68,7 @@ def test_a_rank_is_killed_in_the_middle_of_a_kernel(
         agent.kill(killed)
         alive, told_s = job.leave()
         ranks = [alive[0], spare]
-        job.enter(ranks, job.cut_of(alive, ranks), {1: killed.page})
+        job.enter(ranks, job.resume_point_of(alive, ranks), {1: killed.page})
         took_s = job.wait_stepped() - told_s
         job.finish()
     assert_same_bits(tmp_path, unbroken(place, TOY=words), range(2))
@@ -86,7 +86,7 @@ def test_a_world_that_shrinks_has_the_same_bits_with_exact(
         agent.wait(lambda: (tmp_path / "in-kernel").exists(), "a kernel", 100)
         agent.kill(job.ranks[1])
         alive, _ = job.leave()
-        job.enter(alive, job.cut_of(alive, alive))
+        job.enter(alive, job.resume_point_of(alive, alive))
         job.finish()
     assert_same_bits(tmp_path, unbroken(place, TOY="exact"), range(1))
 
@@ -105,20 +105,20 @@ def test_a_device_that_is_lost_and_memory_that_runs_out(
         (failed,) = lost.of(wire.Failed, 0)
         assert failed.error.harm is Harm.CONTEXT, failed.error
         assert failed.error.type_name == "torch.AcceleratorError", failed.error
-        assert failed.holdings == ()
+        assert failed.state_copies == ()
         agent.wait(lambda: lost.status is not None, "the end of its process")
         lost.status = 0  # seen
         job.ranks = [job.ranks[0]]
         alive, told_s = job.leave()
         ranks = [alive[0], spare]
-        job.enter(ranks, job.cut_of(alive, ranks), {1: lost.page}, drills=["", drills[1]])
+        job.enter(ranks, job.resume_point_of(alive, ranks), {1: lost.page}, drills=["", drills[1]])
         took_s = job.wait_stepped() - told_s
         agent.wait(lambda: ranks[0].of(wire.Failed, 1), "memory to run out")
         (failed,) = ranks[0].of(wire.Failed, 1)
         assert failed.error.harm is Harm.MEMORY and not failed.in_collective
         alive, _ = job.leave()
         assert alive == ranks
-        job.enter(ranks, job.cut_of(alive, ranks))
+        job.enter(ranks, job.resume_point_of(alive, ranks))
         job.finish()
     assert_same_bits(tmp_path, unbroken(place), range(2))
     figure("a lost device to the next committed step", 1000 * took_s, "ms")

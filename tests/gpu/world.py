@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from resilient import wire
-from resilient.core.model import Cut
+from resilient.core.model import ResumePoint
 from resilient.page import Page
 from tests.warm import WarmServer
 from tests.worker.harness import BEGINNING, Agent, Worker, memory
@@ -64,13 +64,15 @@ class Job:
     def enter(
         self,
         ranks: list[Worker] | None = None,
-        cut: Cut = BEGINNING,
+        resume_point: ResumePoint = BEGINNING,
         predecessors: dict[int, Page] | None = None,
         **options: Any,
     ) -> None:
         self.ranks = self.ranks if ranks is None else ranks
         self.generation += 1
-        self.agent.start(self.generation, self.ranks, cut, predecessors=predecessors, **options)
+        self.agent.start(
+            self.generation, self.ranks, resume_point, predecessors=predecessors, **options
+        )
 
     def wait_stepped(self) -> float:
         """Until every rank has committed a step of this generation; monotonic seconds then."""
@@ -99,10 +101,10 @@ class Job:
         found = [message for kind in kinds for message in worker.of(kind, self.generation)]
         return found[0] if found else None
 
-    def cut_of(self, alive: list[Worker], ranks: list[Worker]) -> Cut:
+    def resume_point_of(self, alive: list[Worker], ranks: list[Worker]) -> ResumePoint:
         """The newest step that somebody holds, and who does."""
         held = {
-            worker.pid: {holding.step for holding in self.report(worker).holdings}
+            worker.pid: {state_copy.step for state_copy in self.report(worker).state_copies}
             for worker in alive
         }
         step = max(set().union(*held.values()))
@@ -111,7 +113,7 @@ class Job:
     def again(self) -> float:
         """Abort, and the next generation of the same processes; seconds until it has stepped."""
         alive, told_s = self.leave()
-        self.enter(alive, self.cut_of(alive, alive))
+        self.enter(alive, self.resume_point_of(alive, alive))
         return self.wait_stepped() - told_s
 
     def finish(self) -> None:

@@ -17,7 +17,7 @@ import sys
 import time
 
 from resilient import wire
-from resilient.core.model import ErrorInfo, Holding
+from resilient.core.model import ErrorInfo, StateCopy
 from resilient.page import Activity, Page
 
 LAST_STEP = 10
@@ -39,19 +39,19 @@ def show(**what: object) -> None:
 def report(
     kind: type[wire.LeftAfterAbort] | type[wire.Finished], generation: int, step: int
 ) -> None:
-    tell(kind(generation=generation, step=step, holdings=(Holding(step),)))
+    tell(kind(generation=generation, step=step, state_copies=(StateCopy(step),)))
 
 
 def run(start: wire.Start, fds: list[int]) -> None:
     """One generation: until it finishes, raises or is aborted."""
-    before = Page(fds[0]).kept(start.cut.step) if fds else None
+    before = Page(fds[0]).kept(start.resume_point.step) if fds else None
     show(
-        start=start.generation, rank=start.rank, pid=os.getpid(), step=start.cut.step,
+        start=start.generation, rank=start.rank, pid=os.getpid(), step=start.resume_point.step,
         drills=start.drills, before=before and before.decode(), environment=start.environment,
     )  # fmt: skip
     page.enter(start.generation)
     tell(wire.Joined(start.generation))
-    step = start.cut.step
+    step = start.resume_point.step
     page.set_step(step)
     tell(wire.Restored(start.generation))
     page.act(Activity.TRAINING)
@@ -63,7 +63,7 @@ def run(start: wire.Start, fds: list[int]) -> None:
         if os.path.exists(f"raise-{start.rank}"):
             with open(f"raise-{start.rank}") as file:
                 error = ErrorInfo(file.read(), "script.py:1 in f", "a traceback\n")
-            tell(wire.Failed(start.generation, step, error, False, (Holding(step),)))
+            tell(wire.Failed(start.generation, step, error, False, (StateCopy(step),)))
             return
         if os.path.exists(f"hang-{start.rank}"):
             os.unlink(f"hang-{start.rank}")

@@ -75,14 +75,14 @@ class Noisy(torch.optim.Optimizer):
 
     def __init__(self, params: Any, lr: float) -> None:
         super().__init__(params, {"lr": lr})
-        self.cut = lambda: None
+        self.resume_point = lambda: None
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:
         for group in self.param_groups:
             for index, param in enumerate(group["params"]):
                 if index == 2:
-                    self.cut()
+                    self.resume_point()
                 state = self.state[param]
                 if not state:
                     state["momentum"] = torch.zeros_like(param)
@@ -179,7 +179,7 @@ def main(job: resilient.Job) -> None:
         torch.manual_seed(50 + index)
     job.protect(model=net, optimizer=optimizer, scheduler=scheduler, batches=batches, **more)
     optimizer.register_step_pre_hook(lambda *_: fault(job, "voted"))
-    optimizer.cut = lambda: fault(job, "middle")
+    optimizer.resume_point = lambda: fault(job, "middle")
     note(f"entries-{job.rank}", f"{job.generation} {job.step}")
     before = dist.group.WORLD._get_sequence_number_for_group()
     for batch in batches:

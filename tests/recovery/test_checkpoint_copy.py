@@ -161,7 +161,7 @@ def test_a_job_on_an_empty_disk_continues(
     shutil.rmtree(disk)
     run = launch(*options, num_ranks=2).wait()
     assert run.code == 0, run.text()
-    assert run.effects("PublishPlan")[0]["plan"]["cut"]["step"] == 3
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 3
     assert "downloads checkpoint step-00000003" in run.stderr, run.text()
     assert_same_state(run, unbroken(num_ranks=2))
     step, copy = Storage(f"file://{storage}", KEEP).copies()[0]

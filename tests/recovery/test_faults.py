@@ -260,7 +260,7 @@ def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, k
     assert run.generations == 2, run.text()
     assert_same_state(run, unbroken())
     assert_same_samples(run, unbroken())
-    assert run.effects("PublishPlan")[1]["plan"]["cut"]["kind"] == kind
+    assert run.effects("PublishPlan")[1]["plan"]["resume_point"]["kind"] == kind
     assert ("from a memory checkpoint" in run.stderr) == (kind == "memory"), run.text()
     kept = sorted(path.name for path in directory.glob("step-*"))
     assert kept == (["step-00000010", "step-00000020"] if kind == "disk" else []), run.text()
@@ -311,7 +311,7 @@ def test_world_of_one(launch, unbroken, kind):
     run = job.wait()
     assert run.code == 0, run.text()
     assert run.generations == 2, run.text()
-    step = run.effects("PublishPlan")[1]["plan"]["cut"]["step"]
+    step = run.effects("PublishPlan")[1]["plan"]["resume_point"]["step"]
     assert step == 15 if kind == "raise" else step in (8, 12), run.text()
     assert_same_state(run, unbroken(num_ranks=1))
     assert_same_samples(run, unbroken(num_ranks=1))
@@ -342,7 +342,7 @@ def test_asked_to_stop_and_started_again(launch, unbroken, tmp_path, signum):
 
     run = launch(*options).wait()
     assert run.code == 0, run.text()
-    assert run.effects("PublishPlan")[0]["plan"]["cut"]["step"] >= GATE, (
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] >= GATE, (
         "started from the beginning"
     )
     assert_same_state(run, unbroken())
@@ -391,5 +391,5 @@ def test_a_job_of_four_ranks_goes_on_with_three(launch, unbroken, tmp_path):
     assert f"newest checkpoint: {tmp_path / 'c' / 'step-00000010'}\n" in first.stderr, first.text()
     run = launch(*options, arguments=base, num_ranks=3).wait()
     assert run.code == 0, run.text()
-    assert run.effects("PublishPlan")[0]["plan"]["cut"]["step"] == 10
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 10
     assert_same_state(run, unbroken(*base), tolerance=1e-4)

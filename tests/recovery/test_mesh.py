@@ -269,7 +269,7 @@ def test_more_is_lost_than_the_copies_cover_and_it_goes_on_from_disk(launcher, w
     assert job.wait() == 0, job.stderr
     assert "shard 1 of 3 is lost" in job.stderr, job.stderr
     plan = job.effects("PublishPlan")[1]["plan"]
-    assert (plan["cut"]["kind"], plan["cut"]["step"]) == ("disk", 10)
+    assert (plan["resume_point"]["kind"], plan["resume_point"]["step"]) == ("disk", 10)
     compare(tmp_path / "out", whole(Chain(parallel, 0, 0, (mesh,), ()), FEW_STEPS), exactly=True)
 
 

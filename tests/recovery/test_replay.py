@@ -26,6 +26,8 @@ def test_a_real_job_is_decided_the_same_and_by_a_broken_core_otherwise(
     assert main(["sim", "replay", path]) == 1
     out = capsys.readouterr().out
     # Survivors that are one step ahead are the rule, too: which step it was is the job's affair.
-    steps = re.search(r"differs in effects\[0\]\.plan\.cut\.step: (\d+) then, (\d+) today", out)
+    steps = re.search(
+        r"differs in effects\[0\]\.plan\.resume_point\.step: (\d+) then, (\d+) today", out
+    )
     assert steps is not None and int(steps[2]) == int(steps[1]) - 1, out
     assert "differ in this release, the first at line" in out

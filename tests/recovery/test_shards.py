@@ -64,9 +64,9 @@ def broken(launch, whole, num_ranks: int, *faults: str, more=()) -> Run:
     return run
 
 
-def cuts_of(run: Run) -> list[dict]:
+def resume_points_of(run: Run) -> list[dict]:
     """What each generation but the first one began with."""
-    return [effect["plan"]["cut"] for effect in run.effects("PublishPlan")[1:]]
+    return [effect["plan"]["resume_point"] for effect in run.effects("PublishPlan")[1:]]
 
 
 MOMENTS = ["batch", "before", "voted", "middle", "after", "end"]
@@ -80,22 +80,29 @@ def test_a_rank_is_cut_short_around_the_vote(launch, whole, num_ranks, kind):
     moments = [at for at in MOMENTS if (kind, at) != ("collective", "middle")]
     faults = [f"{kind}:{at}:1:{1 + 2 * number}" for number, at in enumerate(moments)]
     run = broken(launch, whole, num_ranks, *faults)
-    for number, (at, cut) in enumerate(zip(moments, cuts_of(run), strict=True)):
+    for number, (at, resume_point) in enumerate(zip(moments, resume_points_of(run), strict=True)):
         step = 1 + 2 * number
         if at in ("batch", "before"):  # nobody can be past the vote
-            assert (cut["step"], cut["rollers"]) == (step, []), (at, cut)
-            assert cut["holders"] == list(range(num_ranks)), (at, cut)
+            assert (resume_point["step"], resume_point["replay_ranks"]) == (step, []), (
+                at,
+                resume_point,
+            )
+            assert resume_point["source_ranks"] == list(range(num_ranks)), (at, resume_point)
         elif kind == "raise":  # the others have made the step, and this one makes it too
-            assert (cut["step"], cut["rollers"]) == (step + 1, [1]), (at, cut)
+            assert (resume_point["step"], resume_point["replay_ranks"]) == (step + 1, [1]), (
+                at,
+                resume_point,
+            )
 
 
 def test_every_rank_at_once(launch, whole):
     """Nobody has committed the step: it is made again from the copy."""
     steps = {"before": 2, "voted": 5, "middle": 8, "after": 11}
     run = broken(launch, whole, 2, *(f"raise:{at}:all:{step}" for at, step in steps.items()))
-    assert [(cut["step"], cut["rollers"]) for cut in cuts_of(run)] == [
-        (step, []) for step in steps.values()
-    ]
+    assert [
+        (resume_point["step"], resume_point["replay_ranks"])
+        for resume_point in resume_points_of(run)
+    ] == [(step, []) for step in steps.values()]
 
 
 @pytest.mark.parametrize("at", ["voted", "middle", "after"])
@@ -106,7 +113,10 @@ def test_in_the_first_step_and_in_the_last(launch, whole, at):
 def test_what_cannot_be_worked_out_is_made_again(launch, whole):
     """An average of the shard: no other rank has it, and no optimizer makes it."""
     run = broken(launch, whole, 2, "raise:after:1:6", more=("--average",))
-    assert [(cut["step"], cut["rollers"]) for cut in cuts_of(run)] == [(6, [])]
+    assert [
+        (resume_point["step"], resume_point["replay_ranks"])
+        for resume_point in resume_points_of(run)
+    ] == [(6, [])]
 
 
 def test_a_killed_shard_ends_the_job_with_a_clear_word(launch):
@@ -116,7 +126,7 @@ def test_a_killed_shard_ends_the_job_with_a_clear_word(launch):
     assert "shard 1 of 2 is lost" in run.stderr and "--checkpoint-dir" in run.stderr, run.text()
 
 
-def test_a_killed_twin_gets_its_shard_from_the_other(launch, whole):
+def test_a_killed_replica_gets_its_shard_from_the_other(launch, whole):
     """Ranks 0 and 2 are twins, 1 and 3 are: as with replicas, and nobody votes."""
     arguments = ("--shards", "2")
     expected = whole(*arguments, num_ranks=4)
@@ -135,13 +145,13 @@ def test_random_numbers_of_ranks_that_are_behind(launch, whole, num_shards):
     faults = ("--fault", "late-kill:before:3:6", "--fault", "stall:before:0:6")
     run = launch(script=SCRIPT, arguments=(*arguments, *faults), num_ranks=4).wait()
     assert run.code == 0, run.text()
-    assert [cut["step"] for cut in cuts_of(run)] == [7], run.text()
+    assert [resume_point["step"] for resume_point in resume_points_of(run)] == [7], run.text()
     assert "nobody holds its random number generators" not in run.stderr
     same_bits(run, expected, 4)
 
 
 @pytest.mark.parametrize(("num_ranks", "votes"), [(2, True), (4, False)], ids=["alone", "twins"])
-def test_there_is_a_word_a_step_only_where_a_shard_has_no_twin(whole, num_ranks, votes):
+def test_there_is_a_word_a_step_only_where_a_shard_has_no_replica(whole, num_ranks, votes):
     run = whole("--shards", "2", num_ranks=num_ranks)
     for rank in range(num_ranks):
         made = int((run.out / f"collectives-{rank}").read_text())
@@ -159,8 +169,12 @@ def test_a_killed_shard_is_taken_from_the_checkpoint(launch, whole, tmp_path, at
     run = job.wait()
     assert run.code == 0, run.text()
     assert run.generations == 2, run.text()
-    (cut,) = cuts_of(run)
-    assert (cut["kind"], cut["lost"], cut["num_shards"]) == ("disk", [1], 2), cut
+    (resume_point,) = resume_points_of(run)
+    assert (resume_point["kind"], resume_point["lost"], resume_point["num_shards"]) == (
+        "disk",
+        [1],
+        2,
+    ), resume_point
     assert "shard 1 of 2 is lost" in run.stderr, run.text()
     same_bits(run, expected, 2)
     job.assert_nothing_left()
@@ -179,5 +193,5 @@ def test_drained_and_started_again(launch, whole, tmp_path):
     assert run.code == 75, run.text()
     run = launch(*options, script=SCRIPT, arguments=shards(2), num_ranks=2).wait()
     assert run.code == 0, run.text()
-    assert run.effects("PublishPlan")[0]["plan"]["cut"]["step"] >= 5, run.text()
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] >= 5, run.text()
     same_bits(run, expected, 2)

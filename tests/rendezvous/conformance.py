@@ -29,14 +29,14 @@ from resilient.core import coordinator, failover
 from resilient.core import events as ev
 from resilient.core.model import (
     Config,
-    Cut,
-    CutKind,
     ErrorInfo,
-    Holding,
     Member,
     Outcome,
     Plan,
+    ResumeKind,
+    ResumePoint,
     Slot,
+    StateCopy,
     Status,
     Worker,
     WorkerReport,
@@ -67,7 +67,9 @@ def plan(generation: int, num_nodes: int = 1, slots: int = 1) -> Plan:
     members = tuple(
         Member(rank, Slot(*place), Worker(place[0], rank)) for rank, place in enumerate(places)
     )
-    return Plan(generation, members, ("host", 29500), Cut(CutKind.MEMORY, 7, (0,)), len(members))
+    return Plan(
+        generation, members, ("host", 29500), ResumePoint(ResumeKind.MEMORY, 7, (0,)), len(members)
+    )
 
 
 def published(generation: int, **known: Any) -> rdzv.Published:
@@ -701,8 +703,8 @@ class Conformance:
         async def test(agents: Agents) -> None:
             agent, lease = agents.of[0], agents.leases[0]
             stream = await following(agents.of[1], agents.leases[1])
-            worker, holding = Worker("n0", 3), Holding(9, "undo", 4)
-            report = WorkerReport(worker, Status.JOINED, Slot("n0", 1), 4, 9, (holding,))
+            worker, state_copy = Worker("n0", 3), StateCopy(9, "undo", 4)
+            report = WorkerReport(worker, Status.JOINED, Slot("n0", 1), 4, 9, (state_copy,))
             joined = ev.WorkerJoined(worker, 4)
             error = ErrorInfo("ValueError", "train.py:3 in main", "Traceback …\n" * 100)
             events: list[ev.Event] = [
@@ -710,7 +712,7 @@ class Conformance:
                     "n0", 2, lease.incarnation, (report,), persisted_step=9, decorated=True
                 ),
                 ev.StoreOpened(4, "::1", 4711),
-                ev.WorkerFailed(worker, 4, 9, error, True, (holding,), 8),
+                ev.WorkerFailed(worker, 4, 9, error, True, (state_copy,), 8),
                 ev.WorkersHung(4, (worker,), 9, 1.25, "in all_reduce", (worker,)),
                 ev.Alike(joined, ((0, 3), (5, 7))),
                 ev.WorkerExited(worker, -11, 9, None, 0.5, "core dumped"),

@@ -21,11 +21,11 @@ from resilient.core import log as ch
 from resilient.core.coordinator import initial
 from resilient.core.model import (
     Config,
-    Cut,
-    CutKind,
     Member,
     Outcome,
     Plan,
+    ResumeKind,
+    ResumePoint,
     Slot,
     State,
     Worker,
@@ -50,8 +50,10 @@ def plan(num_nodes: int, per_node: int, generation: int = 7) -> Plan:
         )
         for rank in range(num_nodes * per_node)
     )
-    holders = tuple(range(0, len(members), 3))
-    return Plan(generation, members, ("10.1.2.3", 4711), Cut(CutKind.MEMORY, 12, holders), 5)
+    source_ranks = tuple(range(0, len(members), 3))
+    return Plan(
+        generation, members, ("10.1.2.3", 4711), ResumePoint(ResumeKind.MEMORY, 12, source_ranks), 5
+    )
 
 
 def archive(num_nodes: int) -> State:
@@ -64,7 +66,7 @@ def archive(num_nodes: int) -> State:
         deaths={Slot(node, 3): 1 for node in nodes[::5]},
         excluded=frozenset(Slot(node, 2) for node in nodes[::9]),
         errors_seen=frozenset({(4, "ValueError", "train.py:3 in main")}),
-        cuts=((1, 5), (2, 9)),
+        resume_steps=((1, 5), (2, 9)),
         usual_step_s=0.25,
         committed_step=12,
         draining=15,
@@ -143,8 +145,13 @@ _number = st.integers(0, 2**40)
 _worker = st.builds(Worker, _text, _number)
 _slot = st.builds(Slot, _text, st.integers(0, 100))
 _ranks = st.sets(st.integers(0, 50)).map(sorted).map(tuple)
-_cut = st.builds(
-    Cut, st.sampled_from(CutKind), _number, _ranks, _ranks, tables=st.just(0) | _number
+_resume_point = st.builds(
+    ResumePoint,
+    st.sampled_from(ResumeKind),
+    _number,
+    _ranks,
+    _ranks,
+    sharding_id=st.just(0) | _number,
 )
 _degrees = st.sets(st.integers(1, 8), min_size=1).map(sorted).map(tuple)
 _parallel = st.builds(
@@ -157,7 +164,8 @@ _plan = st.builds(
     lambda with_mesh, *fields: Plan(
         *fields[:5], (1, len(fields[1]), 1) if with_mesh and fields[1] else None, *fields[5:]
     ),
-    st.booleans(), _number, _members, st.tuples(_text, st.integers(0, 65535)), _cut, _number,
+    st.booleans(), _number, _members, st.tuples(_text, st.integers(0, 65535)), _resume_point,
+    _number,
     st.lists(_slot, max_size=3).map(tuple), st.none() | _parallel,
 )  # fmt: skip
 _spans = st.sets(st.integers(0, 99)).map(from_ranks).map(spans)
@@ -176,7 +184,7 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
     """Any value of that type, by the hints of its fields."""
     origin, args = get_origin(hint), get_args(hint)
     known = {str: _text, int: _number, bool: st.booleans(), float: st.floats(0, 1e9), Plan: _plan,
-             Worker: _worker, Slot: _slot, Cut: _cut, Parallel: _parallel,
+             Worker: _worker, Slot: _slot, ResumePoint: _resume_point, Parallel: _parallel,
              type(None): st.none()}  # fmt: skip
     if hint in known:
         return known[hint]
@@ -310,8 +318,8 @@ def _written(**record: Any) -> bytes:
     return b"2" + zlib.compress(msgspec.msgpack.encode(record), 9)
 
 
-def _a_plan(runs: Any, holders: Any = ()) -> Any:
-    return [1, ["n"], runs, ["h", 1], ["memory", 0, holders], 1]
+def _a_plan(runs: Any, source_ranks: Any = ()) -> Any:
+    return [1, ["n"], runs, ["h", 1], ["memory", 0, source_ranks], 1]
 
 
 def _published_bytes(plan: Any) -> bytes:
@@ -346,7 +354,11 @@ def test_a_plan_of_a_release_that_knew_no_mesh_is_read_and_so_is_a_mesh() -> Non
     shards = [[], [], 1]
     mesh = [[2, 1, 2], [["n", 7]], {"tensor": [2, 1], "min_world_size": 2}, 9]
     found = codec.decode(_published_bytes([*old, shards, mesh])).plan
-    assert (found.mesh, found.idle, found.cut.tables) == ((2, 1, 2), (Slot("n", 7),), 9)
+    assert (found.mesh, found.idle, found.resume_point.sharding_id) == (
+        (2, 1, 2),
+        (Slot("n", 7),),
+        9,
+    )
     assert found.parallel == Parallel(tensor=(2, 1), min_world_size=2)
     for sizes in ([2, 2, 2], [-1, -4, 1], [2, 2]):
         with pytest.raises(WireError):

@@ -13,7 +13,7 @@ from typing import Any
 from resilient import wire
 from resilient.core import coordinator
 from resilient.core import events as ev
-from resilient.core.model import Config, ErrorInfo, Holding, Phase, State, Worker
+from resilient.core.model import Config, ErrorInfo, Phase, State, StateCopy, Worker
 from resilient.core.parallel import Parallel
 
 NODE = "a"
@@ -111,14 +111,14 @@ class Job:
     def interrupt(self, now_s: float, rank: int, step: int) -> None:
         self.feed(
             now_s,
-            ev.WorkerInterrupted(self.worker(rank), self.generation, step, (Holding(step),)),
+            ev.WorkerInterrupted(self.worker(rank), self.generation, step, (StateCopy(step),)),
         )
 
     def fail(
         self, now_s: float, rank: int, step: int, name: str, *, in_collective: bool = False
     ) -> None:
         error = ErrorInfo(name, "train.py:12 in main", f"Traceback\n  ...\n{name}: it went wrong")
-        held = (Holding(step),)
+        held = (StateCopy(step),)
         self.feed(
             now_s,
             ev.WorkerFailed(self.worker(rank), self.generation, step, error, in_collective, held),
@@ -130,7 +130,8 @@ class Job:
     def finish(self, now_s: float, step: int) -> None:
         for rank in self.ranks():
             self.feed(
-                now_s, ev.WorkerFinished(self.worker(rank), self.generation, step, (Holding(step),))
+                now_s,
+                ev.WorkerFinished(self.worker(rank), self.generation, step, (StateCopy(step),)),
             )
         self.end(now_s + 0.1)
 

@@ -300,7 +300,7 @@ def test_growth_with_a_fault_on_the_way_is_a_recovery(growing_job: Job) -> None:
     assert recovery.began_s == pytest.approx(3.5)
 
 
-def test_steps_made_again_after_a_cut_from_disk(tmp_path: Path) -> None:
+def test_steps_made_again_after_a_resume_point_from_disk(tmp_path: Path) -> None:
     job = Job(tmp_path / "journal.jsonl", persists=True, num_spares=4)
     job.start()
     job.feed(2.5, ev.PaceMeasured(0.5))

@@ -35,14 +35,14 @@ from resilient.core import log as ch
 from resilient.core.events import Event
 from resilient.core.membership import Membership
 from resilient.core.model import (
-    Cut,
     Group,
-    Holding,
     Member,
     Outcome,
     Phase,
+    ResumePoint,
     Slot,
     State,
+    StateCopy,
     Status,
     Worker,
     WorkerState,
@@ -330,7 +330,7 @@ def new_leader_forgets_exclusions(*arguments: Any, **keywords: Any) -> failover.
 @mistake((failover, "resume"), seed=123, slow=True)
 def new_leader_forgets_what_was_abandoned(*arguments: Any, **keywords: Any) -> failover.Resumed:
     """A new leader does not know from which steps older generations continued."""
-    return _forgets(cuts=())(*arguments, **keywords)
+    return _forgets(resume_steps=())(*arguments, **keywords)
 
 
 @mistake((failover, "resume"), seed=8)
@@ -468,54 +468,62 @@ def keeps_members_among_the_extras(right: Callable[..., None], move: Move, *rest
 # ---------------------------------------------------------------- from which step it goes on
 
 
-@mistake((transitions, "newest_cut"), seed=0)
-def resumes_one_step_too_early(right: Callable[..., Any], *held: Any, **known: Any) -> Cut | None:
+@mistake((transitions, "newest_resume_point"), seed=0)
+def resumes_one_step_too_early(
+    right: Callable[..., Any], *held: Any, **known: Any
+) -> ResumePoint | None:
     """The job continues one step before the newest step of which a copy exists."""
-    cut: Cut | None = right(*held, **known)
-    return cut and replace(cut, step=max(0, cut.step - 1))
+    resume_point: ResumePoint | None = right(*held, **known)
+    return resume_point and replace(resume_point, step=max(0, resume_point.step - 1))
 
 
-@mistake((transitions, "newest_cut"), seed=4)
+@mistake((transitions, "newest_resume_point"), seed=4)
 def resumes_from_the_oldest(
-    right: Callable[..., Cut | None], held: Iterator[Group], **known: Any
-) -> Cut | None:
+    right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
+) -> ResumePoint | None:
     """The job continues from the oldest copy, and not from the newest one."""
     groups = list(held)
-    steps = [holding.step for _, holdings in groups for holding in holdings]
+    steps = [state_copy.step for _, state_copies in groups for state_copy in state_copies]
     if not steps:
         return right(groups, **known)
     oldest = [(ranks, tuple(h for h in what if h.step == min(steps))) for ranks, what in groups]
     return right(oldest, **{**known, "persisted_step": None})
 
 
-@mistake((transitions, "newest_cut"), seed=2)
-def forgets_the_disk(right: Callable[..., Cut | None], held: Any, **known: Any) -> Cut | None:
+@mistake((transitions, "newest_resume_point"), seed=2)
+def forgets_the_disk(
+    right: Callable[..., ResumePoint | None], held: Any, **known: Any
+) -> ResumePoint | None:
     """The job ignores checkpoints on disk."""
     return right(held, **{**known, "persisted_step": None})
 
 
-@mistake((transitions, "newest_cut"), seed=5)
-def takes_everybody_for_a_holder(
-    right: Callable[..., Cut | None], held: Iterator[Group], **known: Any
-) -> Cut | None:
+@mistake((transitions, "newest_resume_point"), seed=5)
+def takes_everybody_for_a_source(
+    right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
+) -> ResumePoint | None:
     """A rank with an older copy is asked to send the newest one."""
     groups = list(held)
-    cut = right(groups, **known)
-    if cut is None or not cut.holders:
-        return cut
+    resume_point = right(groups, **known)
+    if resume_point is None or not resume_point.source_ranks:
+        return resume_point
     ranks = sorted({rank for group, what in groups if what for rank in iterate(group)})
-    return replace(cut, holders=tuple(ranks))
+    return replace(resume_point, source_ranks=tuple(ranks))
 
 
 @mistake((State, "is_continued"), seed=108, slow=True)
-def counts_an_abandoned_branch(right: Callable[..., bool], state: State, held: Holding) -> bool:
+def counts_an_abandoned_branch(right: Callable[..., bool], state: State, held: StateCopy) -> bool:
     """The job counts steps from which no later generation has continued."""
     return True
 
 
 @mistake((transitions, "_may_hold_more"), seed=10)
-def does_not_wait_for_holders(
-    right: Callable[..., bool], move: Move, cut: Cut | None, *, needs_checkpoint: bool
+def does_not_wait_for_sources(
+    right: Callable[..., bool],
+    move: Move,
+    resume_point: ResumePoint | None,
+    *,
+    needs_checkpoint: bool,
 ) -> bool:
     """The job gives up an unreachable node, although this node has the only copy of the state."""
     return False

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from resilient.cli import main
-from resilient.core.model import Cut, CutKind, Outcome, Plan
+from resilient.core.model import Outcome, Plan, ResumeKind, ResumePoint
 from resilient.sim import cli, faults
 from resilient.sim.run import run
 from resilient.sim.show import show
@@ -209,9 +209,9 @@ def test_a_trace_begins_with_what_was_drawn() -> None:
     assert re.match(r"0\.000 cluster lease 10 s, .*; timeouts in s: interrupt 5, ", second)
 
 
-def test_a_plan_that_begins_anew_has_no_holders() -> None:
+def test_a_plan_that_begins_anew_has_no_sources() -> None:
     assert any(" initial 0" in text for text in run(1, num_nodes=3).trace)
-    assert show(Plan(0, (), ("a", 1), Cut(CutKind.INITIAL, 0, ()))) == "0[] initial 0"
+    assert show(Plan(0, (), ("a", 1), ResumePoint(ResumeKind.INITIAL, 0, ()))) == "0[] initial 0"
 
 
 def test_a_trace_depends_on_its_seed_alone() -> None:
@@ -229,14 +229,14 @@ def test_a_broken_core_is_caught_and_its_faults_are_few(
     for seed in range(20):
         code = main(["sim", "run", "--seed", str(seed), "--shrink"])
         out = lines_of(capsys)
-        if code and out[0].startswith(f"seed {seed}: cut: "):
+        if code and out[0].startswith(f"seed {seed}: resume_point: "):
             break
     else:
         pytest.fail("no seed of 20 has noticed")
     found = re.fullmatch(r"fewest faults found: (\d+) of (\d+)", out[1])
     assert found is not None, out[1]
     assert int(found[1]) <= 2 < int(found[2]), "one fault is enough for a recovery"
-    assert out[-2].split(" ", 3)[3].startswith("violation cut: "), (
+    assert out[-2].split(" ", 3)[3].startswith("violation resume_point: "), (
         "the trace ends with what was seen"
     )
 

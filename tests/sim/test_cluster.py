@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from resilient.core import leader, node, transitions
-from resilient.core.model import Cut, CutKind, Outcome
+from resilient.core.model import Outcome, ResumeKind, ResumePoint
 from resilient.sim import faults as fl
 from resilient.sim.run import Result, run
 from resilient.sim.state_lineage import ROOT, StateLineage
@@ -170,17 +170,21 @@ def broken(result: Result) -> str | None:
 CRASHES = [fl.InjectedFault("crash", 10.0 + 7 * i, node=i, slot=0, arg=-9) for i in range(3)]
 
 
-def test_a_cut_that_forgets_a_step_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    newest_cut: Any = transitions.newest_cut
+def test_a_resume_point_that_forgets_a_step_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    newest_resume_point: Any = transitions.newest_resume_point
 
-    def older(*args: Any, **kwargs: Any) -> Cut | None:
-        cut = newest_cut(*args, **kwargs)
-        if cut is not None and cut.kind is CutKind.MEMORY and cut.step > 1:
-            return dataclasses.replace(cut, step=cut.step - 1)
-        return cut
+    def older(*args: Any, **kwargs: Any) -> ResumePoint | None:
+        resume_point = newest_resume_point(*args, **kwargs)
+        if (
+            resume_point is not None
+            and resume_point.kind is ResumeKind.MEMORY
+            and resume_point.step > 1
+        ):
+            return dataclasses.replace(resume_point, step=resume_point.step - 1)
+        return resume_point
 
-    monkeypatch.setattr(transitions, "newest_cut", older)
-    assert broken(run(3, num_nodes=3, faults=CRASHES, chosen=calm(3, 3))) == "cut"
+    monkeypatch.setattr(transitions, "newest_resume_point", older)
+    assert broken(run(3, num_nodes=3, faults=CRASHES, chosen=calm(3, 3))) == "resume_point"
 
 
 def test_a_node_that_enters_without_a_lease_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -117,15 +117,20 @@ def too_few(plan: Plan, last: Plan) -> Plan:
 
 
 def older(plan: Plan, last: Plan) -> Plan:
-    return replace(plan, cut=replace(plan.cut, step=plan.cut.step - 1))
+    return replace(plan, resume_point=replace(plan.resume_point, step=plan.resume_point.step - 1))
 
 
-def a_holder_less(plan: Plan, last: Plan) -> Plan:
-    return replace(plan, cut=replace(plan.cut, holders=plan.cut.holders[1:]))
+def a_source_less(plan: Plan, last: Plan) -> Plan:
+    return replace(
+        plan,
+        resume_point=replace(plan.resume_point, source_ranks=plan.resume_point.source_ranks[1:]),
+    )
 
 
 def everybody_holds(plan: Plan, last: Plan) -> Plan:
-    return replace(plan, cut=replace(plan.cut, holders=tuple(range(plan.world_size))))
+    return replace(
+        plan, resume_point=replace(plan.resume_point, source_ranks=tuple(range(plan.world_size)))
+    )
 
 
 def same_generation(plan: Plan, last: Plan) -> Plan:
@@ -141,7 +146,7 @@ def same_generation(plan: Plan, last: Plan) -> Plan:
         (as_before, "which has left|which is gone"),
         (too_few, "18 nodes"),
         (older, "resumes from"),
-        (a_holder_less, "resumes from"),
+        (a_source_less, "resumes from"),
         (everybody_holds, "resumes from"),
         (same_generation, "generation 3 after 3"),
     ],

@@ -80,7 +80,7 @@ def test_a_changed_core_is_noticed_on_the_recorded_job(
 ) -> None:
     resume_too_early(monkeypatch)
     assert main(["sim", "replay", str(RECORDED)]) == 1
-    assert "cut.step: 5 then, 4 today" in capsys.readouterr().out
+    assert "resume_point.step: 5 then, 4 today" in capsys.readouterr().out
 
 
 # ---------------------------------------------------------------- what is told
@@ -347,11 +347,13 @@ def test_values_are_shown_in_one_short_line() -> None:
     assert len(brief("x" * 1000)) < 80
 
 
-def test_a_plan_is_shown_with_its_ranks_and_its_cut() -> None:
+def test_a_plan_is_shown_with_its_ranks_and_its_resume_point() -> None:
     members = [{"rank": rank, "slot": ["a", rank], "worker": ["a", rank]} for rank in range(3)]
-    cut = {"kind": "memory", "step": 5, "holders": [0, 2]}
-    plan = {"generation": 4, "members": members, "store": ["a", 1], "cut": cut}
+    resume_point = {"kind": "memory", "step": 5, "source_ranks": [0, 2]}
+    plan = {"generation": 4, "members": members, "store": ["a", 1], "resume_point": resume_point}
     shown = brief({"type": "PublishPlan", "plan": plan})
     assert shown == "PublishPlan(plan=4[0=a/0 1=a/1 2=a/2] memory 5 from [0, 2])"
-    many = brief({**plan, "members": members * 100, "cut": {**cut, "holders": []}})
+    many = brief(
+        {**plan, "members": members * 100, "resume_point": {**resume_point, "source_ranks": []}}
+    )
     assert many.endswith("... 292 more] memory 5")

@@ -13,8 +13,8 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
 
-from resilient.core.cut import source_of
-from resilient.core.model import Cut, CutKind, Holding
+from resilient.core.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.resume_point import source_of
 from resilient.errors import ConfigError
 from resilient.page import Page
 from resilient.state import checkpoint_writer, transfer
@@ -64,16 +64,16 @@ def _bits(tensor: torch.Tensor) -> bytes:
 def every_kind_of_tensor(rank: int, world_size: int, directory: Path) -> None:
     """Two holders, five receivers, messages of 100 kB: each tensor arrives bit by bit."""
     transfer.CHUNK_BYTES, transfer.SMALL_BYTES = 100_000, 10_000
-    cut = Cut(CutKind.MEMORY, 5, (1, 4))
+    resume_point = ResumePoint(ResumeKind.MEMORY, 5, (1, 4))
     tensors = _odd_tensors()
     progress = []
-    if rank in cut.holders:
+    if rank in resume_point.source_ranks:
         image = StateSnapshot(5, {"cursor": {"consumed": rank}}, parameters=tensors)
-        to = transfer.receivers_of(cut, rank, world_size)
+        to = transfer.receivers_of(resume_point, rank, world_size)
         assert to == ([0, 3, 6] if rank == 1 else [2, 5])
         transfer.send(image, to, dist.group.WORLD, lambda: progress.append(1))
     else:
-        source = source_of(cut, rank, world_size)
+        source = source_of(resume_point, rank, world_size)
         memory = {key: torch.empty_like(t) for key, t in tensors.items()}  # strides kept
         image = transfer.receive(
             source,
@@ -163,17 +163,19 @@ def _assert_equal_on_all_ranks(objects: dict) -> None:
     assert all(other == found[0] for other in found)
 
 
-def _enter(protected: Protected, cut: Cut, rank: int, world_size: int, predecessor=None) -> dict:
+def _enter(
+    protected: Protected, resume_point: ResumePoint, rank: int, world_size: int, predecessor=None
+) -> dict:
     objects = _build()
     step = protected.protect(
         objects,
-        cut=cut,
+        resume_point=resume_point,
         rank=rank,
         world_size=world_size,
         group=dist.group.WORLD,
         predecessor=predecessor,
     )
-    assert step == cut.step
+    assert step == resume_point.step
     return objects
 
 
@@ -181,10 +183,10 @@ def replicas_begin_equal(rank: int, world_size: int, directory: Path) -> None:
     torch.manual_seed(rank)
     protected = Protected()
     draws = torch.get_rng_state()
-    objects = _enter(protected, Cut(CutKind.INITIAL, 0), rank, world_size)
+    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     _assert_equal_on_all_ranks(objects)
     # the generators stay each rank's own
-    assert not torch.equal(torch.get_rng_state(), draws) and protected.holdings()
+    assert not torch.equal(torch.get_rng_state(), draws) and protected.state_copies()
     everyones: list = [None] * world_size
     dist.all_gather_object(everyones, bytes(torch.get_rng_state().numpy()))
     assert len(set(everyones)) == world_size
@@ -197,7 +199,7 @@ def joiners_become_twins(rank: int, world_size: int, directory: Path) -> None:
     def unbroken() -> bytes:
         torch.manual_seed(100 + rank)
         protected = Protected()
-        objects = _enter(protected, Cut(CutKind.INITIAL, 0), rank, world_size)
+        objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
         for step in range(1, 8):
             _step(objects, protected, step, world_size)
         return _bits_of(objects) + bytes(torch.get_rng_state().numpy())
@@ -206,7 +208,7 @@ def joiners_become_twins(rank: int, world_size: int, directory: Path) -> None:
     torch.manual_seed(100 + rank)
     page = Page.create()
     protected = Protected(page)
-    objects = _enter(protected, Cut(CutKind.INITIAL, 0), rank, world_size)
+    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     for step in range(1, 4):
         _step(objects, protected, step, world_size)
     # an undo copy is there in the first steps of an entry
@@ -217,8 +219,10 @@ def joiners_become_twins(rank: int, world_size: int, directory: Path) -> None:
         torch.manual_seed(5)
         protected, predecessor = Protected(), page
     else:
-        assert protected.holdings() == (Holding(3, "undo"),)
-    objects = _enter(protected, Cut(CutKind.MEMORY, 3, (1, 3)), rank, world_size, predecessor)
+        assert protected.state_copies() == (StateCopy(3, "undo"),)
+    objects = _enter(
+        protected, ResumePoint(ResumeKind.MEMORY, 3, (1, 3)), rank, world_size, predecessor
+    )
     _assert_equal_on_all_ranks(objects)
     assert objects["model"].tied.weight is objects["model"].b.weight
     for step in range(4, 8):
@@ -232,7 +236,7 @@ def behind_by_one(rank: int, world_size: int, directory: Path) -> None:
     """Rank 0 committed step 3, the others did not: they have its generators all the same."""
     torch.manual_seed(rank)
     protected = Protected()
-    objects = _enter(protected, Cut(CutKind.INITIAL, 0), rank, world_size)
+    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     for step in range(1, 3):
         _step(objects, protected, step, world_size)
     _step(objects, protected, 3, world_size, commit=rank == 0)
@@ -240,20 +244,20 @@ def behind_by_one(rank: int, world_size: int, directory: Path) -> None:
     notes: list = []
     protected._note = notes.append
     if rank == 0:
-        assert protected.holdings()[0] == Holding(3, "live")
+        assert protected.state_copies()[0] == StateCopy(3, "live")
     torch.manual_seed(1)
-    objects = _enter(protected, Cut(CutKind.MEMORY, 3, (0,)), rank, world_size)
+    objects = _enter(protected, ResumePoint(ResumeKind.MEMORY, 3, (0,)), rank, world_size)
     assert torch.equal(torch.get_rng_state(), state) and not notes
     _assert_equal_on_all_ranks(objects)
-    assert protected.holdings()[0] == Holding(3, "live")
+    assert protected.state_copies()[0] == StateCopy(3, "live")
 
 
 def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None:
     """A ConfigError that names the tensor, on the rank whose model differs, and intact state."""
     protected = Protected()
-    _enter(protected, Cut(CutKind.INITIAL, 0), rank, world_size)
+    _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     if rank == 0:
-        _enter(protected, Cut(CutKind.MEMORY, 0, (0,)), rank, world_size)
+        _enter(protected, ResumePoint(ResumeKind.MEMORY, 0, (0,)), rank, world_size)
         return
     model = Net()
     model.a = nn.Linear(6, 9)
@@ -261,7 +265,7 @@ def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None
     try:
         Protected().protect(
             {"model": model, "optimizer": optimizer},
-            cut=Cut(CutKind.MEMORY, 0, (0,)),
+            resume_point=ResumePoint(ResumeKind.MEMORY, 0, (0,)),
             rank=rank,
             world_size=world_size,
             group=dist.group.WORLD,
@@ -279,7 +283,7 @@ def late_collective(rank: int, world_size: int, directory: Path) -> None:
     """A logged loss after optimizer.step(): from then on there is an undo copy at every step."""
     notes: list = []
     protected = Protected(note=notes.append)
-    objects = _enter(protected, Cut(CutKind.INITIAL, 0), rank, world_size)
+    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     for step in range(1, STEPS_WITH_UNDO + 3):
         _step(objects, protected, step, world_size)
     assert protected._big.undo is None and not notes
@@ -305,7 +309,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     target = directory / "checkpoints"
     final = target / "step-00000002"
     protected = Protected(note=notes.append, checkpoint_directory=str(target))
-    objects = _enter(protected, Cut(CutKind.INITIAL, 0), rank, world_size)
+    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     own = target / ".rng-step-00000002-00001"
     began: list[Any] = []
     in_place = os.replace
@@ -327,7 +331,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     mine = protected._generators.by_step[2]
     protected.persist(2, str(target))
     _wait(lambda: rank != 1 or began, "the thread that writes begins")
-    protected.holdings()
+    protected.state_copies()
     assert protected._checkpoints.wait_idle(30)
     everyones: list[Any] = [None] * world_size
     dist.all_gather_object(everyones, (mine, notes))
@@ -340,7 +344,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
         assert os.listdir(target) == ["step-00000002"]
 
 
-def a_holder_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> None:
+def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> None:
     """The receiver's call raises, it holds nothing, and can be given the state afterwards."""
     protected = Protected()
     big = nn.Linear(3000, 3000)
@@ -348,7 +352,9 @@ def a_holder_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
     group = dist.new_group([0, 1])
     objects = {"model": big}
     if rank == 0:
-        protected.protect(objects, cut=Cut(CutKind.INITIAL, 0), rank=0, world_size=1)
+        protected.protect(
+            objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
+        )
 
         class Gone(Exception):
             pass
@@ -363,22 +369,30 @@ def a_holder_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
         protected._progress = progress  # type: ignore[method-assign]
         try:
             protected.protect(
-                objects, cut=Cut(CutKind.MEMORY, 0, (0,)), rank=0, world_size=2, group=group
+                objects,
+                resume_point=ResumePoint(ResumeKind.MEMORY, 0, (0,)),
+                rank=0,
+                world_size=2,
+                group=group,
             )
         except Gone:
             pass
-        held = protected.holdings()  # without an optimizer only the copy is trusted
-        assert held == (Holding(0, "undo"),), "a keeper stays one"
+        held = protected.state_copies()  # without an optimizer only the copy is trusted
+        assert held == (StateCopy(0, "undo"),), "a keeper stays one"
         dist.destroy_process_group(group)
         del group
     else:
         try:
             protected.protect(
-                objects, cut=Cut(CutKind.MEMORY, 0, (0,)), rank=1, world_size=2, group=group
+                objects,
+                resume_point=ResumePoint(ResumeKind.MEMORY, 0, (0,)),
+                rank=1,
+                world_size=2,
+                group=group,
             )
         except RuntimeError:
             pass
         else:
             raise AssertionError("half a state was taken for a whole one")
-        assert protected.holdings() == ()
+        assert protected.state_copies() == ()
     del protected

@@ -28,7 +28,7 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 
 from resilient import cli
-from resilient.core.model import Cut, CutKind, Holding
+from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
 from resilient.page import Page
 from resilient.state import checkpoint_reader, checkpoint_writer
@@ -480,21 +480,21 @@ def bits(objects):
     return b"".join(map(_bits, tensors)) + repr(objects["scheduler"].state_dict()).encode()
 
 
-def begin(protected, cut, rank=0, world_size=1):
+def begin(protected, resume_point, rank=0, world_size=1):
     objects = build()
-    protected.protect(objects, cut=cut, rank=rank, world_size=world_size)
+    protected.protect(objects, resume_point=resume_point, rank=rank, world_size=world_size)
     return objects
 
 
 def test_saved_in_the_background_and_loaded(tmp_path):
     torch.manual_seed(4)
     protected = Protected()
-    unbroken = train(protected, begin(protected, Cut(CutKind.INITIAL, 0)), 1, 9)
+    unbroken = train(protected, begin(protected, ResumePoint(ResumeKind.INITIAL, 0)), 1, 9)
 
     torch.manual_seed(4)
     page = Page.create()
     protected = Protected(page)
-    objects = begin(protected, Cut(CutKind.INITIAL, 0))
+    objects = begin(protected, ResumePoint(ResumeKind.INITIAL, 0))
     train(protected, objects, 1, 4, tmp_path, every=4)
     train(protected, objects, 5, 6)  # goes on while it is written
     assert protected._checkpoints.wait_idle(60)
@@ -503,13 +503,13 @@ def test_saved_in_the_background_and_loaded(tmp_path):
 
     torch.manual_seed(77)
     late = Protected(checkpoint_directory=str(tmp_path))
-    again = train(late, begin(late, Cut(CutKind.DISK, 4)), 5, 9)
+    again = train(late, begin(late, ResumePoint(ResumeKind.DISK, 4)), 5, 9)
     assert bits(again) == bits(unbroken)
 
 
 def test_only_the_newest_are_kept(tmp_path):
     protected = Protected()
-    objects = begin(protected, Cut(CutKind.INITIAL, 0))
+    objects = begin(protected, ResumePoint(ResumeKind.INITIAL, 0))
     for step in range(1, 6):
         train(protected, objects, step, step, tmp_path, every=1)
         assert protected._checkpoints.wait_idle(60)
@@ -523,14 +523,16 @@ def test_persist_when_asked(tmp_path):
         # three ranks in one process: no group, so the same seed makes them replicas
         torch.manual_seed(1)
         objects = build()
-        protected.protect(objects, cut=Cut(CutKind.INITIAL, 0), rank=0, world_size=1)
+        protected.protect(
+            objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
+        )
         protected._rank, protected._world_size = rank, 3
         train(protected, objects, 1, 3)
         torch.manual_seed(50 + rank)
         protected.commit(3)
         expected = bits(objects)
     for protected in ranks[:2]:
-        assert protected.holdings()[0] == Holding(3, "live")
+        assert protected.state_copies()[0] == StateCopy(3, "live")
     notes = []
     ranks[1]._note = notes.append
     ranks[2].release()
@@ -538,13 +540,13 @@ def test_persist_when_asked(tmp_path):
     assert checkpoint_writer.newest_complete(tmp_path) == 3
     for rank in (0, 1):
         late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
-        objects = begin(late, Cut(CutKind.DISK, 3), rank, 2)
+        objects = begin(late, ResumePoint(ResumeKind.DISK, 3), rank, 2)
         assert bits(objects) == expected
         assert torch.initial_seed() is not None
         assert late._generators.by_step[3] == ranks[rank]._generators.by_step[3]
     assert notes == []
     late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
-    begin(late, Cut(CutKind.DISK, 3), 2, 3)
+    begin(late, ResumePoint(ResumeKind.DISK, 3), 2, 3)
     assert len(notes) == 1 and "rank 2" in notes[0], "it left none: said, and seeded"
     with pytest.raises(CheckpointMissing):
         ranks[1].persist(9, str(tmp_path), wait=True)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from resilient import cli
-from resilient.core.model import Cut, CutKind
+from resilient.core.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
 
 
@@ -38,7 +38,7 @@ def checkpoints(tmp_path: Path) -> tuple[Path, Net]:
     directory = tmp_path / "checkpoints"
     state = Protected(checkpoint_directory=str(directory))
     objects = {"model": compiled, "average": average, "optimizer": optimizer}
-    state.protect(objects, cut=Cut(CutKind.INITIAL, 0), rank=0, world_size=1)
+    state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
     for step in (1, 2):
         net(torch.arange(7)).square().mean().backward()
         optimizer.step()

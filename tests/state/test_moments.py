@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import nn
 
-from resilient.core.model import Cut, CutKind
+from resilient.core.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
 from resilient.state.rollback import STEPS_WITH_UNDO
 
@@ -62,7 +62,9 @@ class Plain:
 class Script:
     """One rank; `moments` gives the places where a fault may come, in a step of it."""
 
-    def __init__(self, protected: Protected, name: str, cut: Cut | None = None) -> None:
+    def __init__(
+        self, protected: Protected, name: str, resume_point: ResumePoint | None = None
+    ) -> None:
         torch.manual_seed(2)
         self.name, self.protected = name, protected
         self.model = Teacher()
@@ -74,7 +76,10 @@ class Script:
         )
         self.objects = {"model": self.model, "optimizer": self.optimizer}
         self.step = protected.protect(
-            self.objects, cut=cut or Cut(CutKind.INITIAL, 0), rank=0, world_size=1
+            self.objects,
+            resume_point=resume_point or ResumePoint(ResumeKind.INITIAL, 0),
+            rank=0,
+            world_size=1,
         )
 
     def moments(self):
@@ -162,13 +167,13 @@ def test_what_is_held_is_what_was_committed(name, num_before):
         for here in script.moments():
             if here == moment:
                 break
-        steps = [holding.step for holding in protected.holdings()]
+        steps = [state_copy.step for state_copy in protected.state_copies()]
         if not steps:
             window = ("after step", "before commit", "after the average", "between two steps")
             assert moment in window or num_before == 0, f"lost at {moment}"
             continue
         step = steps[0]  # an older copy may be there still
-        again = Script(protected, name, Cut(CutKind.MEMORY, step, (0,)))
+        again = Script(protected, name, ResumePoint(ResumeKind.MEMORY, step, (0,)))
         same(again.state(), committed[step], moment)
         again.train(num_before + 3 - step)
         same(again.state(), expected, moment)
@@ -193,4 +198,4 @@ def test_a_collective_between_two_steps_of_one_batch_is_noticed(monkeypatch):
     for moment in script.moments():
         if moment == "after step":
             break
-    assert [(h.step, h.source) for h in protected.holdings()] == [(LATE, "undo")], notes
+    assert [(h.step, h.source) for h in protected.state_copies()] == [(LATE, "undo")], notes

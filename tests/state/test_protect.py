@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import (
 )
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from resilient.core.model import Cut, CutKind, Holding
+from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.node_memory import NodeMemory
 from resilient.page import Page
@@ -63,12 +63,12 @@ class Cursor:
 class Run:
     """A training of one rank; `objects` are made anew by `build`, as a train function does."""
 
-    def __init__(self, protected, build, cut=None, model=None, predecessor=None):
+    def __init__(self, protected, build, resume_point=None, model=None, predecessor=None):
         self.protected = protected
         self.objects = build() if model is None else build(model)
         self.step = protected.protect(
             self.objects,
-            cut=cut or Cut(CutKind.INITIAL, 0),
+            resume_point=resume_point or ResumePoint(ResumeKind.INITIAL, 0),
             rank=0,
             world_size=1,
             predecessor=predecessor,
@@ -207,12 +207,12 @@ def test_interrupted_and_entered_again(name, where, reuse):
         run.half_step()
     elif where == "in backward":
         run.backward()  # moves batch norm's buffers and the generators
-    holdings = protected.holdings()
-    assert holdings[0] == Holding(step, "undo" if where == "dirty" else "live")
+    state_copies = protected.state_copies()
+    assert state_copies[0] == StateCopy(step, "undo" if where == "dirty" else "live")
     model = run.model if reuse else None
     del run
     torch.rand(7)
-    again = Run(protected, build, Cut(CutKind.MEMORY, step, (0,)), model)
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, step, (0,)), model)
     assert again.step == step
     assert_same(state_of(again.objects), expected)
     assert all(p.grad is None for p in again.model.parameters())
@@ -232,11 +232,11 @@ def test_taken_over_by_a_new_process(is_behind, is_dirty):
     run = Run(old, build).train(1)
     if is_dirty:
         run.half_step()
-    old.holdings()
+    old.state_copies()
     node, tensors = old.take_out(2 if is_behind else 1)
     new.put_in(decode(encode(node)), copy.deepcopy(tensors))
-    assert new.holdings() == (Holding(1, "live"),)
-    again = Run(new, build, Cut(CutKind.MEMORY, 1, (0,))).train(3)
+    assert new.state_copies() == (StateCopy(1, "live"),)
+    again = Run(new, build, ResumePoint(ResumeKind.MEMORY, 1, (0,))).train(3)
     assert_same(state_of(again.objects), state_of(unbroken.objects))
 
 
@@ -246,8 +246,8 @@ def test_a_survivor_copies_nothing():
     run = Run(protected, build).train(4)
     tensors = [*run.model.parameters(), *run.optimizer.state[run.model.hidden.weight].values()]
     versions = [t._version for t in tensors]
-    assert protected.holdings() == (Holding(4, "live"),)
-    again = Run(protected, build, Cut(CutKind.MEMORY, 4, (0,)), run.model)
+    assert protected.state_copies() == (StateCopy(4, "live"),)
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)), run.model)
     assert again.optimizer is not run.optimizer
     state = again.optimizer.state[again.model.hidden.weight].values()
     assert all(a is b for a, b in zip([*again.model.parameters(), *state], tensors, strict=True))
@@ -261,10 +261,10 @@ def test_the_same_objects_again():
     run = Run(protected, lambda: objects).train(1)
     expected = state_of(objects)
     run.half_step()
-    assert protected.holdings() == (Holding(1, "undo"),)
-    again = Run(protected, lambda: objects, Cut(CutKind.MEMORY, 1, (0,)))
+    assert protected.state_copies() == (StateCopy(1, "undo"),)
+    again = Run(protected, lambda: objects, ResumePoint(ResumeKind.MEMORY, 1, (0,)))
     assert_same(state_of(objects), expected)
-    assert protected.holdings() == (Holding(1, "live"),)
+    assert protected.state_copies() == (StateCopy(1, "live"),)
     assert len(objects["optimizer"]._optimizer_step_pre_hooks) == 0  # released
     assert again.step == 1
 
@@ -279,15 +279,15 @@ def test_undo_then_again_undo():
     for step in range(1, 4):
         run.train(1)
         run.half_step()
-        assert Holding(step, "undo") in protected.holdings()
-        run = Run(protected, BUILDS["AdamW"], Cut(CutKind.MEMORY, step, (0,)), run.model)
+        assert StateCopy(step, "undo") in protected.state_copies()
+        run = Run(protected, BUILDS["AdamW"], ResumePoint(ResumeKind.MEMORY, step, (0,)), run.model)
     run.train(3)
     assert_same(state_of(run.objects), state_of(unbroken.objects))
 
 
 def test_what_is_held_when():
     protected = Protected()
-    assert protected.holdings() == ()
+    assert protected.state_copies() == ()
     run = Run(protected, BUILDS["SGD-momentum"])
     held = protected._held
     assert held(0) is not None and not protected.stepped
@@ -305,23 +305,23 @@ def test_what_is_held_when():
     with torch.no_grad():
         run.model.hidden.bias += 1
     assert held(run.step) is None, "written to without a step"
-    assert protected.holdings() == ()
+    assert protected.state_copies() == ()
 
 
 def test_fused_steps_do_not_move_versions_but_are_seen():
     protected = Protected()
     run = Run(protected, BUILDS["AdamW-fused"]).train(3)
     run.half_step()
-    assert protected.holdings() == ()
+    assert protected.state_copies() == ()
 
 
 def test_written_over_before_protect_is_said():
     protected = Protected()
     run = Run(protected, BUILDS["AdamW"]).train(3)
-    assert protected.holdings() == (Holding(3, "live"),)
+    assert protected.state_copies() == (StateCopy(3, "live"),)
     nn.init.zeros_(run.model.hidden.weight)
     with pytest.raises(CheckpointMissing, match=r"job\.build"):
-        Run(protected, BUILDS["AdamW"], Cut(CutKind.MEMORY, 3, (0,)), run.model)
+        Run(protected, BUILDS["AdamW"], ResumePoint(ResumeKind.MEMORY, 3, (0,)), run.model)
 
 
 def test_closure_takes_an_undo_copy_and_lbfgs_comes_back():
@@ -353,8 +353,8 @@ def test_closure_takes_an_undo_copy_and_lbfgs_comes_back():
     protected = Protected()
     run = train(Run(protected, build), 4)
     step(run)
-    assert protected.holdings() == (Holding(4, "undo"),)
-    run = train(Run(protected, build, Cut(CutKind.MEMORY, 4, (0,))), 3)
+    assert protected.state_copies() == (StateCopy(4, "undo"),)
+    run = train(Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,))), 3)
     assert_same(state_of(run.objects), state_of(unbroken.objects))
 
 
@@ -385,8 +385,8 @@ def test_several_optimizers_always_have_an_undo_copy():
         protected.commit(step)
     expected = state_of(run.objects)
     half("first")
-    assert protected.holdings() == (Holding(5, "undo"),)
-    again = Run(protected, build, Cut(CutKind.MEMORY, 5, (0,)))
+    assert protected.state_copies() == (StateCopy(5, "undo"),)
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 5, (0,)))
     assert_same(state_of(again.objects), expected)
     assert len(notes) == 1 and "several optimizers" in notes[0] and "MiB" in notes[0]
 
@@ -403,8 +403,8 @@ def test_average_is_big_state_without_an_optimizer():
     run = Run(protected, build).train(1)
     expected = state_of(run.objects)
     run.half_step()
-    assert protected.holdings() == (Holding(1, "undo"),)
-    again = Run(protected, build, Cut(CutKind.MEMORY, 1, (0,)))
+    assert protected.state_copies() == (StateCopy(1, "undo"),)
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 1, (0,)))
     assert_same(state_of(again.objects), expected)
     assert again.objects["ema"].n_averaged.item() == 1
 
@@ -438,8 +438,8 @@ def test_scaler():
     protected.commit(3)
     expected = scaler.state_dict()
     assert expected["scale"] == 512.0 and expected["_growth_tracker"] == 1
-    protected.holdings()
-    again = Run(protected, build, Cut(CutKind.MEMORY, 3, (0,)))
+    protected.state_copies()
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 3, (0,)))
     again.objects["scaler"].scale(torch.ones(()))
     assert again.objects["scaler"].state_dict() == expected
 
@@ -459,8 +459,8 @@ def test_disabled_scaler():
     run.model(torch.ones(1, 4)).sum().backward()
     run.optimizer.step()
     protected.commit(1)
-    protected.holdings()
-    Run(protected, build, Cut(CutKind.MEMORY, 1, (0,)))
+    protected.state_copies()
+    Run(protected, build, ResumePoint(ResumeKind.MEMORY, 1, (0,)))
 
 
 def test_tied_weights_and_a_module_given_twice():
@@ -483,14 +483,18 @@ def test_parameters_that_only_the_optimizer_knows():
 
     protected = Protected()
     objects = build()
-    protected.protect(objects, cut=Cut(CutKind.INITIAL, 0), rank=0, world_size=1)
+    protected.protect(
+        objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
+    )
     weight = objects["optimizer"].param_groups[0]["params"][0]
     (weight * torch.arange(3)).sum().backward()
     objects["optimizer"].step()
     protected.commit(1)
-    protected.holdings()
+    protected.state_copies()
     new = build()
-    protected.protect(new, cut=Cut(CutKind.MEMORY, 1, (0,)), rank=0, world_size=1)
+    protected.protect(
+        new, resume_point=ResumePoint(ResumeKind.MEMORY, 1, (0,)), rank=0, world_size=1
+    )
     assert torch.equal(new["optimizer"].param_groups[0]["params"][0], weight)
 
 
@@ -537,8 +541,8 @@ def test_buffers_that_appear_later_or_are_replaced():
         protected.commit(step)
     expected = dict(run.model.named_buffers())
     assert set(expected) == {"seen", "scale"}
-    protected.holdings()
-    again = Run(protected, build, Cut(CutKind.MEMORY, 4, (0,)))
+    protected.state_copies()
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
     assert_same(dict(again.model.named_buffers()), expected)
 
 
@@ -560,10 +564,10 @@ def test_a_group_added_while_training():
         run.optimizer.step()
         protected.commit(step)
     expected = state_of(run.objects)
-    protected.holdings()
+    protected.state_copies()
     with pytest.raises(ConfigError, match="make the same groups"):
-        Run(protected, build, Cut(CutKind.MEMORY, 4, (0,)))
-    again = Run(protected, lambda: build(True), Cut(CutKind.MEMORY, 4, (0,)))
+        Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
+    again = Run(protected, lambda: build(True), ResumePoint(ResumeKind.MEMORY, 4, (0,)))
     assert_same(state_of(again.objects), expected)
 
 
@@ -601,8 +605,8 @@ def test_extra_state_and_own_format_of_an_optimizer():
         run.optimizer.step()
         protected.commit(step)
     run.optimizer.slow += 1
-    protected.holdings()
-    again = Run(protected, build, Cut(CutKind.MEMORY, 4, (0,)))
+    protected.state_copies()
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
     assert again.model.calls == 4
     assert torch.equal(again.optimizer.slow, torch.full((2,), 4.0))
     assert_same(
@@ -622,8 +626,8 @@ def test_scheduler_that_writes_the_rate_when_loaded():
     protected = Protected()
     run = Run(protected, build).train(3)
     rates = [group["lr"] for group in run.optimizer.param_groups]
-    protected.holdings()
-    again = Run(protected, build, Cut(CutKind.MEMORY, 3, (0,)))
+    protected.state_copies()
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 3, (0,)))
     assert [group["lr"] for group in again.optimizer.param_groups] == rates
 
 
@@ -692,7 +696,10 @@ def test_refused_in_one_line(objects, words):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(ConfigError) as caught:
         Protected().protect(
-            objects(model, optimizer), cut=Cut(CutKind.INITIAL, 0), rank=0, world_size=1
+            objects(model, optimizer),
+            resume_point=ResumePoint(ResumeKind.INITIAL, 0),
+            rank=0,
+            world_size=1,
         )
     text = str(caught.value)
     assert "\n" not in text
@@ -750,8 +757,8 @@ def test_other_objects_at_the_next_entry(change):
         return objects | options.get("objects", {})
 
     first = build(more=[nn.Linear(2, 2)] if change == "missing" else [])
-    protected.protect(first, cut=Cut(CutKind.INITIAL, 0), rank=0, world_size=1)
-    protected.holdings()
+    protected.protect(first, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
+    protected.state_copies()
     other = {
         "shape": {"width": 3},
         "dtype": {"dtype": torch.float64},
@@ -763,7 +770,9 @@ def test_other_objects_at_the_next_entry(change):
     new = build(**other)
     before = state_of(new)
     with pytest.raises(ConfigError) as caught:
-        protected.protect(new, cut=Cut(CutKind.MEMORY, 0, (0,)), rank=0, world_size=1)
+        protected.protect(
+            new, resume_point=ResumePoint(ResumeKind.MEMORY, 0, (0,)), rank=0, world_size=1
+        )
     assert "\n" not in str(caught.value)
     expected = {
         "shape": "model.0.weight",
@@ -775,7 +784,7 @@ def test_other_objects_at_the_next_entry(change):
     }[change]
     assert expected in str(caught.value)
     assert_same(state_of(new), before)
-    assert protected.holdings() == (Holding(0, "live"),)
+    assert protected.state_copies() == (StateCopy(0, "live"),)
 
 
 def test_sections_that_some_rank_has_not_ended_are_all_dropped():
@@ -798,25 +807,31 @@ def test_sections_that_some_rank_has_not_ended_are_all_dropped():
     wait_until(lambda: run.step in checkpoints.steps(), "the copy is complete")
     protected.drop_sections(run.step)
     assert run.step not in checkpoints.steps()
-    protected.holdings()
-    again = Run(protected, build, Cut(CutKind.MEMORY, run.step, (0,)))
+    protected.state_copies()
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, run.step, (0,)))
     assert_same(state_of(again.objects), before)
 
 
-def test_a_holding_names_the_generation_that_made_it():
+def test_a_state_copy_names_the_generation_that_made_it():
     """A state that was committed in one generation is not another's until that one restored it."""
     build = BUILDS["SGD"]
     objects = build()
     protected = Protected()
     options = {"rank": 0, "world_size": 1}
-    protected.protect(objects, cut=Cut(CutKind.INITIAL, 0), generation=3, **options)
+    protected.protect(
+        objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), generation=3, **options
+    )
     protected.commit(1)
-    assert protected.holdings() == (Holding(1, "live", 3),)
+    assert protected.state_copies() == (StateCopy(1, "live", 3),)
     with pytest.raises(ConfigError):  # generation 4 ends before anything is restored in it
-        protected.protect({}, cut=Cut(CutKind.MEMORY, 1, (0,)), generation=4, **options)
-    assert protected.holdings() == (Holding(1, "live", 3),)
-    protected.protect(objects, cut=Cut(CutKind.MEMORY, 1, (0,)), generation=5, **options)
-    assert protected.holdings()[0] == Holding(1, "live", 5)
+        protected.protect(
+            {}, resume_point=ResumePoint(ResumeKind.MEMORY, 1, (0,)), generation=4, **options
+        )
+    assert protected.state_copies() == (StateCopy(1, "live", 3),)
+    protected.protect(
+        objects, resume_point=ResumePoint(ResumeKind.MEMORY, 1, (0,)), generation=5, **options
+    )
+    assert protected.state_copies()[0] == StateCopy(1, "live", 5)
 
 
 def test_commit_without_protect():
@@ -838,8 +853,8 @@ def test_rewind_before_the_first_batch():
     protected = Protected()
     run = Run(protected, BUILDS["SGD"]).train(2)
     state = torch.get_rng_state()
-    protected.holdings()
-    run = Run(protected, BUILDS["SGD"], Cut(CutKind.MEMORY, 2, (0,)))
+    protected.state_copies()
+    run = Run(protected, BUILDS["SGD"], ResumePoint(ResumeKind.MEMORY, 2, (0,)))
     torch.rand(3)
     protected.rewind_rng()
     assert torch.equal(torch.get_rng_state(), state)
@@ -885,21 +900,23 @@ def test_a_rank_interrupted_in_the_first_broadcast_keeps_its_generators(monkeypa
     torch.manual_seed(5)
     expected = torch.rand(3)
     torch.manual_seed(5)
-    begin = {"cut": Cut(CutKind.INITIAL, 0), "rank": rank, "world_size": 2}
+    begin = {"resume_point": ResumePoint(ResumeKind.INITIAL, 0), "rank": rank, "world_size": 2}
     with pytest.raises(RuntimeError, match="severed"):
         protected.protect({"model": model}, **begin)
-    assert protected.holdings() == ()
+    assert protected.state_copies() == ()
 
     torch.manual_seed(99)
     twin = Protected()
-    twin.protect({"model": Net()}, cut=Cut(CutKind.INITIAL, 0), rank=0, world_size=1)
+    twin.protect(
+        {"model": Net()}, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
+    )
     image = twin._image(0)
     monkeypatch.setattr("resilient.state.transfer.receive", lambda *_: image)
     for again in (protected, Protected()):  # the same process; and one that takes its place
         torch.manual_seed(99)
         again.protect(
             {"model": Net()},
-            cut=Cut(CutKind.MEMORY, 0, (1 - rank,)),
+            resume_point=ResumePoint(ResumeKind.MEMORY, 0, (1 - rank,)),
             rank=rank,
             world_size=2,
             predecessor=None if again is protected else page,

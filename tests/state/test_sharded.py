@@ -17,7 +17,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
-from resilient.core.model import Cut, CutKind, Holding
+from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import ConfigError
 from resilient.state.export import read_module
 from resilient.state.shard_checks import difference_of
@@ -25,7 +25,7 @@ from resilient.state.sharded import ShardedState
 from tests.worker.ranks import run_ranks
 
 Mesh = tuple[int, int, int]
-BEGINNING = Cut(CutKind.INITIAL, 0)
+BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
 DATA = torch.randn(8, 6, generator=torch.Generator().manual_seed(5))
 
 
@@ -55,28 +55,30 @@ class Entries:
         self.rank, self.generation = rank, -1
         self.state = ShardedState()
 
-    def enter(self, mesh: Mesh, cut: Cut = BEGINNING, **objects: Any) -> int:
+    def enter(self, mesh: Mesh, resume_point: ResumePoint = BEGINNING, **objects: Any) -> int:
         self.generation += 1
         self.state.enter(mesh, node=0, copy_every=0)
         return self.state.protect(
             objects,
-            cut=cut,
+            resume_point=resume_point,
             rank=self.rank,
             world_size=2,
             generation=self.generation,
             group=dist.group.WORLD,
         )
 
-    def leave(self) -> Cut:
+    def leave(self) -> ResumePoint:
         """The newest step of which the ranks have every shard, as the coordinator finds it."""
-        told: list[tuple[Holding, ...]] = [(), ()]
-        dist.all_gather_object(told, self.state.holdings())
+        told: list[tuple[StateCopy, ...]] = [(), ()]
+        dist.all_gather_object(told, self.state.state_copies())
         self.state.leave()
         found: dict[tuple[int, int, int], set[int]] = {}
         for its in (*told[0], *told[1]):
-            found.setdefault((its.step, its.tables, its.num_shards), set()).add(its.shard)
-        step, tables, num_shards = max(key for key, its in found.items() if len(its) == key[2])
-        return Cut(CutKind.MEMORY, step, (0, 1), num_shards=num_shards, tables=tables)
+            found.setdefault((its.step, its.sharding_id, its.num_shards), set()).add(its.shard)
+        step, sharding_id, num_shards = max(key for key, its in found.items() if len(its) == key[2])
+        return ResumePoint(
+            ResumeKind.MEMORY, step, (0, 1), num_shards=num_shards, sharding_id=sharding_id
+        )
 
 
 def refusal(enter: Callable[[], object]) -> str:
@@ -113,12 +115,12 @@ class CountingAdam(torch.optim.Optimizer):
 
 def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Tensor]]:
     """disk: where the second one has its state from; "": from memory."""
-    entries, cut = Entries(rank), BEGINNING
+    entries, resume_point = Entries(rank), BEGINNING
     entries.state.checkpoint_directory = disk or None
     for stop in (3, 6):
         model = sharded_net()
         optimizer = CountingAdam(model.parameters())
-        first = entries.enter((1, 2, 1), cut, model=model, optimizer=optimizer)
+        first = entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
         for step in range(first, stop):
             backward(model)
             optimizer.step()
@@ -128,11 +130,11 @@ def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Ten
             entries.state.persist(3, disk)
             entries.state._checkpoints.wait_idle()
             dist.barrier()
-            entries, cut = Entries(rank), Cut(CutKind.DISK, 3)
+            entries, resume_point = Entries(rank), ResumePoint(ResumeKind.DISK, 3)
             entries.state.checkpoint_directory = disk
         elif stop == 3:
-            cut = entries.leave()
-            assert cut.step == 3
+            resume_point = entries.leave()
+            assert resume_point.step == 3
     if disk:
         entries.state.persist(6, disk)
         entries.state._checkpoints.wait_idle()
@@ -223,12 +225,12 @@ def stop_one_step_apart(rank: int) -> tuple[int, list[Tensor], list[Tensor]]:
     optimizer.step()
     if rank == 0:
         entries.state.commit(1)
-    cut = entries.leave()
+    resume_point = entries.leave()
     model = sharded_net()
     nn.init.zeros_(model[0].weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    entries.enter((1, 2, 1), cut, model=model, optimizer=optimizer)
-    return cut.step, before, whole(model)
+    entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
+    return resume_point.step, before, whole(model)
 
 
 def test_ranks_that_stop_one_step_apart_have_the_older_one_whole(tmp_path: Path) -> None:
@@ -287,18 +289,18 @@ class Tied(nn.Module):
 
 def share_a_weight(rank: int, disk: str) -> dict[str, Tensor]:
     """From two stages to one and back, with the gradients that a script has added up."""
-    entries, cut = Entries(rank), BEGINNING
+    entries, resume_point = Entries(rank), BEGINNING
     entries.state.checkpoint_directory = disk
     for number, stages in enumerate((2, 1, 2)):
         model = Tied(stages, rank if stages == 2 else 0)
         optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
         mesh = (stages, 2 // stages, 1)
-        assert entries.enter(mesh, cut, model=model, optimizer=optimizer) == 2 * number
+        assert entries.enter(mesh, resume_point, model=model, optimizer=optimizer) == 2 * number
         for step in (2 * number, 2 * number + 1):
             step_tied(model, optimizer, step)
             entries.state.commit(step + 1)
         if number < 2:
-            cut = entries.leave()
+            resume_point = entries.leave()
     entries.state.persist(6, disk)
     entries.state._checkpoints.wait_idle()
     dist.barrier()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch.distributed as dist
 
-from resilient.core.cut import source_of
-from resilient.core.model import Cut, CutKind
+from resilient.core.model import ResumeKind, ResumePoint
+from resilient.core.resume_point import source_of
 from resilient.state.transfer import _pieces, receivers_of
 from tests.state import rank_checks
 from tests.worker.ranks import run_ranks
@@ -22,7 +22,7 @@ from tests.worker.ranks import run_ranks
         ("behind_by_one", 3),
         ("other_model_at_a_joiner", 2),
         ("late_collective", 2),
-        ("a_holder_dies_in_the_middle", 2),
+        ("a_source_dies_in_the_middle", 2),
         ("generators_come_late", 3),
     ],
 )
@@ -35,21 +35,23 @@ def on_rank(rank, check, world_size, directory):
     dist.barrier()  # a rank that ends takes its connections with it
 
 
-def test_everyone_has_one_holder():
+def test_everyone_has_one_source():
     for world_size in range(1, 9):
         for mask in range(1, 2**world_size):
-            holders = tuple(rank for rank in range(world_size) if mask >> rank & 1)
-            cut = Cut(CutKind.MEMORY, 3, holders)
-            pairs = [(h, r) for h in holders for r in receivers_of(cut, h, world_size)]
-            assert sorted(r for _, r in pairs) == sorted(set(range(world_size)) - set(holders))
-            assert all(source_of(cut, r, world_size) == h for h, r in pairs)
-            loads = [len(receivers_of(cut, h, world_size)) for h in holders]
+            source_ranks = tuple(rank for rank in range(world_size) if mask >> rank & 1)
+            resume_point = ResumePoint(ResumeKind.MEMORY, 3, source_ranks)
+            pairs = [
+                (h, r) for h in source_ranks for r in receivers_of(resume_point, h, world_size)
+            ]
+            assert sorted(r for _, r in pairs) == sorted(set(range(world_size)) - set(source_ranks))
+            assert all(source_of(resume_point, r, world_size) == h for h, r in pairs)
+            loads = [len(receivers_of(resume_point, h, world_size)) for h in source_ranks]
             assert max(loads) - min(loads) <= 1
 
 
-def test_nobody_sends_without_a_memory_cut():
-    assert receivers_of(Cut(CutKind.INITIAL, 0), 0, 4) == []
-    assert receivers_of(Cut(CutKind.DISK, 7), 0, 4) == []
+def test_nobody_sends_without_a_memory_resume_point():
+    assert receivers_of(ResumePoint(ResumeKind.INITIAL, 0), 0, 4) == []
+    assert receivers_of(ResumePoint(ResumeKind.DISK, 7), 0, 4) == []
 
 
 def test_pieces_cover_every_byte_once(monkeypatch):

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from resilient import wire
-from resilient.core.model import Cut, CutKind
+from resilient.core.model import ResumeKind, ResumePoint
 from resilient.page import Page
 from resilient.resolver import without_name_servers
 from tests.waiting import wait_until
@@ -29,11 +29,11 @@ from tests.warm import WarmServer
 
 WAIT_S = 30.0
 STACKS_SIGNAL = signal.SIGRTMIN + 4
-BEGINNING = Cut(CutKind.INITIAL, 0)
+BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
 
 
-def memory(step: int, *holders: int) -> Cut:
-    return Cut(CutKind.MEMORY, step, holders)
+def memory(step: int, *source_ranks: int) -> ResumePoint:
+    return ResumePoint(ResumeKind.MEMORY, step, source_ranks)
 
 
 @dataclass
@@ -119,7 +119,7 @@ class Agent:
         self,
         generation: int,
         ranks: Sequence[Worker],
-        cut: Cut = BEGINNING,
+        resume_point: ResumePoint = BEGINNING,
         drills: Sequence[str] = (),
         predecessors: dict[int, Page] | None = None,
         mesh: tuple[int, int, int] | None = None,
@@ -157,7 +157,7 @@ class Agent:
                 len(ranks),
                 "127.0.0.1",
                 store.port,
-                cut,
+                resume_point,
                 environment,
                 first_world_size=mesh[1] if mesh else 0,
                 drills=tuple(drills),
@@ -167,7 +167,9 @@ class Agent:
             fds = [predecessor.fd] if predecessor is not None else []
             socket.send_fds(worker.socket, [wire.encode(start)], fds)
         for number, (worker, _) in enumerate(donors):
-            self.tell(wire.Donate(generation, number, "127.0.0.1", store.port, cut), worker)
+            self.tell(
+                wire.Donate(generation, number, "127.0.0.1", store.port, resume_point), worker
+            )
 
     def tell(self, message: wire.Message, *workers: Worker) -> None:
         for worker in workers or self.alive:

@@ -11,7 +11,7 @@ from resilient.worker import device
 from resilient.worker.train import DEVICE_LOST_EXIT_CODE
 from tests.warm import WarmServer
 from tests.worker.harness import Agent
-from tests.worker.test_train import STEPS, TOY, answers, cut_of, finish, unbroken
+from tests.worker.test_train import STEPS, TOY, answers, finish, resume_point_of, unbroken
 
 __all__ = ["unbroken"]  # the fixture
 CPU, CUDA = torch.device("cpu"), torch.device("cuda", 0)
@@ -129,7 +129,7 @@ def test_a_process_that_lost_its_device_is_replaced(tmp_path, warm: WarmServer, 
         agent.start(0, ranks, drills=["lose-device:rank=1,step=5"])
         (failed,) = agent.wait_all(wire.Failed, 0, [ranks[1]])
         assert failed.error.harm is Harm.CONTEXT and failed.error.ends_process
-        assert failed.holdings == () and not failed.in_collective
+        assert failed.state_copies == () and not failed.in_collective
         agent.abort(0, ranks[0], *ranks[2:])
         agent.wait(lambda: ranks[1].status is not None, "its end")
         assert ranks[1].status == DEVICE_LOST_EXIT_CODE
@@ -137,8 +137,8 @@ def test_a_process_that_lost_its_device_is_replaced(tmp_path, warm: WarmServer, 
         survivors = [ranks[0], *ranks[2:]]
         reports = answers(agent, 0, survivors)
         new = [ranks[0], spare, *ranks[2:]]
-        cut = cut_of(reports, survivors, new)
-        agent.start(1, new, cut, predecessors={1: ranks[1].page})
+        resume_point = resume_point_of(reports, survivors, new)
+        agent.start(1, new, resume_point, predecessors={1: ranks[1].page})
         ranks[1].status = 0  # seen, and as it should be
         finish(agent, 1, new, tmp_path, unbroken)
 
@@ -154,6 +154,6 @@ def test_out_of_memory_is_told_and_the_same_process_goes_on(
         assert failed.error.type_name == "torch.OutOfMemoryError" and failed.step == 5
         agent.abort(0)
         reports = answers(agent, 0, ranks)
-        agent.start(1, ranks, cut_of(reports, ranks, ranks))
+        agent.start(1, ranks, resume_point_of(reports, ranks, ranks))
         finish(agent, 1, ranks, tmp_path, unbroken)
         assert ranks[0].page.read().step == STEPS

@@ -19,7 +19,7 @@ from torch.distributed.fsdp import fully_shard
 
 from resilient import wire
 from resilient.core.layout import MeshLayout, choose
-from resilient.core.model import Cut, CutKind, Holding
+from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.parallel import Parallel
 from resilient.errors import ConfigError
 from resilient.worker.loss_weights import LossWeights
@@ -42,19 +42,21 @@ def size_of(mesh: Mesh) -> int:
     return mesh[0] * mesh[1] * mesh[2]
 
 
-def cut_of(held: Sequence[Sequence[Holding]]) -> tuple[Cut, dict[int, set[int]]]:
+def resume_point_of(held: Sequence[Sequence[StateCopy]]) -> tuple[ResumePoint, dict[int, set[int]]]:
     """held: by place among those alive. The newest step of which one layout is whole; its holders
     are places, by shard."""
     found: dict[tuple[int, int, int], dict[int, set[int]]] = {}
-    for place, holdings in enumerate(held):
-        for holding in holdings:
-            key = holding.step, holding.tables, holding.num_shards
-            found.setdefault(key, {}).setdefault(holding.shard, set()).add(place)
+    for place, state_copies in enumerate(held):
+        for state_copy in state_copies:
+            key = state_copy.step, state_copy.sharding_id, state_copy.num_shards
+            found.setdefault(key, {}).setdefault(state_copy.shard, set()).add(place)
     whole = [key for key, shards in found.items() if len(shards) == key[2]]
     assert whole, f"no step is whole: {held}"
-    step, tables, num_shards = max(whole)
-    cut = Cut(CutKind.MEMORY, step, num_shards=num_shards, tables=tables)
-    return cut, found[step, tables, num_shards]
+    step, sharding_id, num_shards = max(whole)
+    resume_point = ResumePoint(
+        ResumeKind.MEMORY, step, num_shards=num_shards, sharding_id=sharding_id
+    )
+    return resume_point, found[step, sharding_id, num_shards]
 
 
 class Job:
@@ -66,12 +68,12 @@ class Job:
         self.generation = -1
         self.ranks: list[Worker] = []
         self.layout: MeshLayout | None = None
-        self.held: dict[int, tuple[Holding, ...]] = {}  # by pid
+        self.held: dict[int, tuple[StateCopy, ...]] = {}  # by pid
 
     def launch(self, count: int) -> list[Worker]:
         return self.agent.launch(TOY, count, **self.environment)
 
-    def enter(self, mesh: Mesh, alive: list[Worker]) -> Cut:
+    def enter(self, mesh: Mesh, alive: list[Worker]) -> ResumePoint:
         """On those that are alive, as many as the mesh has places."""
         pp, dp, tp = mesh
         numbers = {worker.pid: number for number, worker in enumerate(self.agent.workers)}
@@ -81,21 +83,23 @@ class Job:
         self.layout = chosen
         ranks = [self.agent.workers[slot.local_rank] for slot in chosen.slots]
         idle = [worker for worker in alive if worker not in ranks]
-        cut, donors = BEGINNING, []
+        resume_point, donors = BEGINNING, []
         if self.generation >= 0:
-            cut, by_shard = cut_of([self.held.get(w.pid, ()) for w in [*ranks, *idle]])
+            resume_point, by_shard = resume_point_of(
+                [self.held.get(w.pid, ()) for w in [*ranks, *idle]]
+            )
             members = set(range(len(ranks)))
             places = {min(held) for held in by_shard.values() if not held & members}
             donors = [
                 (idle[place - len(ranks)], number % len(ranks))
                 for number, place in enumerate(sorted(places))
             ]
-            holders = members & set().union(*by_shard.values()) | {rank for _, rank in donors}
-            cut = replace(cut, holders=tuple(sorted(holders)))
+            source_ranks = members & set().union(*by_shard.values()) | {rank for _, rank in donors}
+            resume_point = replace(resume_point, source_ranks=tuple(sorted(source_ranks)))
         self.generation += 1
         self.ranks = ranks
-        self.agent.start(self.generation, ranks, cut, mesh=mesh, donors=donors)
-        return cut
+        self.agent.start(self.generation, ranks, resume_point, mesh=mesh, donors=donors)
+        return resume_point
 
     def leave(self) -> list[Worker]:
         """Once somebody has failed or died: everybody out; returns who is alive."""
@@ -122,7 +126,7 @@ class Job:
                 lambda w=worker: self._report(w) or w.status is not None, "a report, or an end"
             )
             if worker.status is None:
-                self.held[worker.pid] = self._report(worker).holdings
+                self.held[worker.pid] = self._report(worker).state_copies
         return self.agent.alive
 
     def _check(self) -> None:

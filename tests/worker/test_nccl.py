@@ -217,11 +217,11 @@ class Blocked:
         self.aborted.set()
 
 blocked = Blocked()
-holdings = Protected.holdings
+state_copies = Protected.state_copies
 
 def held(self):
     assert blocked.aborted.wait(20), "nobody aborts"
-    return holdings(self)
+    return state_copies(self)
 
 @resilient.train
 def main(job):
@@ -236,7 +236,7 @@ def main(job):
         optimizer.zero_grad()
         if job.step == 3:
             nccl.communicators = lambda: [blocked]
-            Protected.holdings = held
+            Protected.state_copies = held
             raise ValueError("the script's own")
 
 main()
@@ -306,7 +306,7 @@ def test_what_an_abort_has_ended_is_not_committed(tmp_path, warm: WarmServer) ->
         agent.abort(0, ranks[1])
         (left,) = agent.wait_all(wire.LeftAfterAbort, 0, [ranks[1]])
         assert left.step == 5
-        assert [holding.step for holding in left.holdings] == [5]  # untouched
+        assert [state_copy.step for state_copy in left.state_copies] == [5]  # untouched
         agent.abort(0, ranks[0])
         for worker in ranks:
             agent.kill(worker)

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import TensorDataset
 
-from resilient.core.model import Cut, CutKind
+from resilient.core.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
 from resilient.worker.context import Entry, NoAgent, ProcessContext
 from resilient.worker.drill import Drills
@@ -27,8 +27,8 @@ def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
     os.environ.pop("RESILIENT_CHECKPOINT", None)
     link = NoAgent()
     context = ProcessContext(link, Protected(link.page), Drills(None), first_world_size=NUM_PARTS)
-    cut = Cut(CutKind.INITIAL, 0)
-    job = Job(context, Entry(0, rank, rank, world_size, cut), torch.device("cpu"))
+    resume_point = ResumePoint(ResumeKind.INITIAL, 0)
+    job = Job(context, Entry(0, rank, rank, world_size, resume_point), torch.device("cpu"))
     torch.manual_seed(0)
     model = job.data_parallel(nn.Linear(4, 3).double())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from resilient import wire
-from resilient.core.model import Holding
+from resilient.core.model import StateCopy
 from resilient.worker.train import CHECKPOINT_VARIABLE
 from tests.forms import both_forms
 from tests.warm import WarmServer
@@ -60,16 +60,16 @@ def finish(
     )
 
 
-def cut_of(reports: list[wire.LeftAfterAbort], ranks: list[Worker], new: list[Worker]):
+def resume_point_of(reports: list[wire.LeftAfterAbort], ranks: list[Worker], new: list[Worker]):
     """As the coordinator does: the newest step that somebody holds, and who does."""
-    steps = {holding.step for report in reports for holding in report.holdings}
+    steps = {state_copy.step for report in reports for state_copy in report.state_copies}
     step = max(steps)
-    holders = [
+    source_ranks = [
         new.index(worker)
         for worker, report in zip(ranks, reports, strict=True)
-        if any(holding.step == step for holding in report.holdings)
+        if any(state_copy.step == step for state_copy in report.state_copies)
     ]
-    return memory(step, *sorted(holders))
+    return memory(step, *sorted(source_ranks))
 
 
 def test_a_waiting_worker_looks_at_the_disk_when_it_is_asked(
@@ -107,7 +107,7 @@ def test_a_killed_rank_is_replaced(tmp_path: Path, warm: WarmServer, unbroken: s
         survivors = [ranks[0], ranks[1], ranks[3]]
         reports = answers(agent, 0, survivors)
         new = [ranks[0], ranks[1], spare, ranks[3]]
-        agent.start(1, new, cut_of(reports, survivors, new), predecessors={2: victim.page})
+        agent.start(1, new, resume_point_of(reports, survivors, new), predecessors={2: victim.page})
         finish(agent, 1, new, tmp_path, unbroken)
         assert spare.of(wire.Restored, 1)
 
@@ -138,8 +138,8 @@ def test_an_exception_is_reported_and_the_same_process_goes_on(
         assert failed.error.frame.startswith(str(TOY)) and " in train" in failed.error.frame
         assert "the toy's own" in failed.error.text and "resilient/worker" not in failed.error.text
         assert not failed.in_collective
-        assert failed.step == 5 and failed.holdings == (Holding(5, "live", 0),)
-        agent.start(1, ranks, cut_of(reports, ranks, ranks))
+        assert failed.step == 5 and failed.state_copies == (StateCopy(5, "live", 0),)
+        agent.start(1, ranks, resume_point_of(reports, ranks, ranks))
         finish(agent, 1, ranks, tmp_path, unbroken)
 
 
@@ -171,8 +171,8 @@ def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbrok
         reports = answers(agent, 0, ranks[:3])
         assert all(isinstance(report, wire.LeftAfterAbort) for report in reports), reports
         new = [*ranks[:3], workers[4]]
-        cut = cut_of(reports, ranks[:3], new)
-        agent.start(1, new, cut, predecessors={3: ranks[3].page})
+        resume_point = resume_point_of(reports, ranks[:3], new)
+        agent.start(1, new, resume_point, predecessors={3: ranks[3].page})
         finish(agent, 1, new, tmp_path, unbroken)
 
 
@@ -191,22 +191,25 @@ def test_a_second_fault_during_recovery(
         survivors = [ranks[0], ranks[2], ranks[3]]
         reports = answers(agent, 0, survivors)
         new = [ranks[0], workers[4], ranks[2], ranks[3]]
-        cut = cut_of(reports, survivors, new)
+        resume_point = resume_point_of(reports, survivors, new)
         drill = f"stop:rank=1,generation=1,at={at}"
-        agent.start(1, new, cut, drills=[drill], predecessors={1: ranks[1].page})
+        agent.start(1, new, resume_point, drills=[drill], predecessors={1: ranks[1].page})
         agent.wait(lambda: workers[4].page.read().fault_ns, "the drill to strike")
         agent.abort(1, *survivors)
         again = answers(agent, 1, survivors)
         assert all(isinstance(report, wire.LeftAfterAbort) for report in again), again
         # One that was a step behind may not have got the cut's step yet; who had it has it still.
         held, holds = (
-            [any(holding.step == cut.step for holding in report.holdings) for report in its]
+            [
+                any(state_copy.step == resume_point.step for state_copy in report.state_copies)
+                for report in its
+            ]
             for its in (reports, again)
         )
         assert any(held) and all(kept for had, kept in zip(held, holds, strict=True) if had), again
         agent.kill(workers[4])
         new[1] = workers[5]
-        agent.start(2, new, cut_of(again, survivors, new), predecessors={1: ranks[1].page})
+        agent.start(2, new, resume_point_of(again, survivors, new), predecessors={1: ranks[1].page})
         finish(agent, 2, new, tmp_path, unbroken)
 
 
@@ -223,7 +226,7 @@ def test_an_abort_before_the_entry_is_honoured(
             os.kill(worker.pid, signal.SIGCONT)
         reports = answers(agent, 0, ranks)
         assert all(isinstance(report, wire.LeftAfterAbort) for report in reports), reports
-        assert all(report.holdings == () and report.step == 0 for report in reports)
+        assert all(report.state_copies == () and report.step == 0 for report in reports)
         agent.start(1, ranks)
         finish(agent, 1, ranks, tmp_path, unbroken)
 
@@ -238,7 +241,7 @@ def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer, unbr
         reports = answers(agent, 0, ranks)
         assert isinstance(reports[1], wire.LeftAfterAbort)
         assert {report.step for report in reports} == {STEPS}
-        agent.start(1, ranks, cut_of(reports, ranks, ranks))
+        agent.start(1, ranks, resume_point_of(reports, ranks, ranks))
         agent.wait_all(wire.Finished, 1, ranks)
         agent.close()
         assert {tuple(final[1:]) for final in lines(tmp_path, "final")} == {(str(STEPS), unbroken)}
@@ -279,7 +282,7 @@ def test_modules_that_main_initialises_itself(tmp_path: Path, warm: WarmServer) 
                 wait_step(agent, ranks[0], 3 + 3 * generation)
                 agent.abort(generation)
                 reports = answers(agent, generation, ranks)
-                agent.start(generation + 1, ranks, cut_of(reports, ranks, ranks))
+                agent.start(generation + 1, ranks, resume_point_of(reports, ranks, ranks))
             agent.wait_all(wire.Finished, num_aborts, ranks)
             agent.close()
             results.append({tuple(final[1:]) for final in lines(directory, "final")})
@@ -308,7 +311,7 @@ def test_nothing_grows_over_many_generations(
 ) -> None:
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), STEPS="100000")
-        cut, seen = None, []
+        resume_point, seen = None, []
 
         def has_not_grown() -> bool:
             """While all ranks train, since severed connections are held until then.
@@ -324,7 +327,7 @@ def test_nothing_grows_over_many_generations(
             )
 
         for generation in range(num_generations):
-            agent.start(generation, ranks, *([cut] if cut else []))
+            agent.start(generation, ranks, *([resume_point] if resume_point else []))
             agent.wait_all(wire.Stepped, generation, ranks)
             if 4 <= generation < 12:
                 wait_connected(agent, ranks)
@@ -332,7 +335,7 @@ def test_nothing_grows_over_many_generations(
             if generation == num_generations - 1:
                 agent.wait(has_not_grown, f"no more than in {seen}")
             agent.abort(generation)
-            cut = cut_of(answers(agent, generation, ranks), ranks, ranks)
+            resume_point = resume_point_of(answers(agent, generation, ranks), ranks, ranks)
             agent.stores.pop(generation)
         agent.tell(wire.EndScript(1, "enough"))
         agent.wait(lambda: not agent.alive, "the end of all")

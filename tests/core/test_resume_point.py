@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from resilient.core import cut
-from resilient.core.model import INTERRUPTED, Cut, CutKind, Group, Holding
+from resilient.core import resume_point
+from resilient.core.model import INTERRUPTED, Group, ResumeKind, ResumePoint, StateCopy
 from resilient.core.ranks import bit, iterate
 from resilient.errors import CheckpointMissing
 
@@ -20,8 +20,8 @@ def held(*told: str) -> list[Group]:
     for rank, text in enumerate(told):
         part, _, steps = text.partition(":")
         shard, _, num_shards = part.partition("/")
-        holdings = tuple(
-            Holding(
+        state_copies = tuple(
+            StateCopy(
                 int(s.rstrip("+?")),
                 INTERRUPTED if s.endswith("?") else "live",
                 shard=int(shard),
@@ -31,12 +31,12 @@ def held(*told: str) -> list[Group]:
             for s in steps.split(",")
             if s
         )
-        groups.append((bit(rank), holdings))
+        groups.append((bit(rank), state_copies))
     return groups
 
 
 @pytest.mark.parametrize(
-    ("told", "step", "holders", "rollers"),
+    ("told", "step", "source_ranks", "replay_ranks"),
     [
         (["0/2:40", "1/2:40"], 40, (0, 1), ()),
         (["0/2:41,40", "1/2:40"], 40, (0, 1), ()),
@@ -58,30 +58,32 @@ def held(*told: str) -> list[Group]:
     ],
 )
 def test_the_newest_step_that_is_whole(
-    told: list[str], step: int | None, holders: tuple[int, ...], rollers: tuple[int, ...]
+    told: list[str], step: int | None, source_ranks: tuple[int, ...], replay_ranks: tuple[int, ...]
 ) -> None:
-    found = cut.newest_cut(held(*told), committed_step=41, persisted_step=None)
-    expected = None if step is None else Cut(CutKind.MEMORY, step, holders, rollers)
+    found = resume_point.newest_resume_point(held(*told), committed_step=41, persisted_step=None)
+    expected = (
+        None if step is None else ResumePoint(ResumeKind.MEMORY, step, source_ranks, replay_ranks)
+    )
     assert found == expected
 
 
 def test_a_lost_shard_is_named() -> None:
     told = held("0/3:41,40", "2/3:41", "2/3:40")
-    assert cut.lost_shards(told) == ((1,), 3)
-    found = cut.newest_cut(told, committed_step=41, persisted_step=30)
-    assert found == Cut(CutKind.DISK, 30, lost=(1,), num_shards=3)
-    assert cut.lost_shards([]) == ((), 1)
-    assert cut.lost_text((1,), 3) == "shard 1 of 3 is lost"
-    assert cut.lost_text((0, 2), 3) == "shards 0, 2 of 3 are lost"
+    assert resume_point.lost_shards(told) == ((1,), 3)
+    found = resume_point.newest_resume_point(told, committed_step=41, persisted_step=30)
+    assert found == ResumePoint(ResumeKind.DISK, 30, lost=(1,), num_shards=3)
+    assert resume_point.lost_shards([]) == ((), 1)
+    assert resume_point.lost_text((1,), 3) == "shard 1 of 3 is lost"
+    assert resume_point.lost_text((0, 2), 3) == "shards 0, 2 of 3 are lost"
 
 
 def test_a_shard_that_is_a_step_behind_is_not_lost() -> None:
-    assert cut.lost_shards(held("0/3:40", "2/3:41,40")) == ((1,), 3)
-    assert cut.lost_shards(held("0/3:39", "1/3:41", "2/3:41,40")) == ((0,), 3)
+    assert resume_point.lost_shards(held("0/3:40", "2/3:41,40")) == ((1,), 3)
+    assert resume_point.lost_shards(held("0/3:39", "1/3:41", "2/3:41,40")) == ((0,), 3)
 
 
 @pytest.mark.parametrize(
-    ("holders", "rollers", "wanted", "mine", "states", "rests"),
+    ("source_ranks", "replay_ranks", "wanted", "mine", "states", "rests"),
     [
         ((0, 1), (), [0, 1], [0, 1], {}, {}),
         ((0,), (1,), [0, 1], [0, 1], {}, {1: 0}),
@@ -90,16 +92,18 @@ def test_a_shard_that_is_a_step_behind_is_not_lost() -> None:
         ((0, 3), (1, 2), [0, 1, 2, 0], [0, 1, 2, 0], {}, {1: 0, 2: 3}),
     ],
 )
-def test_who_gives_what_to_whom(holders, rollers, wanted, mine, states, rests) -> None:
-    found = cut.sources(Cut(CutKind.MEMORY, 5, holders, rollers), wanted, mine)
+def test_who_gives_what_to_whom(source_ranks, replay_ranks, wanted, mine, states, rests) -> None:
+    found = resume_point.sources(
+        ResumePoint(ResumeKind.MEMORY, 5, source_ranks, replay_ranks), wanted, mine
+    )
     assert (found.states, found.rests) == (states, rests)
 
 
 def test_a_shard_that_is_wanted_elsewhere_is_not_there() -> None:
     with pytest.raises(CheckpointMissing, match="shard 1"):
-        cut.sources(Cut(CutKind.MEMORY, 5, (0, 1)), [1, 0], [0, 1])
+        resume_point.sources(ResumePoint(ResumeKind.MEMORY, 5, (0, 1)), [1, 0], [0, 1])
     with pytest.raises(CheckpointMissing, match="committed"):
-        cut.sources(Cut(CutKind.MEMORY, 5, (0,), (1,)), [1, 1], [0, 1])
+        resume_point.sources(ResumePoint(ResumeKind.MEMORY, 5, (0,), (1,)), [1, 1], [0, 1])
 
 
 class Protocol:
@@ -130,15 +134,15 @@ class Protocol:
         if self.stage[rank] == "computes":
             self.step[rank] += 1
 
-    def holdings(self, rank: int) -> tuple[Holding, ...]:
+    def state_copies(self, rank: int) -> tuple[StateCopy, ...]:
         step, stage = self.step[rank], self.stage[rank]
         ready = stage != "computes"
         part = (0, rank, self.num_ranks)
         if stage == "steps":  # cut in its middle
-            return (Holding(step, "undo", *part, True),) if self.copies else ()
-        found = [Holding(step, "live", *part, ready)]
+            return (StateCopy(step, "undo", *part, True),) if self.copies else ()
+        found = [StateCopy(step, "live", *part, ready)]
         if self.copies and step and stage != "steps":
-            found.append(Holding(step - 1, "undo", *part))
+            found.append(StateCopy(step - 1, "undo", *part))
         return tuple(found)
 
 
@@ -158,14 +162,14 @@ def test_wherever_ranks_are_cut_short_no_committed_step_is_lost(
             for rank in range(num_ranks):
                 if protocol.stage[rank] == "steps":
                     protocol.move(rank)
-        told = [(bit(rank), protocol.holdings(rank)) for rank in range(num_ranks)]
+        told = [(bit(rank), protocol.state_copies(rank)) for rank in range(num_ranks)]
         newest = max(protocol.step)
-        found = cut.newest_cut(told, committed_step=newest, persisted_step=None)
+        found = resume_point.newest_resume_point(told, committed_step=newest, persisted_step=None)
         assert found is not None and found.step == newest, (seed, protocol.step, protocol.stage)
         ahead = {rank for rank, step in enumerate(protocol.step) if step == newest}
-        assert ahead | set(found.rollers) == set(range(num_ranks)), seed
-        assert ahead <= set(found.holders) and not ahead & set(found.rollers), seed
-        seen.add(len(found.rollers))
+        assert ahead | set(found.replay_ranks) == set(range(num_ranks)), seed
+        assert ahead <= set(found.source_ranks) and not ahead & set(found.replay_ranks), seed
+        seen.add(len(found.replay_ranks))
     assert seen == set(range(num_ranks)), "not every mixture came about"
 
 
@@ -183,7 +187,7 @@ def test_against_a_search_through_all_steps() -> None:
                 for steps in told
             )
         ]
-        found = cut.newest_whole(groups)
+        found = resume_point.newest_whole(groups)
         assert (found.step if found else None) == max(whole, default=None), told
         if found is not None:
-            assert set(iterate(found.rollers)) | found.holders.keys() == {0, 1, 2}
+            assert set(iterate(found.replay_ranks)) | found.source_ranks.keys() == {0, 1, 2}

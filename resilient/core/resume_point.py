@@ -17,7 +17,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from resilient.core.model import INTERRUPTED, Cut, CutKind, Group
+from resilient.core.model import INTERRUPTED, Group, ResumeKind, ResumePoint
 from resilient.core.ranks import Ranks, iterate, union
 from resilient.errors import CheckpointMissing
 
@@ -26,26 +26,26 @@ class Whole(NamedTuple):
     """A step of which every shard can be had.
 
     Attributes:
-        holders: for each shard, the ranks that have it at this step.
+        source_ranks: for each shard, the ranks that have it at this step.
         reach: for each other shard, the ranks that can reach this step by replaying it.
-        tables: the sharding metadata; see Holding.
+        sharding_id: the sharding metadata; see StateCopy.
     """
 
     step: int
-    holders: Mapping[int, Ranks]
+    source_ranks: Mapping[int, Ranks]
     reach: Mapping[int, Ranks]
     num_shards: int
-    tables: int = 0
+    sharding_id: int = 0
 
     @property
-    def rollers(self) -> Ranks:
+    def replay_ranks(self) -> Ranks:
         """All ranks that have to replay the step."""
         return union(self.reach.values())
 
 
-def newest_cut(
+def newest_resume_point(
     held: Iterable[Group], *, committed_step: int, persisted_step: int | None
-) -> Cut | None:
+) -> ResumePoint | None:
     """Return the newest step from which the job can continue, and the ranks that have its state.
 
     Args:
@@ -62,42 +62,42 @@ def newest_cut(
     held = list(held)
     newest = newest_whole(held)
     if newest is not None and (persisted_step is None or newest.step >= persisted_step):
-        return Cut(
-            CutKind.MEMORY,
+        return ResumePoint(
+            ResumeKind.MEMORY,
             newest.step,
-            tuple(iterate(union(newest.holders.values()))),
-            tuple(iterate(newest.rollers)),
-            tables=newest.tables,
+            tuple(iterate(union(newest.source_ranks.values()))),
+            tuple(iterate(newest.replay_ranks)),
+            sharding_id=newest.sharding_id,
         )
     if persisted_step is not None:
         lost, num_shards = lost_shards(held)
-        return Cut(CutKind.DISK, persisted_step, lost=lost, num_shards=num_shards)
+        return ResumePoint(ResumeKind.DISK, persisted_step, lost=lost, num_shards=num_shards)
     if committed_step == 0:
-        return Cut(CutKind.INITIAL, 0)
+        return ResumePoint(ResumeKind.INITIAL, 0)
     return None
 
 
-def newest_whole(held: Iterable[Group], *, may_roll: bool = True) -> Whole | None:
+def newest_whole(held: Iterable[Group], *, may_replay: bool = True) -> Whole | None:
     """Return the newest step of which every shard can be had.
 
     Copies of interrupted steps are used only if there is no other whole step.
 
     Args:
-        may_roll: also use shards that a rank would have to replay.
+        may_replay: also use shards that a rank would have to replay.
     """
     held = list(held)
-    whole = _newest_whole(_by_step(held), may_roll)
-    return whole or _newest_whole(_by_step(held, interrupted=True), may_roll)
+    whole = _newest_whole(_by_step(held), may_replay)
+    return whole or _newest_whole(_by_step(held, interrupted=True), may_replay)
 
 
-def _newest_whole(by_step: tuple[_ByStep, _ByStep], may_roll: bool) -> Whole | None:
+def _newest_whole(by_step: tuple[_ByStep, _ByStep], may_replay: bool) -> Whole | None:
     """Return the newest whole step among these copies, or None."""
     there, ahead = by_step
-    for part, holders in sorted(there.items(), key=lambda item: _age(item[0]), reverse=True):
-        ahead_of = ahead.get(part, {}) if may_roll else {}
-        reach = {shard: ranks for shard, ranks in ahead_of.items() if shard not in holders}
-        if len(holders) + len(reach) == part.num_shards:
-            return Whole(part.step, holders, reach, part.num_shards, part.tables)
+    for key, source_ranks in sorted(there.items(), key=lambda item: _age(item[0]), reverse=True):
+        ahead_of = ahead.get(key, {}) if may_replay else {}
+        reach = {shard: ranks for shard, ranks in ahead_of.items() if shard not in source_ranks}
+        if len(source_ranks) + len(reach) == key.num_shards:
+            return Whole(key.step, source_ranks, reach, key.num_shards, key.sharding_id)
     return None
 
 
@@ -111,15 +111,15 @@ def lost_shards(held: Iterable[Group]) -> tuple[tuple[int, ...], int]:
     there, ahead = _by_step(held)
     if not there:
         return (), 1
-    part = max(there, key=_age)
-    found = there[part].keys() | ahead.get(part, {}).keys()
+    key = max(there, key=_age)
+    found = there[key].keys() | ahead.get(key, {}).keys()
     anywhere = set(found)
     for other, shards in there.items():
-        if (other.tables, other.num_shards) == (part.tables, part.num_shards):
+        if (other.sharding_id, other.num_shards) == (key.sharding_id, key.num_shards):
             anywhere.update(shards)
-    every = range(part.num_shards)
+    every = range(key.num_shards)
     lost = [shard for shard in every if shard not in anywhere]
-    return tuple(lost or [shard for shard in every if shard not in found]), part.num_shards
+    return tuple(lost or [shard for shard in every if shard not in found]), key.num_shards
 
 
 def lost_text(lost: Sequence[int], num_shards: int, where: str = "") -> str:
@@ -137,15 +137,15 @@ def lost_text(lost: Sequence[int], num_shards: int, where: str = "") -> str:
 class _StepKey(NamedTuple):
     """Properties that shards must have in common to belong to the same whole step."""
 
-    tables: int
+    sharding_id: int
     num_shards: int
     step: int
 
 
-def _age(part: _StepKey) -> tuple[int, int, int]:
+def _age(key: _StepKey) -> tuple[int, int, int]:
     """Return a key that sorts steps by age. Of two copies of the same step, the one with fewer
     shards is preferred."""
-    return part.step, -part.num_shards, -part.tables
+    return key.step, -key.num_shards, -key.sharding_id
 
 
 _ByStep = dict[_StepKey, dict[int, Ranks]]
@@ -159,26 +159,26 @@ def _by_step(held: Iterable[Group], *, interrupted: bool = False) -> tuple[_BySt
     """
     there: _ByStep = {}
     ahead: _ByStep = {}
-    for ranks, holdings in held:
-        for holding in holdings:
-            if not 0 <= holding.shard < holding.num_shards:
+    for ranks, state_copies in held:
+        for state_copy in state_copies:
+            if not 0 <= state_copy.shard < state_copy.num_shards:
                 continue
-            if (holding.source == INTERRUPTED) != interrupted:
+            if (state_copy.source == INTERRUPTED) != interrupted:
                 continue
-            part = _StepKey(holding.tables, holding.num_shards, holding.step)
-            parts = [(there, part)]
-            if holding.ready:
-                parts.append((ahead, part._replace(step=holding.step + 1)))
-            for found, part in parts:
-                shards = found.setdefault(part, {})
-                shards[holding.shard] = shards.get(holding.shard, 0) | ranks
+            key = _StepKey(state_copy.sharding_id, state_copy.num_shards, state_copy.step)
+            keys = [(there, key)]
+            if state_copy.ready:
+                keys.append((ahead, key._replace(step=state_copy.step + 1)))
+            for found, key in keys:
+                shards = found.setdefault(key, {})
+                shards[state_copy.shard] = shards.get(state_copy.shard, 0) | ranks
     return there, ahead
 
 
 # ---------------------------------------------------------------- who gives it to whom
 
 
-def source_of(cut: Cut, rank: int, world_size: int) -> int | None:
+def source_of(resume_point: ResumePoint, rank: int, world_size: int) -> int | None:
     """Return the rank that sends the whole state to `rank`, or None if `rank` has it.
 
     This is for states that are not sharded. For shards, use `sources`.
@@ -186,15 +186,15 @@ def source_of(cut: Cut, rank: int, world_size: int) -> int | None:
     Raises:
         ValueError: the state is not in memory, or the world has no such rank.
     """
-    if not cut.holders:
+    if not resume_point.source_ranks:
         raise ValueError("only a resume point in memory has sources")
     if not 0 <= rank < world_size:
         raise ValueError(f"rank {rank} is not in a world of {world_size}")
-    num_holders_before = bisect_left(cut.holders, rank)
-    if cut.holders[num_holders_before : num_holders_before + 1] == (rank,):
+    num_sources_before = bisect_left(resume_point.source_ranks, rank)
+    if resume_point.source_ranks[num_sources_before : num_sources_before + 1] == (rank,):
         return None
-    receiver = rank - num_holders_before  # the receivers are numbered in ascending order
-    return cut.holders[receiver % len(cut.holders)]
+    receiver = rank - num_sources_before  # the receivers are numbered in ascending order
+    return resume_point.source_ranks[receiver % len(resume_point.source_ranks)]
 
 
 class Sources(NamedTuple):
@@ -210,7 +210,7 @@ class Sources(NamedTuple):
     rests: Mapping[int, int]
 
 
-def sources(cut: Cut, wanted: Sequence[int], held: Sequence[int]) -> Sources:
+def sources(resume_point: ResumePoint, wanted: Sequence[int], held: Sequence[int]) -> Sources:
     """Return the transfers after which every rank has its shard of the resume point.
 
     Args:
@@ -225,12 +225,14 @@ def sources(cut: Cut, wanted: Sequence[int], held: Sequence[int]) -> Sources:
     the step first receive from them, and then send. All other ranks only receive.
     """
     own = [rank for rank, shard in enumerate(wanted) if held[rank] == shard]
-    whole = sorted(set(cut.holders).intersection(own))
-    rolling = sorted(set(cut.rollers).intersection(own))
-    if rolling and not whole:
-        raise CheckpointMissing(f"no rank that has committed step {cut.step} still has its state")
+    whole = sorted(set(resume_point.source_ranks).intersection(own))
+    replaying = sorted(set(resume_point.replay_ranks).intersection(own))
+    if replaying and not whole:
+        raise CheckpointMissing(
+            f"no rank that has committed step {resume_point.step} still has its state"
+        )
     givers: dict[int, list[int]] = {}
-    for rank in (*whole, *rolling):
+    for rank in (*whole, *replaying):
         givers.setdefault(wanted[rank], []).append(rank)
     states: dict[int, int] = {}
     num_receivers: dict[int, int] = {}
@@ -240,12 +242,13 @@ def sources(cut: Cut, wanted: Sequence[int], held: Sequence[int]) -> Sources:
         if shard not in givers:
             raise CheckpointMissing(
                 f"rank {rank} needs shard {shard}, but no rank with this shard has the state of "
-                f"step {cut.step}: each surviving rank must declare the same shard as before",
+                f"step {resume_point.step}: each surviving rank must declare the same shard as "
+                "before",
                 rank=rank,
-                step=cut.step,
+                step=resume_point.step,
             )
         number = num_receivers.get(shard, 0)
         num_receivers[shard] = number + 1
         states[rank] = givers[shard][number % len(givers[shard])]
-    rests = {rank: whole[index % len(whole)] for index, rank in enumerate(rolling)}
+    rests = {rank: whole[index % len(whole)] for index, rank in enumerate(replaying)}
     return Sources(states, rests)
