@@ -67,7 +67,10 @@ def month(num_nodes: int, days: float) -> bool:
         f"faults   {counts.num_faults}: {counts.num_nodes_lost} nodes "
         f"({counts.num_bursts} burst), {counts.num_rank_faults} ranks"
     )
-    print(f"plans    {counts.num_recoveries} recoveries, {counts.num_growths} growths, all checked")
+    print(
+        f"plans    {counts.num_recoveries} recoveries, {counts.num_scale_ups} scale-ups, all "
+        "checked"
+    )
     print(f"goodput  {counts.goodput:.2%} of the time in steps that count")
     since = counts.num_decisions - counts.num_decisions_to_start
     print(f"decided  {counts.num_decisions_to_start} times to start, {since} times since")

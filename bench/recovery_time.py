@@ -35,7 +35,7 @@ def measured_s(out: Path) -> float:
 def run_ours(out: Path) -> tuple[float, dict[str, float]]:
     """Returns the time, and the phases by name, in seconds."""
     command = [*command_of("resilient-run"), f"--nproc-per-node={NUM_RANKS}"]
-    command += [f"--log-dir={out / 'logs'}", str(WORKLOAD), "--mode=decorated", f"--out={out}"]
+    command += [f"--log-dir={out / 'logs'}", str(WORKLOAD), "--mode=managed", f"--out={out}"]
     run([*command, f"--kill-step={KILL_STEP}"], out)
     (recovery,) = summarize(read_journal(find_journal(str(out / "logs")))).recoveries
     phases = {name: span_s for name, span_s in recovery.phases.items() if span_s is not None}

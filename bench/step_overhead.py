@@ -66,9 +66,9 @@ def compare(
     for _ in range(num_runs):
         with ThreadPoolExecutor() as pool:
             settings = num_steps, pause_ms, num_ranks
-            decorated = pool.submit(train, loop, 0, *settings)
+            managed = pool.submit(train, loop, 0, *settings)
             plain = pool.submit(train, "plain" if num_ranks else "bare", 1, *settings)
-        for turn, ours_ms in decorated.result().items():
+        for turn, ours_ms in managed.result().items():
             if turn + 1 in plain.result():
                 theirs_ms.append(plain.result()[turn + 1])
                 more_us.append((ours_ms - theirs_ms[-1]) * 1000)
@@ -92,8 +92,8 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=2, help="default: 2")
     parser.add_argument(
         "--loop",
-        choices=("decorated", "ddp"),
-        default="decorated",
+        choices=("managed", "ddp"),
+        default="managed",
         help="with microbatches (default), or as in a DDP script",
     )
     args = parser.parse_args()

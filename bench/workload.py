@@ -26,7 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 parser = argparse.ArgumentParser()
-parser.add_argument("--mode", choices=("decorated", "ddp", "plain", "bare"), required=True)
+parser.add_argument("--mode", choices=("managed", "ddp", "plain", "bare"), required=True)
 parser.add_argument("--out", type=Path, required=True, help="a directory for this run")
 parser.add_argument("--steps", type=int, default=80)
 parser.add_argument("--kill-step", type=int, help="SIGKILL --kill-rank in this step, once")
@@ -94,7 +94,7 @@ def maybe_die(rank: int, step: int) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def run_decorated() -> None:
+def run_managed() -> None:
     import resilient
 
     @resilient.train
@@ -211,4 +211,4 @@ def run_bare() -> None:
 
 
 if __name__ == "__main__":
-    {"decorated": run_decorated, "ddp": run_ddp, "plain": run_plain, "bare": run_bare}[args.mode]()
+    {"managed": run_managed, "ddp": run_ddp, "plain": run_plain, "bare": run_bare}[args.mode]()

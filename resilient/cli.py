@@ -292,13 +292,13 @@ def read_records(journal: Journal) -> tuple[list[Recorded], Counter[str], list[s
             of_one.update(fields_of_one(record.event_json, wire.event_to_json(record.event)))
         elif record.event_json.get("type") == failover_record.TYPE:
             try:
-                told = failover_record.from_json(record.event_json)
+                inputs = failover_record.from_json(record.event_json)
             except wire.WireError as error:
                 unread.append(dataclasses.replace(record, unread=str(error)))
                 continue
             passed = TimePassed()  # a new leader first does what is due
             records.append(
-                Recorded(record.line, record.now_s, passed, record.phase, record.effects, told)
+                Recorded(record.line, record.now_s, passed, record.phase, record.effects, inputs)
             )
         elif record.unread:
             unread.append(record)
@@ -315,8 +315,8 @@ def read_records(journal: Journal) -> tuple[list[Recorded], Counter[str], list[s
 
 
 def _unread_text(records: Sequence[Record]) -> str:
-    told = [f"line {record.line}, {record.unread}" for record in records[:SHOWN_UNREAD]]
-    return "; ".join(told + ["..."] * (len(records) > SHOWN_UNREAD))
+    texts = [f"line {record.line}, {record.unread}" for record in records[:SHOWN_UNREAD]]
+    return "; ".join(texts + ["..."] * (len(records) > SHOWN_UNREAD))
 
 
 def _version() -> str:

@@ -113,7 +113,7 @@ class Agent:
         self._effects: deque[node.NodeEffect] = deque()
         self._advancing = False
         self._wake: asyncio.TimerHandle | None = None
-        self._said: set[str] = set()
+        self._logged: set[str] = set()
         self._drains: list[tuple[float, int]] = []
         self._start_s = time.monotonic()
 
@@ -204,17 +204,17 @@ class Agent:
 
         If the job has no other node, or after a timeout, this node ends instead.
         """
-        by_s = time.monotonic() + self.options.config.quorum_timeout_s
-        said = ""
+        by_s = time.monotonic() + self.options.config.min_nodes_timeout_s
+        logged = ""
         while why := await self.health.look():
             if not self.options.rendezvous.has_peers or time.monotonic() > by_s:
                 self._finish(f"this node should not train: {why}", Outcome.UNFIT)
                 return
-            if why != said:
+            if why != logged:
                 self.console.say(f"this node should not train, and waits: {why}")
-            said = why
+            logged = why
             await asyncio.sleep(UNFIT_S)
-        if said:
+        if logged:
             self.console.say("this node is clean again")
 
     async def _start_copies(self) -> None:
@@ -274,7 +274,7 @@ class Agent:
             self.console.report(
                 self.journal,
                 end.outcome,
-                self.pool.decorated,
+                self.pool.managed,
                 self.options.checkpoint_dir,
                 with_traceback=not is_shown,
             )
@@ -293,8 +293,8 @@ class Agent:
         if isinstance(error, (OSError, RendezvousError)):
             # It is an error of the network in a task that nobody waits for any more.
             text = f"{context['message']}: {error}"
-            if text not in self._said:  # asyncio repeats some errors a thousand times a second
-                self._said.add(text)
+            if text not in self._logged:  # asyncio repeats some errors a thousand times a second
+                self._logged.add(text)
                 self.console.say(text)
             return
         self._end_with(error if isinstance(error, Exception) else RuntimeError(context["message"]))
@@ -403,7 +403,7 @@ class Agent:
         if isinstance(effect, ev.AbortGeneration):
             # This frees the workers that are still blocked in the store.
             self._close_stores(effect.generation + 1)
-        elif isinstance(effect, ev.StartWorker) and effect.plan and not self.pool.decorated:
+        elif isinstance(effect, ev.StartWorker) and effect.plan and not self.pool.managed:
             self._close_stores(effect.plan.generation)
 
     def _enter(self, plan: Plan) -> None:
@@ -427,7 +427,7 @@ class Agent:
             term,
             self.options.config,
             self.stores,
-            told=self._told,
+            on_decision=self._on_decision,
             took_over=self._took_over,
             stopped=self.meeting.campaign,
             fail=self._end_with,
@@ -441,7 +441,9 @@ class Agent:
             if resign and self.meeting is not None:
                 self.meeting.resign(leading.term)
 
-    def _told(self, before: State, event: ev.Event, decision: ev.Decision, now_s: float) -> None:
+    def _on_decision(
+        self, before: State, event: ev.Event, decision: ev.Decision, now_s: float
+    ) -> None:
         if isinstance(event, ev.WorkMeasured):
             if self.options.slow_ranks != "off":
                 self.loop.call_soon(self._compare_ranks, event)
@@ -465,9 +467,9 @@ class Agent:
                 if self.leading is not None:
                     self.leading.feed(leader.Local(slow))
 
-    def _took_over(self, state: State, told: failover.Told, now_s: float) -> None:
-        if self.leading is not None and not told.is_beginning:
-            self.journal.add_takeover(now_s, told, self.leading.term, state)
+    def _took_over(self, state: State, inputs: failover.FailoverInputs, now_s: float) -> None:
+        if self.leading is not None and not inputs.is_beginning:
+            self.journal.add_failover(now_s, inputs, self.leading.term, state)
 
     # ------------------------------------------------------------ other agents
 
@@ -571,7 +573,7 @@ class Agent:
 
     @property
     def _when_asked(self) -> Outcome:
-        return Outcome.DRAINED if self.pool.decorated else Outcome.SIGNALLED
+        return Outcome.DRAINED if self.pool.managed else Outcome.SIGNALLED
 
     # ------------------------------------------------------------ for people
 
@@ -579,7 +581,7 @@ class Agent:
         if self._done.done():
             return
         self.loop.call_later(SHOW_S, self._show)
-        if self.pool.decorated:
+        if self.pool.managed:
             self.console.show(self.describe(), self.state.usual_step_s or None)
 
     def describe(self) -> dict[str, Any]:

@@ -56,7 +56,7 @@ class Console:
         if phase is Phase.STOPPING and was is not Phase.STOPPING:
             self._recovering_since_s, self._error = now_s, None
             if failed is None:
-                self.say(f"step {newest}: " * after.decorated + decision.reason)
+                self.say(f"step {newest}: " * after.managed + decision.reason)
         # For a ConfigError, print only the final line, which says what to change.
         if failed is not None and failed.error.type_name != CONFIG_ERROR:
             self._tell_error(_who(before, failed.worker), failed.error, newest)
@@ -70,7 +70,7 @@ class Console:
         is_over = was is Phase.COLLECTING and phase is Phase.CLOSED
         if is_over and after.outcome is Outcome.DONE and not has_written:
             self.say(decision.reason)
-        if after.quorum_by_s is not None and before.quorum_by_s is None:
+        if after.min_nodes_deadline_s is not None and before.min_nodes_deadline_s is None:
             self.say(decision.reason)
         for effect in decision.effects:
             self._tell_effect(before.plan, effect, decision.reason, after.root_cause)
@@ -198,7 +198,7 @@ class Console:
         self,
         journal: JournalWriter,
         outcome: Outcome,
-        decorated: bool,
+        managed: bool,
         checkpoint_dir: str,
         *,
         with_traceback: bool,
@@ -207,7 +207,7 @@ class Console:
 
         with_traceback: False if the rank that failed first has written it to the same stream.
         """
-        if outcome is Outcome.MISCONFIGURED or (outcome is Outcome.DONE and not decorated):
+        if outcome is Outcome.MISCONFIGURED or (outcome is Outcome.DONE and not managed):
             return
         if outcome is Outcome.DONE:  # the job may have made no step after its last error
             self._show_traceback()

@@ -24,7 +24,7 @@ from resilient.health import custom_checks, gpu
 from resilient.health.host import read_host
 from resilient_run.options import HealthOptions
 
-_SAID = (Verdict.WARN, Verdict.EXCLUDE)
+_LOGGED = (Verdict.WARN, Verdict.EXCLUDE)
 
 
 class Health:
@@ -119,7 +119,7 @@ class Health:
             if check.verdict is Verdict.UNKNOWN:
                 continue
             key = check.name, check.slot
-            if check.verdict in _SAID and self._noted.get(key) is not check.verdict:
+            if check.verdict in _LOGGED and self._noted.get(key) is not check.verdict:
                 self._say(f"{check.verdict.value}: {text_of(check)}")
                 note = ev.HealthNoted(
                     self._node, check.name, check.verdict.value, text_of(check), check.slot
@@ -151,7 +151,7 @@ class Health:
         except Exception as error:
             # This is a bug in the checks, which must not affect the training.
             checks = [Check("health", "not read", Verdict.UNKNOWN, repr(error))]
-            checks += [one for told in self._last_checks.values() for one in unread(told)]
+            checks += [one for reported in self._last_checks.values() for one in unread(reported)]
         return [c for c in checks if c.slot is None or 0 <= c.slot < self._num_slots]
 
     def _read_all(self) -> list[Check]:

@@ -20,7 +20,7 @@ import msgspec
 
 from resilient import wire
 from resilient.core.events import Decision, Event
-from resilient.core.failover import Told
+from resilient.core.failover import FailoverInputs
 from resilient.core.model import Config, State
 from resilient.rendezvous import failover_record
 from resilient.report.journal import FILE_NAME, VERSION
@@ -44,7 +44,7 @@ class JournalWriter:
         self._fd = os.open(self.path, flags, 0o644)
         self.unwritten = b""
         self._say = say
-        self._has_said = False
+        self._has_logged = False
 
     def begin(
         self,
@@ -77,12 +77,12 @@ class JournalWriter:
             }
         )
 
-    def add_takeover(self, now_s: float, told: Told, term: int, state: State) -> None:
+    def add_failover(self, now_s: float, inputs: FailoverInputs, term: int, state: State) -> None:
         """Write what a new leader knows of the job when it takes over from another leader."""
         self._write(
             {
                 "now": now_s,
-                "event": failover_record.to_json(told, term),
+                "event": failover_record.to_json(inputs, term),
                 "phase": state.phase.value,
                 "effects": [],
                 "reason": f"took over, term {term}",
@@ -97,8 +97,8 @@ class JournalWriter:
             # A disk that becomes full takes only a part of the bytes. The rest follows later.
             self.unwritten = self.unwritten[os.write(self._fd, self.unwritten) :]
         except OSError as error:  # a full disk must not end the training
-            if not self._has_said:
-                self._has_said = True
+            if not self._has_logged:
+                self._has_logged = True
                 self._say(f"the journal cannot be written: {error.strerror}")
 
     def close(self) -> None:

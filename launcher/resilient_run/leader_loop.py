@@ -37,16 +37,16 @@ from resilient.rendezvous import (
 )
 from resilient_run.stores import Stores
 
-Told = Callable[[State, ev.Event, ev.Decision, float], None]
-TookOver = Callable[[State, failover.Told, float], None]
+OnDecision = Callable[[State, ev.Event, ev.Decision, float], None]
+TookOver = Callable[[State, failover.FailoverInputs, float], None]
 
 
 class Leading:
     """Leadership of this node, for one term.
 
     Args:
-        told: takes each decision of the coordinator: the state before, the event, the decision and
-            the time.
+        on_decision: takes each decision of the coordinator: the state before, the event, the
+            decision and the time.
         took_over: takes the first state of the coordinator, the information from which it was made,
             and the time.
         stopped: is called when the rendezvous says that this node is no longer the leader.
@@ -61,7 +61,7 @@ class Leading:
         config: Config,
         stores: Stores,
         *,
-        told: Told,
+        on_decision: OnDecision,
         took_over: TookOver,
         stopped: Callable[[], None],
         fail: Callable[[Exception], None],
@@ -71,7 +71,7 @@ class Leading:
         self.term = term
         self.state = leader.initial(config, lease.node, term)
         self._stores = stores
-        self._told, self._took_over = told, took_over
+        self._on_decision, self._took_over = on_decision, took_over
         self._stopped, self._fail = stopped, fail
         self._tasks: set[asyncio.Task[None]] = set()
         self._new_changes: list[ch.Change] = []
@@ -134,11 +134,11 @@ class Leading:
         decision = leader.step(self.state, event, now_s)
         self.state = decision.state
         if decision.took_over is not None:
-            before, all_told = decision.took_over
-            self._took_over(before, all_told, now_s)
-        for told, inner in decision.decisions:
+            before, inputs = decision.took_over
+            self._took_over(before, inputs, now_s)
+        for job_event, inner in decision.decisions:
             assert before is not None
-            self._told(before, told, inner, now_s)
+            self._on_decision(before, job_event, inner, now_s)
             before = inner.state
         if self._wake is not None:
             self._wake.cancel()
@@ -165,7 +165,7 @@ class Leading:
             now_s = time.monotonic()
             decision = coordinator.step(before, event, now_s)
             self.state = replace(self.state, job=decision.state)
-            self._told(before, event, decision, now_s)
+            self._on_decision(before, event, decision, now_s)
 
     async def _write(self, record: leader.Record) -> None:
         try:

@@ -105,7 +105,7 @@ class Options:
             fence_margin_s=min(2.0, self.rendezvous.ttl_s / 4),
             interrupt_timeout_s=self.config.interrupt_timeout_s,
             orphan_timeout_s=self.config.orphan_timeout_s,
-            give_up_s=self.config.quorum_timeout_s if self.rendezvous.has_peers else math.inf,
+            give_up_s=self.config.min_nodes_timeout_s if self.rendezvous.has_peers else math.inf,
             grace_s=self.config.grace_s,
             persists=self.config.persists,
         )

@@ -97,8 +97,8 @@ class RendezvousArguments:
 
 
 _TIMES = {
-    "join_timeout": "quorum_timeout_s",
-    "timeout": "quorum_timeout_s",
+    "join_timeout": "min_nodes_timeout_s",
+    "timeout": "min_nodes_timeout_s",
     "last_call_timeout": "last_call_s",
     "grow_delay": "grow_delay_s",
     "orphan_timeout": "orphan_timeout_s",

@@ -123,7 +123,7 @@ class RendezvousSession:
         self._early_changes: list[Change] | None = []
         self._start_s = time.monotonic()
         self._last_problem = ""
-        self._has_said_standby = False
+        self._has_logged_standby = False
         self._is_over = False
 
     # ------------------------------------------------------------ start and end
@@ -420,6 +420,10 @@ class RendezvousSession:
     def _say_if_standby(self, plan: Plan | None) -> None:
         """Tell the user once if this node has no rank in the plan. Otherwise its agent would print
         nothing."""
-        if plan is not None and self.presence.node not in plan.nodes and not self._has_said_standby:
-            self._has_said_standby = True
+        if (
+            plan is not None
+            and self.presence.node not in plan.nodes
+            and not self._has_logged_standby
+        ):
+            self._has_logged_standby = True
             self._say("the job runs on other nodes: this node waits until it gets ranks")

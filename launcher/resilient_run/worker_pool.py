@@ -70,7 +70,7 @@ class WorkerPool:
     Attributes:
         processes: every worker from the request to fork it until it is reaped.
         plan: the newest plan that the workers were told to enter, or were started with.
-        decorated: the script is a managed script. It is known when the first worker reaches the
+        managed: the script is a managed script. It is known when the first worker reaches the
             train function.
         restart_count: how often all workers of an unmodified script were restarted.
         num_entered: the number of generations that this node has entered, without the first one.
@@ -96,7 +96,7 @@ class WorkerPool:
         self.logs = logs
         self.processes: dict[Worker, WorkerProcess] = {}
         self.plan: Plan | None = None
-        self.decorated = False
+        self.managed = False
         self.restart_count = 0
         self.num_entered = 0
         self.is_holding = False
@@ -130,7 +130,7 @@ class WorkerPool:
             ev.TerminateWorker: self._terminate,
             ev.KillWorker: self._kill,
             ev.Persist: self._persist,
-            ev.Look: lambda effect: self._send(effect.worker, wire.FindCheckpoint()),
+            ev.ScanCheckpoints: lambda effect: self._send(effect.worker, wire.FindCheckpoint()),
             ev.Close: self._close_workers,
             ev.Stop: self._stop_workers,
         }
@@ -253,10 +253,10 @@ class WorkerPool:
         self.worker_logs[worker] = logs
         self.loop.add_reader(process.socket, self._on_worker, process)
         self._zygote_timers[worker] = self.loop.call_later(ZYGOTE_TIMEOUT_S, self._lost)
-        if plan is not None and not self.decorated:
+        if plan is not None and not self.managed:
             self.plan = plan
             workers = [member.worker for member in self._local_members(plan)]
-            self.detector.watch(plan.generation, workers, time.monotonic(), decorated=False)
+            self.detector.watch(plan.generation, workers, time.monotonic(), managed=False)
 
     def _kill(self, effect: ev.KillWorker) -> None:
         if effect.after_s:
@@ -535,8 +535,8 @@ class WorkerPool:
         worker = process.worker
         if isinstance(message, wire.Ready):
             process.ready = True
-            if not self.decorated:
-                self.decorated = True
+            if not self.managed:
+                self.managed = True
                 self.zygote.always_kill_groups()
             self._see(ev.WorkerReady(worker, message.persisted_step, message.parallel))
             if self._imports and not self._is_member(worker):

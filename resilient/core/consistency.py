@@ -148,7 +148,7 @@ class _Found:
 
     def __init__(self) -> None:
         self._by_cause: dict[tuple[object, ...], dict[str, list[str]]] = {}
-        self._slots_said: set[str] = set()
+        self._slots_reported: set[str] = set()
 
     def add(
         self,
@@ -170,12 +170,12 @@ class _Found:
 
     def lacks_slot(self, name: str) -> None:
         """Note that a rank has nothing of this optimizer state."""
-        self._slots_said.add(name)
+        self._slots_reported.add(name)
 
-    def is_said(self, name: str) -> bool:
+    def is_reported(self, name: str) -> bool:
         """Return whether a rank is known to have nothing of this optimizer state. Then its missing
         elements need no finding of their own."""
-        return name in self._slots_said
+        return name in self._slots_reported
 
     def listed(self) -> tuple[Finding, ...]:
         """Return the findings in the order of their kinds."""
@@ -254,10 +254,10 @@ def _of_most(
         ranks_by.setdefault(value_of(tensor), []).append(rank)
     if len(ranks_by) == 1:
         return value_of(held[0][1])
-    told = "; ".join(f"{_ranks(ranks)}: {value}" for value, ranks in ranks_by.items())
+    listing = "; ".join(f"{_ranks(ranks)}: {value}" for value, ranks in ranks_by.items())
     most = _majority(ranks_by)
     odd = [rank for value, ranks in ranks_by.items() if value != most for rank in ranks]
-    found.add(kind, name, sorted(odd), f"the {kind.value} differs: {told}", cause=len(ranks_by))
+    found.add(kind, name, sorted(odd), f"the {kind.value} differs: {listing}", cause=len(ranks_by))
     return most if kind is Kind.DTYPE else None
 
 
@@ -319,7 +319,7 @@ def _tiles(
         elif 0 not in sizes:
             inside.append(place)
     missing, overlaps = tile(shape, inside)
-    if missing and not found.is_said(name):
+    if missing and not found.is_reported(name):
         num_missing = sum(prod(sizes) for _, sizes in missing)
         shown = ", ".join(_show(place) for place in missing[:_NUM_SINGLE])
         shown += _more(len(missing) - _NUM_SINGLE)

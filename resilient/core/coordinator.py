@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from resilient.core import events as ev
+from resilient.core.draft import DecisionDraft, describe_status
 from resilient.core.events import Decision, Event
 from resilient.core.frozen import replace
 from resilient.core.model import (
@@ -32,9 +33,8 @@ from resilient.core.model import (
     Status,
     Worker,
     WorkerState,
-    extra_of,
+    unranked_state_of,
 )
-from resilient.core.move import Move, describe_status
 from resilient.core.parallel import Parallel
 from resilient.core.policy import explain, root_cause
 from resilient.core.ranks import Ranks, bit, from_ranks, from_spans, full, union
@@ -78,28 +78,31 @@ def step(state: State, event: Event, now_s: float) -> Decision:
     """
     if state.finished:
         return Decision(state, reason="the job has ended")
-    move = Move(state, now_s)
-    TABLE[type(event)][state.phase](move, event)
-    advance(move)
-    _release_asked(move)
+    draft = DecisionDraft(state, now_s)
+    TABLE[type(event)][state.phase](draft, event)
+    advance(draft)
+    _release_asked(draft)
     return Decision(
-        move.state, tuple(move.effects), move.state.deadline_s, "; ".join(move.reasons) or "noted"
+        draft.state,
+        tuple(draft.effects),
+        draft.state.deadline_s,
+        "; ".join(draft.reasons) or "noted",
     )
 
 
-Handler = Callable[[Move, Any], None]
+Handler = Callable[[DecisionDraft, Any], None]
 
 
-def _ignore(move: Move, event: Event) -> None:
+def _ignore(draft: DecisionDraft, event: Event) -> None:
     """Do nothing, because the event has no consequence in this phase."""
 
 
 # ---------------------------------------------------------------- nodes, stores, clocks
 
 
-def _node_joined(move: Move, event: ev.NodeJoined) -> None:
+def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     """Add a node, with the workers that it already runs."""
-    state, node = move.state, event.node
+    state, node = draft.state, event.node
     if node in state.nodes:
         if state.incarnations.get(node) == event.incarnation:
             return
@@ -108,56 +111,56 @@ def _node_joined(move: Move, event: ev.NodeJoined) -> None:
         gone = ev.NodeLeft(
             node, "its agent has restarted", state.incarnations.get(node, 0), certain=False
         )
-        _node_left(move, gone)
-    first = not move.state.nodes
+        _node_left(draft, gone)
+    first = not draft.state.nodes
     numbers = [report.worker.number for report in event.workers]
-    move.set(
-        nodes={**move.state.nodes, node: event.num_slots},
-        incarnations={**move.state.incarnations, node: event.incarnation},
-        in_memory={**move.state.in_memory, node: event.in_memory},
-        next_number=max([move.state.next_number - 1, *numbers]) + 1,
+    draft.set(
+        nodes={**draft.state.nodes, node: event.num_slots},
+        incarnations={**draft.state.incarnations, node: event.incarnation},
+        in_memory={**draft.state.in_memory, node: event.in_memory},
+        next_number=max([draft.state.next_number - 1, *numbers]) + 1,
     )
-    ranks = _ranks_on(move, node)
+    ranks = _ranks_on(draft, node)
     inside = 0
     for report in event.workers:
-        if report.step > move.state.committed_step:
+        if report.step > draft.state.committed_step:
             # This node knows of a step that no other node has reported, so the job does make
             # progress.
-            move.set(num_barren=0)
-        move.know(report.step)
-        known = extra_of(report)
-        move.own_extras()[report.worker] = replace(
-            known, state_copies=move.usable(known.state_copies, known.generation)
+            draft.set(num_without_progress=0)
+        draft.know(report.step)
+        known = unranked_state_of(report)
+        draft.own_unranked()[report.worker] = replace(
+            known, state_copies=draft.usable(known.state_copies, known.generation)
         )
-        if move.current(known.generation):
+        if draft.current(known.generation):
             # A rank of the last generation is back, and knows whether this generation has committed
             # a step.
-            move.set(commit_status_unknown=False)
+            draft.set(commit_status_unknown=False)
             if known.status in INSIDE:
-                inside |= _rank_bit(move, report.worker)
-            if _is_beyond_resume_point(move, report.step):
-                _count_step(move, report.step)
-    move.know(persisted_step=event.persisted_step)
-    move.set(decorated=move.state.decorated or event.decorated)
-    _ask_for_mesh(move, event.parallel)
-    roster = move.state.roster
+                inside |= _rank_bit(draft, report.worker)
+            if _is_beyond_resume_point(draft, report.step):
+                _count_step(draft, report.step)
+    draft.know(persisted_step=event.persisted_step)
+    draft.set(managed=draft.state.managed or event.managed)
+    _ask_for_mesh(draft, event.parallel)
+    roster = draft.state.roster
     # The report of the node lists its ranks that are still in the generation. All its other ranks
     # have left the generation, and cannot train any more.
     out = ranks & ~inside
-    move.set(
+    draft.set(
         roster=replace(roster, lost=roster.lost & ~ranks),
-        unreachable_nodes=move.state.unreachable_nodes - {node},
-        ranks_possibly_training=move.state.ranks_possibly_training & ~out,
+        unreachable_nodes=draft.state.unreachable_nodes - {node},
+        ranks_possibly_training=draft.state.ranks_possibly_training & ~out,
     )
-    move.why(f"node {node} joined with {event.num_slots} slots")
-    if move.state.phase is Phase.FORMING and move.state.plan is None:
-        if first and not move.state.stores:
-            move.do(ev.OpenStore(move.state.num_restarts))
-    elif move.state.phase in (Phase.RUNNING, Phase.COLLECTING, Phase.FORMING):
-        staff(move, node)
+    draft.why(f"node {node} joined with {event.num_slots} slots")
+    if draft.state.phase is Phase.FORMING and draft.state.plan is None:
+        if first and not draft.state.stores:
+            draft.do(ev.OpenStore(draft.state.num_restarts))
+    elif draft.state.phase in (Phase.RUNNING, Phase.COLLECTING, Phase.FORMING):
+        staff(draft, node)
 
 
-def _joined_closed(move: Move, event: ev.NodeJoined) -> None:
+def _joined_closed(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     """Note which ranks of a returning node have left the last generation.
 
     The end of the job waits until no rank can still be training.
@@ -165,35 +168,35 @@ def _joined_closed(move: Move, event: ev.NodeJoined) -> None:
     inside = [
         report.worker
         for report in event.workers
-        if report.status in INSIDE and move.current(report.generation)
+        if report.status in INSIDE and draft.current(report.generation)
     ]
-    out = _ranks_on(move, event.node) & ~union(_rank_bit(move, worker) for worker in inside)
-    move.set(ranks_possibly_training=move.state.ranks_possibly_training & ~out)
+    out = _ranks_on(draft, event.node) & ~union(_rank_bit(draft, worker) for worker in inside)
+    draft.set(ranks_possibly_training=draft.state.ranks_possibly_training & ~out)
 
 
-def _left_closed(move: Move, event: Leaving | ev.Alike) -> None:
+def _left_closed(draft: DecisionDraft, event: Leaving | ev.Alike) -> None:
     """Note that these ranks have left the last generation, so that the end of the job need not wait
     for them."""
     if isinstance(event, ev.Alike):
         generation, out = event.event.generation, from_spans(event.ranks)
     else:
-        generation, out = event.generation, _rank_bit(move, event.worker)
-    if move.current(generation):
-        move.set(ranks_possibly_training=move.state.ranks_possibly_training & ~out)
+        generation, out = event.generation, _rank_bit(draft, event.worker)
+    if draft.current(generation):
+        draft.set(ranks_possibly_training=draft.state.ranks_possibly_training & ~out)
 
 
-def _node_left(move: Move, event: ev.NodeLeft) -> None:
+def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
     """Remove a node, and abort the generation if the node had ranks in it."""
-    state, node = move.state, event.node
+    state, node = draft.state, event.node
     if state.incarnations.get(node, 0) != event.incarnation:
         return
     if node not in state.nodes:
         # The lease of this node had ended before. The event only says something new if the
         # processes of the node are known to be gone.
         if event.certain:
-            _is_dead(move, node)
+            _is_dead(draft, node)
         return
-    move.set(
+    draft.set(
         nodes={n: slots for n, slots in state.nodes.items() if n != node},
         in_memory={n: held for n, held in state.in_memory.items() if n != node},
         drain_requested_nodes=state.drain_requested_nodes - {node},
@@ -203,59 +206,61 @@ def _node_left(move: Move, event: ev.NodeLeft) -> None:
     if node in state.released_nodes:
         note = "it was asked to leave"
     else:
-        move.set(losses={**state.losses, node: state.losses.get(node, 0) + 1})
-    ranks = _ranks_on(move, node)
-    roster = move.state.roster
-    lost = move.workers(ranks & roster.alive)
-    if move.state.phase is not Phase.CLOSED:
-        move.faults(FaultKind.NODE_LOST, lost, move.state.committed_step, note=note)
-    extras = [w for w in move.state.extras if w.node == node]
-    if not event.certain and (lost or any(_may_hold(state.extras[w]) for w in extras)):
+        draft.set(losses={**state.losses, node: state.losses.get(node, 0) + 1})
+    ranks = _ranks_on(draft, node)
+    roster = draft.state.roster
+    lost = draft.workers(ranks & roster.alive)
+    if draft.state.phase is not Phase.CLOSED:
+        draft.faults(FaultKind.NODE_LOST, lost, draft.state.committed_step, note=note)
+    unranked = [w for w in draft.state.unranked if w.node == node]
+    if not event.certain and (lost or any(_may_hold(state.unranked[w]) for w in unranked)):
         # Only the lease has ended. The ranks of this node may still train and commit steps, so
         # their state may become newer than all other copies. These limits say how long to wait for
         # them.
         config = state.config
-        move.set(
+        draft.set(
             unreachable_nodes=state.unreachable_nodes | {node},
             ranks_possibly_training=state.ranks_possibly_training | (ranks & roster.inside),
-            orphans_until_s=move.now_s + config.orphan_timeout_s + config.kill_timeout_s,
-            away_until_s=move.now_s + config.orphan_timeout_s + config.quorum_timeout_s,
-            newer_copy_deadline_s=move.now_s + config.rendezvous_timeout_s,
+            orphans_until_s=draft.now_s + config.orphan_timeout_s + config.kill_timeout_s,
+            unreachable_deadline_s=draft.now_s
+            + config.orphan_timeout_s
+            + config.min_nodes_timeout_s,
+            newer_copy_deadline_s=draft.now_s + config.rendezvous_timeout_s,
         )
     if lost:
         # The lost ranks may have written a checkpoint that no remaining rank knows of.
-        move.set(checkpoint_scan_needed=True)
-    move.set(roster=replace(roster, lost=roster.lost | ranks))
-    move.drop([*lost, *extras])
+        draft.set(checkpoint_scan_needed=True)
+    draft.set(roster=replace(roster, lost=roster.lost | ranks))
+    draft.drop([*lost, *unranked])
     if not lost:
-        _abort_without_donors(move, extras)
+        _abort_without_donors(draft, unranked)
         return
-    if move.state.phase in (Phase.RUNNING, Phase.RESTORING):
+    if draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
         if node in state.released_nodes:
             if not state.stepped:
                 # The node leaves on request, so this generation must not count as one without
                 # progress.
-                move.set(num_barren=state.num_barren - 1)
-            abort(move, f"node {node} leaves")
+                draft.set(num_without_progress=state.num_without_progress - 1)
+            abort(draft, f"node {node} leaves")
         else:
-            abort(move, f"node {node} is lost")
-    elif move.state.phase is Phase.FORMING and not move.state.decorated:
+            abort(draft, f"node {node} is lost")
+    elif draft.state.phase is Phase.FORMING and not draft.state.managed:
         # An unmodified script cannot continue without some of its ranks. End all of them, so that
         # the script can start again.
-        move.set(root_cause=root_cause(move.state.faults))
-        terminate_group(move, 15, f"node {node} is lost")
+        draft.set(root_cause=root_cause(draft.state.faults))
+        terminate_group(draft, 15, f"node {node} is lost")
 
 
-def _is_dead(move: Move, node: str) -> None:
+def _is_dead(draft: DecisionDraft, node: str) -> None:
     """Note that a node whose lease had ended is gone: it does not train any more, and does not
     return."""
-    state = move.state
+    state = draft.state
     if node in state.unreachable_nodes:
-        move.set(
+        draft.set(
             unreachable_nodes=state.unreachable_nodes - {node},
-            ranks_possibly_training=state.ranks_possibly_training & ~_ranks_on(move, node),
+            ranks_possibly_training=state.ranks_possibly_training & ~_ranks_on(draft, node),
         )
-        move.why(f"all processes of node {node} are known to be gone")
+        draft.why(f"all processes of node {node} are known to be gone")
 
 
 def _may_hold(known: WorkerState) -> bool:
@@ -263,100 +268,100 @@ def _may_hold(known: WorkerState) -> bool:
     return bool(known.state_copies) or known.status in INSIDE
 
 
-def _rank_bit(move: Move, worker: Worker) -> Ranks:
+def _rank_bit(draft: DecisionDraft, worker: Worker) -> Ranks:
     """Return the rank of the worker in the last plan as a set, even if its node was lost."""
-    rank = move.state.plan.rank_of(worker) if move.state.plan else None
+    rank = draft.state.plan.rank_of(worker) if draft.state.plan else None
     return 0 if rank is None else bit(rank)
 
 
-def _ranks_on(move: Move, node: str) -> Ranks:
-    return from_ranks(move.state.plan.ranks_on(node)) if move.state.plan else 0
+def _ranks_on(draft: DecisionDraft, node: str) -> Ranks:
+    return from_ranks(draft.state.plan.ranks_on(node)) if draft.state.plan else 0
 
 
-def _store_opened(move: Move, event: ev.StoreOpened) -> None:
-    stores = {**move.state.stores, event.generation: (event.host, event.port)}
-    move.set(stores=stores)
+def _store_opened(draft: DecisionDraft, event: ev.StoreOpened) -> None:
+    stores = {**draft.state.stores, event.generation: (event.host, event.port)}
+    draft.set(stores=stores)
 
 
-def _pace(move: Move, event: ev.PaceMeasured) -> None:
-    move.set(usual_step_s=event.usual_step_s)
+def _pace(draft: DecisionDraft, event: ev.PaceMeasured) -> None:
+    draft.set(usual_step_s=event.usual_step_s)
 
 
-def _persisted(move: Move, event: ev.Persisted) -> None:
+def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
     """Note what is on disk. This may end the search for a checkpoint, or the job itself."""
-    move.know(persisted_step=event.step)
-    if move.state.checkpoint_scan_worker == event.worker:
-        move.set(
+    draft.know(persisted_step=event.step)
+    if draft.state.checkpoint_scan_worker == event.worker:
+        draft.set(
             checkpoint_scan_worker=None, checkpoint_scan_needed=False, checkpoint_scan_done=True
         )
-    if move.state.persisting == event.worker:
-        move.set(persisting=None)
-        assert move.state.outcome is not None
+    if draft.state.persisting == event.worker:
+        draft.set(persisting=None)
+        assert draft.state.outcome is not None
         how = f"the newest step was not written to disk: {event.note}"
         if event.step is not None:
             how = f"step {event.step} is on disk"
-        close(move, move.state.outcome, f"{move.state.outcome_reason}; {how}")
+        close(draft, draft.state.outcome, f"{draft.state.outcome_reason}; {how}")
 
 
-def _in_memory(move: Move, event: ev.CheckpointsInMemory) -> None:
+def _in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
     """Note which checkpoints the memory of a node has."""
-    move.set(in_memory={**move.state.in_memory, event.node: event.state_copies})
+    draft.set(in_memory={**draft.state.in_memory, event.node: event.state_copies})
 
 
-def _health(move: Move, event: ev.HealthCheckFailed) -> None:
+def _health(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
     """Exclude a slot that has failed a health check, and abort the generation if the slot has a
     rank."""
-    if event.slot in move.state.excluded:
+    if event.slot in draft.state.excluded:
         return
-    unhealthy = move.state.unhealthy | {event.slot}
-    move.set(excluded=move.state.excluded | {event.slot}, unhealthy=unhealthy)
-    move.do(ev.ExcludeSlot(event.slot, event.note))
+    unhealthy = draft.state.unhealthy | {event.slot}
+    draft.set(excluded=draft.state.excluded | {event.slot}, unhealthy=unhealthy)
+    draft.do(ev.ExcludeSlot(event.slot, event.note))
     # A worker that waits for this slot can never get a rank.
-    warm = [w for w, known in move.state.extras.items() if known.slot == event.slot]
-    move.kill(sorted(warm), "its slot is excluded")
-    plan = move.state.plan
+    warm = [w for w, known in draft.state.unranked.items() if known.slot == event.slot]
+    draft.kill(sorted(warm), "its slot is excluded")
+    plan = draft.state.plan
     has_rank = plan is not None and plan.has_slot(event.slot)
-    if has_rank and move.state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(move, f"slot {event.slot} is excluded: {event.note}")
+    if has_rank and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"slot {event.slot} is excluded: {event.note}")
 
 
-def _healthy(move: Move, event: ev.HealthRestored) -> None:
+def _healthy(draft: DecisionDraft, event: ev.HealthRestored) -> None:
     """Let the slot have a rank again, unless it was excluded for another reason."""
     slots = frozenset({event.slot})
-    if slots & move.state.unhealthy:
-        move.set(excluded=move.state.excluded - slots, unhealthy=move.state.unhealthy - slots)
-        move.why(f"slot {event.slot} passes its health check again")
+    if slots & draft.state.unhealthy:
+        draft.set(excluded=draft.state.excluded - slots, unhealthy=draft.state.unhealthy - slots)
+        draft.why(f"slot {event.slot} passes its health check again")
 
 
 # ---------------------------------------------------------------- workers that are well
 
 
-def _ready(move: Move, event: ev.WorkerReady) -> None:
+def _ready(draft: DecisionDraft, event: ev.WorkerReady) -> None:
     """Note that a worker has reached the train function. The first one shows that the script has
     one."""
-    known = move.worker(event.worker)
+    known = draft.worker(event.worker)
     if known is None or known.status is not Status.STARTING:
         return
-    move.know(persisted_step=event.persisted_step)
-    _ask_for_mesh(move, event.parallel)
-    move.change(event.worker, status=Status.READY)
-    if move.state.phase is Phase.FORMING and not move.state.decorated:
-        move.set(decorated=True)
-        move.enter(Phase.FORMING, move.state.config.start_timeout_s)
-        move.why("the script has a train function")
+    draft.know(persisted_step=event.persisted_step)
+    _ask_for_mesh(draft, event.parallel)
+    draft.change(event.worker, status=Status.READY)
+    if draft.state.phase is Phase.FORMING and not draft.state.managed:
+        draft.set(managed=True)
+        draft.enter(Phase.FORMING, draft.state.config.start_timeout_s)
+        draft.why("the script has a train function")
 
 
-def _ask_for_mesh(move: Move, parallel: Parallel | None) -> None:
+def _ask_for_mesh(draft: DecisionDraft, parallel: Parallel | None) -> None:
     """Keep the meshes that the first worker asks for. After the first plan, the mesh options are
     fixed."""
-    plan = move.state.plan
-    if move.state.parallel is None and (plan is None or not plan.first_world_size):
-        move.set(parallel=parallel)
+    plan = draft.state.plan
+    if draft.state.parallel is None and (plan is None or not plan.first_world_size):
+        draft.set(parallel=parallel)
 
 
 # The handlers below take a set of ranks, because many ranks of a generation report the same event.
 
-RanksHandler = Callable[[Move, Any, Ranks], None]
+RanksHandler = Callable[[DecisionDraft, Any, Ranks], None]
 Leaving = ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished
 
 
@@ -367,91 +372,91 @@ def _of_ranks(handler: RanksHandler) -> Handler:
     Events of an older generation are ignored.
     """
 
-    def handle(move: Move, event: ev.MemberEvent | ev.WorkerFailed | ev.Alike) -> None:
-        told = event.event if isinstance(event, ev.Alike) else event
-        if not isinstance(event, ev.Alike) and told.worker in move.state.extras:
+    def handle(draft: DecisionDraft, event: ev.MemberEvent | ev.WorkerFailed | ev.Alike) -> None:
+        reported = event.event if isinstance(event, ev.Alike) else event
+        if not isinstance(event, ev.Alike) and reported.worker in draft.state.unranked:
             # The node of this worker was lost, so the worker has no rank, whatever the plan says.
-            _extra_left(move, told)
+            _unranked_left(draft, reported)
             return
-        plan = move.state.plan
-        if plan is None or not move.current(told.generation):
+        plan = draft.state.plan
+        if plan is None or not draft.current(reported.generation):
             return
         if isinstance(event, ev.Alike):
-            handler(move, told, from_spans(event.ranks) & full(plan.world_size))
-        elif (rank := plan.rank_of(told.worker)) is not None:
-            handler(move, told, bit(rank))
+            handler(draft, reported, from_spans(event.ranks) & full(plan.world_size))
+        elif (rank := plan.rank_of(reported.worker)) is not None:
+            handler(draft, reported, bit(rank))
 
     return handle
 
 
-def _extra_left(move: Move, told: ev.MemberEvent | ev.WorkerFailed) -> None:
+def _unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFailed) -> None:
     """Note that a worker without a rank has left the generation that it was in.
 
     Its node had been lost, so another worker has its rank. But its copy of the state may be needed.
     """
-    known = move.state.extras[told.worker]
-    if not isinstance(told, Leaving):
+    known = draft.state.unranked[reported.worker]
+    if not isinstance(reported, Leaving):
         return
-    if known.status not in INSIDE or told.generation != known.generation:
+    if known.status not in INSIDE or reported.generation != known.generation:
         return
-    move.know(told.step, told.persisted_step)
-    state_copies = move.usable(told.state_copies, told.generation)
-    move.change(told.worker, status=Status.READY, state_copies=state_copies)
-    if isinstance(told, ev.WorkerFailed) and told.error.ends_process:
-        move.kill([told.worker], LOST_DEVICE, ENDS_WITHIN_S)
-    if move.current(told.generation):
-        move.set(
-            ranks_possibly_training=move.state.ranks_possibly_training
-            & ~_rank_bit(move, told.worker)
+    draft.know(reported.step, reported.persisted_step)
+    state_copies = draft.usable(reported.state_copies, reported.generation)
+    draft.change(reported.worker, status=Status.READY, state_copies=state_copies)
+    if isinstance(reported, ev.WorkerFailed) and reported.error.ends_process:
+        draft.kill([reported.worker], LOST_DEVICE, ENDS_WITHIN_S)
+    if draft.current(reported.generation):
+        draft.set(
+            ranks_possibly_training=draft.state.ranks_possibly_training
+            & ~_rank_bit(draft, reported.worker)
         )
 
 
 @_of_ranks
-def _joined(move: Move, event: ev.WorkerJoined, ranks: Ranks) -> None:
-    move.put(ranks & move.state.roster.entered, Status.JOINED)
+def _joined(draft: DecisionDraft, event: ev.WorkerJoined, ranks: Ranks) -> None:
+    draft.put(ranks & draft.state.roster.entered, Status.JOINED)
 
 
 @_of_ranks
-def _restored(move: Move, event: ev.WorkerRestored, ranks: Ranks) -> None:
-    move.put(ranks & move.state.roster.inside, Status.RESTORED)
+def _restored(draft: DecisionDraft, event: ev.WorkerRestored, ranks: Ranks) -> None:
+    draft.put(ranks & draft.state.roster.inside, Status.RESTORED)
 
 
 @_of_ranks
-def _stepped(move: Move, event: ev.WorkerStepped, ranks: Ranks) -> None:
+def _stepped(draft: DecisionDraft, event: ev.WorkerStepped, ranks: Ranks) -> None:
     """Note the first step that the generation has committed."""
-    move.know(event.step)
-    _count_step(move, event.step)
+    draft.know(event.step)
+    _count_step(draft, event.step)
 
 
-def _count_step(move: Move, step: int) -> None:
+def _count_step(draft: DecisionDraft, step: int) -> None:
     """Reset what is counted until the current generation commits a step."""
-    if not move.state.stepped:
-        newer = frozenset(key for key in move.state.errors_seen if key[0] >= step)
-        move.set(stepped=True, deaths={}, errors_seen=newer)
-        move.why(f"step {step - 1} is committed in this generation")
+    if not draft.state.stepped:
+        newer = frozenset(key for key in draft.state.errors_seen if key[0] >= step)
+        draft.set(stepped=True, deaths={}, errors_seen=newer)
+        draft.why(f"step {step - 1} is committed in this generation")
 
 
-def _is_beyond_resume_point(move: Move, step: int) -> bool:
+def _is_beyond_resume_point(draft: DecisionDraft, step: int) -> bool:
     """Return whether the generation has committed this step. The event of its first step may be
     lost, but the number of steps that a rank reports later shows it too."""
-    return move.state.plan is not None and step > move.state.plan.resume_point.step
+    return draft.state.plan is not None and step > draft.state.plan.resume_point.step
 
 
 @_of_ranks
-def _finished(move: Move, event: ev.WorkerFinished, ranks: Ranks) -> None:
-    _leave(move, event, ranks, Status.FINISHED)
+def _finished(draft: DecisionDraft, event: ev.WorkerFinished, ranks: Ranks) -> None:
+    _leave(draft, event, ranks, Status.FINISHED)
 
 
-def _leave(move: Move, event: Leaving, ranks: Ranks, status: Status) -> Ranks:
+def _leave(draft: DecisionDraft, event: Leaving, ranks: Ranks, status: Status) -> Ranks:
     """Note that these ranks have left the current generation. Return those that were still in
     it."""
-    roster = move.state.roster
+    roster = draft.state.roster
     ranks &= roster.inside
     if ranks:
-        move.know(event.step, event.persisted_step)
-        if ranks & roster.restored and _is_beyond_resume_point(move, event.step):
-            _count_step(move, event.step)
-        move.put(ranks, status, move.usable(event.state_copies, event.generation))
+        draft.know(event.step, event.persisted_step)
+        if ranks & roster.restored and _is_beyond_resume_point(draft, event.step):
+            _count_step(draft, event.step)
+        draft.put(ranks, status, draft.usable(event.state_copies, event.generation))
     return ranks
 
 
@@ -459,46 +464,46 @@ def _leave(move: Move, event: Leaving, ranks: Ranks, status: Status) -> Ranks:
 
 
 @_of_ranks
-def _interrupted(move: Move, event: ev.WorkerInterrupted, ranks: Ranks) -> None:
+def _interrupted(draft: DecisionDraft, event: ev.WorkerInterrupted, ranks: Ranks) -> None:
     """Note that ranks have left after an abort. An abort that the coordinator has not ordered came
     from the agent of the node, so the other ranks have to leave too."""
-    left = _leave(move, event, ranks, Status.READY)
-    if left and move.state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(move, f"worker {event.worker} has left its generation")
+    left = _leave(draft, event, ranks, Status.READY)
+    if left and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"worker {event.worker} has left its generation")
 
 
 @_of_ranks
-def _failed(move: Move, event: ev.WorkerFailed, ranks: Ranks) -> None:
+def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
     """Note that the train function of a rank has raised, and abort the generation."""
-    if not _leave(move, event, ranks, Status.READY):
+    if not _leave(draft, event, ranks, Status.READY):
         return
-    move.fault(event.kind, event.worker, event.step, error=event.error)
+    draft.fault(event.kind, event.worker, event.step, error=event.error)
     if event.error.ends_process:
-        move.kill([event.worker], LOST_DEVICE, ENDS_WITHIN_S)
-    if move.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        draft.kill([event.worker], LOST_DEVICE, ENDS_WITHIN_S)
+    if draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
         # This fault may be only the consequence of another one: peers often notice a dead rank by
         # its broken connection before the agent reports the death. judge() finds the root cause
         # later.
         what = "a collective failed" if event.in_collective else event.error.type_name
-        abort(move, f"rank {move.rank(event.worker)}: {what}")
+        abort(draft, f"rank {draft.rank(event.worker)}: {what}")
 
 
-def _exited(move: Move, event: ev.WorkerExited) -> None:
+def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     """Handle the end of a process in RUNNING, RESTORING, STOPPING and COLLECTING."""
-    known = move.worker(event.worker)
+    known = draft.worker(event.worker)
     if known is None:
         return
-    move.know(event.step, event.persisted_step)
-    member = move.member(event.worker)
+    draft.know(event.step, event.persisted_step)
+    member = draft.member(event.worker)
     if member is None:
-        _lose_extra(move, event, known)
+        _lose_unranked(draft, event, known)
         return
-    if known.status is Status.RESTORED and _is_beyond_resume_point(move, event.step):
-        _count_step(move, event.step)
+    if known.status is Status.RESTORED and _is_beyond_resume_point(draft, event.step):
+        _count_step(draft, event.step)
     # If the coordinator has killed the process, its end is the consequence of a fault, and no new
     # fault.
     if not known.killed:
-        move.fault(
+        draft.fault(
             FaultKind.DIED,
             event.worker,
             event.step,
@@ -507,63 +512,63 @@ def _exited(move: Move, event: ev.WorkerExited) -> None:
             note=event.note,
             error=event.error,
         )
-    move.drop([event.worker])
-    phase = move.state.phase
+    draft.drop([event.worker])
+    phase = draft.state.phase
     if phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(move, f"rank {member.rank} {describe_status(event.status)}")
+        abort(draft, f"rank {member.rank} {describe_status(event.status)}")
     elif phase is Phase.COLLECTING and not known.killed:
         # judge() has already run in this recovery, so this death must be counted here.
-        count(move, move.state.faults[-1:])
-        move.set(root_cause=move.state.root_cause or root_cause(move.state.faults))
+        count(draft, draft.state.faults[-1:])
+        draft.set(root_cause=draft.state.root_cause or root_cause(draft.state.faults))
 
 
-def _lose_extra(move: Move, event: ev.WorkerExited, known: WorkerState) -> None:
+def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerState) -> None:
     """Handle the end of a spare, or of a replacement that has no rank yet."""
-    move.drop([event.worker])
-    _abort_without_donors(move, [event.worker])
+    draft.drop([event.worker])
+    _abort_without_donors(draft, [event.worker])
     if known.killed:
         return
-    move.why(f"worker {event.worker}, which has no rank, {describe_status(event.status)}")
+    draft.why(f"worker {event.worker}, which has no rank, {describe_status(event.status)}")
     if known.slot is None and event.status == NEEDS_RANK:
         # Every other spare would end at the same line of the script.
-        move.set(can_have_spares=False)
+        draft.set(can_have_spares=False)
     elif known.slot is None:
-        move.set(num_spare_deaths=move.state.num_spare_deaths + 1)
-        if move.state.phase is Phase.RUNNING:
-            staff(move, event.worker.node)
+        draft.set(num_spare_deaths=draft.state.num_spare_deaths + 1)
+        if draft.state.phase is Phase.RUNNING:
+            staff(draft, event.worker.node)
     else:
-        deaths = {**move.state.deaths, known.slot: move.state.deaths.get(known.slot, 0) + 1}
-        move.set(deaths=deaths)
-        if deaths[known.slot] >= move.state.config.max_deaths_per_slot:
-            exclude(move, [known.slot])
-        if move.state.phase is Phase.RUNNING:
-            staff(move, event.worker.node)
+        deaths = {**draft.state.deaths, known.slot: draft.state.deaths.get(known.slot, 0) + 1}
+        draft.set(deaths=deaths)
+        if deaths[known.slot] >= draft.state.config.max_deaths_per_slot:
+            exclude(draft, [known.slot])
+        if draft.state.phase is Phase.RUNNING:
+            staff(draft, event.worker.node)
 
 
-def _abort_without_donors(move: Move, gone: Iterable[Worker]) -> None:
+def _abort_without_donors(draft: DecisionDraft, gone: Iterable[Worker]) -> None:
     """Abort the generation if one of these workers was to give its state to a rank. The rank would
     wait for it for ever."""
-    plan = move.state.plan
-    if plan is None or not plan.donors or move.state.phase is not Phase.RESTORING:
+    plan = draft.state.plan
+    if plan is None or not plan.donors or draft.state.phase is not Phase.RESTORING:
         return
     if {worker for worker, _ in plan.donors}.intersection(gone):
-        abort(move, "a process that was to send its part of the state has ended")
+        abort(draft, "a process that was to send its part of the state has ended")
 
 
-def _exited_forming(move: Move, event: ev.WorkerExited) -> None:
+def _exited_forming(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     """Handle the end of a process before the first generation has begun."""
-    known = move.worker(event.worker)
+    known = draft.worker(event.worker)
     if known is None:
         return
-    move.know(event.step, event.persisted_step)
-    if move.member(event.worker) is None:
-        _lose_extra(move, event, known)
+    draft.know(event.step, event.persisted_step)
+    if draft.member(event.worker) is None:
+        _lose_unranked(draft, event, known)
         return
     # An unmodified script may end its processes one after the other, so exit code 0 is no fault.
-    if known.killed or (event.status == 0 and not move.state.decorated):
-        move.drop([event.worker])
+    if known.killed or (event.status == 0 and not draft.state.managed):
+        draft.drop([event.worker])
         return
-    move.fault(
+    draft.fault(
         FaultKind.DIED,
         event.worker,
         event.step,
@@ -572,31 +577,32 @@ def _exited_forming(move: Move, event: ev.WorkerExited) -> None:
         note=event.note,
         error=event.error,
     )
-    move.set(root_cause=root_cause(move.state.faults))
-    move.drop([event.worker])
-    if move.state.decorated:
+    draft.set(root_cause=root_cause(draft.state.faults))
+    draft.drop([event.worker])
+    if draft.state.managed:
         # No rank trains yet, so only this worker is replaced.
-        count(move, move.state.faults[-1:])
+        count(draft, draft.state.faults[-1:])
         if event.status == 0:
-            move.why("a process ended with exit code 0 before it called the train function")
+            draft.why("a process ended with exit code 0 before it called the train function")
     else:
-        rank = move.state.faults[-1].rank
-        terminate_group(move, 15, f"rank {rank} {describe_status(event.status)}")
+        rank = draft.state.faults[-1].rank
+        terminate_group(draft, 15, f"rank {rank} {describe_status(event.status)}")
 
 
-def _exited_closed(move: Move, event: ev.WorkerExited) -> None:
+def _exited_closed(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     """Handle the end of a process after the outcome of the job was decided."""
-    move.set(
-        ranks_possibly_training=move.state.ranks_possibly_training & ~_rank_bit(move, event.worker)
+    draft.set(
+        ranks_possibly_training=draft.state.ranks_possibly_training
+        & ~_rank_bit(draft, event.worker)
     )
-    known = move.worker(event.worker)
+    known = draft.worker(event.worker)
     if known is None:
         return
-    member = move.member(event.worker)
-    move.drop([event.worker])
+    member = draft.member(event.worker)
+    draft.drop([event.worker])
     failed = event.status != 0 and not known.killed and member is not None
-    if failed and move.state.outcome is Outcome.DONE:
-        move.fault(
+    if failed and draft.state.outcome is Outcome.DONE:
+        draft.fault(
             FaultKind.DIED,
             event.worker,
             event.step,
@@ -604,155 +610,157 @@ def _exited_closed(move: Move, event: ev.WorkerExited) -> None:
             note="after main() had returned",
             error=event.error,
         )
-        _fail_closed(move)
+        _fail_closed(draft)
 
 
-def _fail_closed(move: Move) -> None:
+def _fail_closed(draft: DecisionDraft) -> None:
     """End all processes, because one script has failed after the training. Any launcher does
     this."""
-    move.set(outcome=Outcome.SCRIPT_FAILED, root_cause=move.state.faults[-1])
-    for worker in move.living():
-        move.do(ev.TerminateWorker(worker))
-    move.enter(Phase.CLOSED, move.state.config.grace_s)
+    draft.set(outcome=Outcome.SCRIPT_FAILED, root_cause=draft.state.faults[-1])
+    for worker in draft.living():
+        draft.do(ev.TerminateWorker(worker))
+    draft.enter(Phase.CLOSED, draft.state.config.grace_s)
 
 
-def _hung_closed(move: Move, event: ev.WorkersHung) -> None:
+def _hung_closed(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     """Handle ranks that were told that the training is over, and do not return from main()."""
-    known = ((worker, move.worker(worker)) for worker in event.workers)
+    known = ((worker, draft.worker(worker)) for worker in event.workers)
     living = [worker for worker, k in known if k and not k.killed]
-    if not move.current(event.generation) or move.state.outcome is not Outcome.DONE or not living:
+    if not draft.current(event.generation) or draft.state.outcome is not Outcome.DONE or not living:
         return
-    move.do(ev.DumpStacks(tuple(living)))
+    draft.do(ev.DumpStacks(tuple(living)))
     details = {"began_s": event.began_s, "status": SIGKILL_STATUS, "note": event.note}
-    move.faults(FaultKind.HUNG, living, event.step, **details)
-    move.kill(living, "does not return from main()")
-    _fail_closed(move)
+    draft.faults(FaultKind.HUNG, living, event.step, **details)
+    draft.kill(living, "does not return from main()")
+    _fail_closed(draft)
 
 
-def _hung(move: Move, event: ev.WorkersHung) -> None:
+def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     """Handle the first report that ranks make no progress: read all stacks, then abort the
     generation."""
-    if not move.current(event.generation) or not event.workers:
+    if not draft.current(event.generation) or not event.workers:
         return
-    roster = move.state.roster
-    move.know(event.step)
-    if _is_beyond_resume_point(move, event.step):
-        _count_step(move, event.step)
-    move.fault(FaultKind.HUNG, event.workers[0], event.step, began_s=event.began_s, note=event.note)
-    move.do(ev.DumpStacks(tuple(move.workers(roster.alive & ~roster.killed))))
+    roster = draft.state.roster
+    draft.know(event.step)
+    if _is_beyond_resume_point(draft, event.step):
+        _count_step(draft, event.step)
+    draft.fault(
+        FaultKind.HUNG, event.workers[0], event.step, began_s=event.began_s, note=event.note
+    )
+    draft.do(ev.DumpStacks(tuple(draft.workers(roster.alive & ~roster.killed))))
     # A process under SIGSTOP cannot leave the generation. To wait for it would only delay the
     # others, so kill it now. But if all ranks inside are stopped, they may have the only copies of
     # the state. Then they get the usual time, because somebody may continue them.
-    inside = move.inside()
-    stopped = move.bits(event.stopped) & inside
+    inside = draft.inside()
+    stopped = draft.bits(event.stopped) & inside
     if stopped and stopped != inside:
-        kill_hung(move, stopped, "stopped")
-    abort(move, "no progress during the hang timeout")
+        kill_hung(draft, stopped, "stopped")
+    abort(draft, "no progress during the hang timeout")
 
 
-def _slow(move: Move, event: ev.WorkerSlow) -> None:
+def _slow(draft: DecisionDraft, event: ev.WorkerSlow) -> None:
     """Replace the process of a slow rank. All ranks have the same state, so nothing is lost."""
-    rank = move.rank(event.worker)
-    if not event.replace or not move.current(event.generation) or rank is None:
+    rank = draft.rank(event.worker)
+    if not event.replace or not draft.current(event.generation) or rank is None:
         return
     details = {"status": SIGKILL_STATUS, "note": event.note}
-    move.fault(FaultKind.SLOW, event.worker, move.state.committed_step, **details)
-    move.kill([event.worker], "it is slow")
-    abort(move, f"rank {rank} gets a new process")
+    draft.fault(FaultKind.SLOW, event.worker, draft.state.committed_step, **details)
+    draft.kill([event.worker], "it is slow")
+    abort(draft, f"rank {rank} gets a new process")
 
 
-def _hung_stopping(move: Move, event: ev.WorkersHung) -> None:
+def _hung_stopping(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     """Handle WorkersHung while the generation is being aborted, because another node reported a
     fault first.
 
     A rank under SIGSTOP cannot leave the generation, so kill it now instead of waiting for the
     interrupt timeout. But do not kill the ranks with the only copies of the state.
     """
-    inside = move.inside()
-    stopped = move.bits(event.stopped) & inside
-    if not stopped or not move.current(event.generation) or not move.state.decorated:
+    inside = draft.inside()
+    stopped = draft.bits(event.stopped) & inside
+    if not stopped or not draft.current(event.generation) or not draft.state.managed:
         return
-    if stopped != inside or is_held_outside(move):
-        kill_hung(move, stopped, "stopped")
+    if stopped != inside or is_held_outside(draft):
+        kill_hung(draft, stopped, "stopped")
 
 
-def _hung_forming(move: Move, event: ev.WorkersHung) -> None:
+def _hung_forming(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     """Handle workers that hang before they reach the train function."""
-    known = ((w, move.worker(w)) for w in event.workers)
+    known = ((w, draft.worker(w)) for w in event.workers)
     living = [w for w, k in known if k and not k.killed and k.status is Status.STARTING]
-    if not move.current(event.generation) or not living:
+    if not draft.current(event.generation) or not living:
         return
-    move.fault(FaultKind.HUNG, living[0], 0, began_s=event.began_s, note=event.note)
-    move.set(root_cause=root_cause(move.state.faults))
-    move.do(ev.DumpStacks(tuple(living)))
-    if not move.state.decorated:
-        terminate_group(move, 15, "no progress during the hang timeout")
+    draft.fault(FaultKind.HUNG, living[0], 0, began_s=event.began_s, note=event.note)
+    draft.set(root_cause=root_cause(draft.state.faults))
+    draft.do(ev.DumpStacks(tuple(living)))
+    if not draft.state.managed:
+        terminate_group(draft, 15, "no progress during the hang timeout")
         return
-    kill_late(move, living, "hung before it reached the train function")
+    kill_late(draft, living, "hung before it reached the train function")
 
 
-def _stacks_read(move: Move, event: ev.StacksRead) -> None:
+def _stacks_read(draft: DecisionDraft, event: ev.StacksRead) -> None:
     """Keep the stacks until the cause of the fault is decided."""
-    if not move.current(event.generation):
+    if not draft.current(event.generation):
         return
-    move.set(stacks=(*move.state.stacks, *event.stacks))
-    cause = move.state.root_cause
-    if cause is not None and cause in move.state.faults:
+    draft.set(stacks=(*draft.state.stacks, *event.stacks))
+    cause = draft.state.root_cause
+    if cause is not None and cause in draft.state.faults:
         # The cause was decided before the stacks came.
-        move.set(root_cause=explain(move.state, cause))
+        draft.set(root_cause=explain(draft.state, cause))
 
 
 # ---------------------------------------------------------------- asked to stop
 
 
-def _drain(move: Move, event: ev.DrainRequested) -> None:
+def _drain(draft: DecisionDraft, event: ev.DrainRequested) -> None:
     """Handle a request to stop the job, or one node of it.
 
     A node leaves alone if the other nodes are enough to continue. Otherwise the whole job stops
     after the current step and writes its state to disk. A second request kills everything at once.
     """
-    if event.node in move.state.drain_requested_nodes and not event.force:
+    if event.node in draft.state.drain_requested_nodes and not event.force:
         return  # the node repeats its request, because it does not know that the leader has it
-    if not event.force and _can_do_without(move.state, event.node):
-        move.set(drain_requested_nodes=move.state.drain_requested_nodes | {event.node})
-        move.why(f"node {event.node} was asked to leave by signal {event.signum}")
+    if not event.force and _can_do_without(draft.state, event.node):
+        draft.set(drain_requested_nodes=draft.state.drain_requested_nodes | {event.node})
+        draft.why(f"node {event.node} was asked to leave by signal {event.signum}")
         return
-    if move.state.draining is not None and not event.force:
+    if draft.state.draining is not None and not event.force:
         return  # the whole job is stopping already
-    if not event.force and _is_done_without(move.state, event.node):
-        move.set(
-            drain_requested_nodes=move.state.drain_requested_nodes | {event.node},
-            released_nodes=move.state.released_nodes | {event.node},
+    if not event.force and _is_done_without(draft.state, event.node):
+        draft.set(
+            drain_requested_nodes=draft.state.drain_requested_nodes | {event.node},
+            released_nodes=draft.state.released_nodes | {event.node},
         )
-        move.do(ev.Release(event.node, "asked to leave"))
-        move.why(f"node {event.node} was asked to leave; every rank has finished")
+        draft.do(ev.Release(event.node, "asked to leave"))
+        draft.why(f"node {event.node} was asked to leave; every rank has finished")
         return
-    first = move.state.draining is None
+    first = draft.state.draining is None
     if first:
-        drain_by_s = move.now_s + move.state.config.grace_s
-        move.set(draining=event.signum, drain_by_s=drain_by_s)
+        drain_by_s = draft.now_s + draft.state.config.grace_s
+        draft.set(draining=event.signum, drain_by_s=drain_by_s)
     if event.force:
-        decorated = move.state.decorated
-        outcome = move.state.outcome or (Outcome.DRAINED if decorated else Outcome.SIGNALLED)
-        move.kill(move.living(), "asked to stop twice")
-        move.set(outcome=outcome, persisting=None)
-        move.enter(Phase.CLOSED, move.state.config.kill_timeout_s)
-        move.why("asked to stop twice: killing everything")
-    elif move.state.phase is Phase.FORMING and move.state.decorated:
-        end(move, Outcome.DRAINED, f"asked to stop by signal {event.signum}")
-    elif move.state.phase is Phase.FORMING:
-        terminate_group(move, event.signum, f"asked to stop by signal {event.signum}")
-    elif move.state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(move, f"asked to stop by signal {event.signum}")
-    elif move.state.phase is Phase.COLLECTING and move.state.outcome is Outcome.DONE:
+        managed = draft.state.managed
+        outcome = draft.state.outcome or (Outcome.DRAINED if managed else Outcome.SIGNALLED)
+        draft.kill(draft.living(), "asked to stop twice")
+        draft.set(outcome=outcome, persisting=None)
+        draft.enter(Phase.CLOSED, draft.state.config.kill_timeout_s)
+        draft.why("asked to stop twice: killing everything")
+    elif draft.state.phase is Phase.FORMING and draft.state.managed:
+        end(draft, Outcome.DRAINED, f"asked to stop by signal {event.signum}")
+    elif draft.state.phase is Phase.FORMING:
+        terminate_group(draft, event.signum, f"asked to stop by signal {event.signum}")
+    elif draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"asked to stop by signal {event.signum}")
+    elif draft.state.phase is Phase.COLLECTING and draft.state.outcome is Outcome.DONE:
         # The job has finished, and the last step is being written to disk. From now on, this may
         # only take as long as the grace period.
-        end(move, Outcome.DRAINED, f"asked to stop by signal {event.signum}")
-    elif move.state.phase is Phase.CLOSED and move.state.deadline_s is None:
-        move.set(outcome=Outcome.SIGNALLED)  # the training has finished, but the script has not
-        for worker in move.living():
-            move.do(ev.TerminateWorker(worker, event.signum))
-        move.enter(Phase.CLOSED, move.state.config.grace_s)
+        end(draft, Outcome.DRAINED, f"asked to stop by signal {event.signum}")
+    elif draft.state.phase is Phase.CLOSED and draft.state.deadline_s is None:
+        draft.set(outcome=Outcome.SIGNALLED)  # the training has finished, but the script has not
+        for worker in draft.living():
+            draft.do(ev.TerminateWorker(worker, event.signum))
+        draft.enter(Phase.CLOSED, draft.state.config.grace_s)
 
 
 SIGTERM = 15
@@ -762,7 +770,7 @@ def _can_do_without(state: State, node: str) -> bool:
     """Return whether the job can continue if this node leaves, with all nodes that were asked
     before."""
     others = state.nodes.keys() - state.drain_requested_nodes - {node}
-    has_begun = state.decorated and state.phase is not Phase.CLOSED
+    has_begun = state.managed and state.phase is not Phase.CLOSED
     if node in state.nodes and state.plan is not None and node not in state.plan.nodes:
         # A standby node has no rank, so the job does not need it. This holds even if the nodes that
         # train cannot be reached at the moment.
@@ -786,12 +794,12 @@ def _is_done_without(state: State, node: str) -> bool:
 
 def _holds(state: State, node: str) -> bool:
     """Return whether a worker without a rank on this node has a copy of the state."""
-    return any(known.state_copies for w, known in state.extras.items() if w.node == node)
+    return any(known.state_copies for w, known in state.unranked.items() if w.node == node)
 
 
-def _release_asked(move: Move) -> None:
+def _release_asked(draft: DecisionDraft) -> None:
     """Let nodes leave that were asked to leave, once other nodes have everything that they have."""
-    state = move.state
+    state = draft.state
     due = sorted(state.drain_requested_nodes - state.released_nodes)
     if not due or state.plan is None or state.phase is Phase.CLOSED:
         return
@@ -799,25 +807,25 @@ def _release_asked(move: Move) -> None:
     standby = [node for node in due if node not in state.plan.nodes]
     if standby and not any(_holds(state, node) for node in standby):
         for node in standby:
-            move.do(ev.Release(node, "asked to leave"))
-        move.set(released_nodes=state.released_nodes | set(standby))
-        state, due = move.state, sorted(set(due) - set(standby))
+            draft.do(ev.Release(node, "asked to leave"))
+        draft.set(released_nodes=state.released_nodes | set(standby))
+        state, due = draft.state, sorted(set(due) - set(standby))
     # In RUNNING, all ranks have restored the state, so the ranks that stay have a copy of it.
     if not due or state.phase is not Phase.RUNNING or state.plan is None:
         return
     staying = state.plan.nodes - state.drain_requested_nodes
     if not staying:
         # The nodes that should continue were lost in the meantime, so the whole job stops.
-        _drain(move, ev.DrainRequested(SIGTERM))
+        _drain(draft, ev.DrainRequested(SIGTERM))
         return
     for node in due:
-        move.do(ev.Release(node, "asked to leave"))
-    move.set(released_nodes=state.released_nodes | state.drain_requested_nodes)
+        draft.do(ev.Release(node, "asked to leave"))
+    draft.set(released_nodes=state.released_nodes | state.drain_requested_nodes)
 
 
-def _alike(move: Move, event: ev.Alike) -> None:
+def _alike(draft: DecisionDraft, event: ev.Alike) -> None:
     """Handle an event of many ranks with the handler for one rank."""
-    TABLE[type(event.event)][move.state.phase](move, event)
+    TABLE[type(event.event)][draft.state.phase](draft, event)
 
 
 # ---------------------------------------------------------------- the table

@@ -188,7 +188,7 @@ class Detector:
         self._quantum_s = min(QUANTUM_S, shortest / 4)
         self._members: frozenset[Worker] = frozenset()
         self._generation = -1
-        self._decorated = True
+        self._managed = True
         self._closing = False
         self._started_s = 0.0
         self._watched: dict[Worker, _Watched] = {}
@@ -203,17 +203,17 @@ class Detector:
     # ------------------------------------------------------------ what is watched
 
     def watch(
-        self, generation: int, workers: Iterable[Worker], now_s: float, *, decorated: bool = True
+        self, generation: int, workers: Iterable[Worker], now_s: float, *, managed: bool = True
     ) -> None:
         """Watch these workers from now on. They were told to enter this generation, or to start an
         unmodified script.
 
         Args:
-            decorated: the script is a managed script.
+            managed: the script is a managed script.
         """
         self._generation = generation
         self._members = frozenset(workers)
-        self._decorated = decorated
+        self._managed = managed
         self._closing = False
         self._started_s = now_s
         self._watched = {}
@@ -299,7 +299,7 @@ class Detector:
     def _measure(self, known: _Watched, pulse: Pulse) -> None:
         """Measure a step: the time between two commits of one generation, or between two ticks."""
         before = known.pulse
-        if not self._decorated:
+        if not self._managed:
             if pulse.ticks > before.ticks > 0 and not known.is_unusual:
                 took_s = pulse.progress_s - before.progress_s
                 self._learn(took_s / (pulse.ticks - before.ticks), took_s)
@@ -340,7 +340,7 @@ class Detector:
         worker is not watched."""
         step_limit_s = self.step_timeout_s
         stall_s = self._observed_s - self._watched[pulse.worker].moved_at_s
-        if not self._decorated:
+        if not self._managed:
             if self.limits.hang_timeout_s is None or pulse.ticks == 0:
                 return None
             return _Case(pulse, stall_s, step_limit_s, False)

@@ -40,7 +40,7 @@ class NodeJoined:
             returns after its lease had ended. These workers have kept their state.
         term: the term of the leader for which this report was made.
         persisted_step: the newest step on disk that one of the workers has reported.
-        decorated: one of the workers has reached the train function.
+        managed: one of the workers has reached the train function.
         parallel: see WorkerReady.
         in_memory: see CheckpointsInMemory.
     """
@@ -51,7 +51,7 @@ class NodeJoined:
     workers: tuple[WorkerReport, ...] = ()
     term: int = 0
     persisted_step: int | None = None
-    decorated: bool = False
+    managed: bool = False
     parallel: Parallel | None = None
     in_memory: tuple[StateCopy, ...] = ()
 
@@ -311,7 +311,7 @@ class HealthNoted:
 
 @dataclass(frozen=True)
 class Persisted:
-    """The answer to Persist and to Look.
+    """The answer to Persist and to ScanCheckpoints.
 
     Attributes:
         step: the newest step that is complete on disk. None if there is none; the note may say why.
@@ -491,7 +491,7 @@ class Persist:
 
 
 @dataclass(frozen=True)
-class Look:
+class ScanCheckpoints:
     """Let this waiting worker find the newest step that is complete on disk, and answer with
     Persisted."""
 
@@ -543,7 +543,7 @@ Effect = (
     | KillWorker
     | ExcludeSlot
     | Persist
-    | Look
+    | ScanCheckpoints
     | Close
     | Stop
     | Release

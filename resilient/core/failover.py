@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from resilient.core import events as ev
+from resilient.core.draft import DecisionDraft
 from resilient.core.frozen import replace
 from resilient.core.log import Published
 from resilient.core.model import (
@@ -29,9 +30,8 @@ from resilient.core.model import (
     Worker,
     WorkerReport,
     WorkerState,
-    extra_of,
+    unranked_state_of,
 )
-from resilient.core.move import Move
 from resilient.core.ranks import from_ranks
 from resilient.core.transitions import SIGKILL_STATUS, close
 
@@ -54,14 +54,14 @@ class Resumed(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Told:
+class FailoverInputs:
     """Everything that a new leader has read. The attributes are the arguments of `resume`."""
 
     published: Published | None
     inventories: tuple[ev.NodeJoined, ...]
     backlog: tuple[ev.Event, ...] = ()
     newest_worker: int = -1
-    decorated: bool = False
+    managed: bool = False
     ended: tuple[Outcome, str] | None = None
     dead: tuple[tuple[str, int], ...] = ()
 
@@ -74,7 +74,7 @@ class Told:
             self.backlog,
             now_s,
             newest_worker=self.newest_worker,
-            decorated=self.decorated,
+            managed=self.managed,
             ended=self.ended,
             dead=self.dead,
         )
@@ -83,7 +83,7 @@ class Told:
     def is_beginning(self) -> bool:
         """Whether nothing has happened in the job yet, so that the state is that of a new job."""
         nothing = self.published is None and self.ended is None and not self.backlog
-        rest = self.newest_worker < 0 and not self.decorated
+        rest = self.newest_worker < 0 and not self.managed
         return nothing and rest and not any(joined.workers for joined in self.inventories)
 
 
@@ -95,7 +95,7 @@ def archive(state: State) -> State:
         plan=None,
         parallel=None,
         roster=Roster(),
-        extras={},
+        unranked={},
         stores={},
         faults=(),
         stacks=(),
@@ -109,9 +109,9 @@ def archive(state: State) -> State:
         checkpoint_scan_done=False,
         checkpoint_scan_worker=None,
         ranks_possibly_training=0,
-        quorum_by_s=None,
+        min_nodes_deadline_s=None,
         orphans_until_s=None,
-        away_until_s=None,
+        unreachable_deadline_s=None,
         newer_copy_deadline_s=None,
     )
 
@@ -124,7 +124,7 @@ def resume(
     now_s: float,
     *,
     newest_worker: int = -1,
-    decorated: bool = False,
+    managed: bool = False,
     ended: tuple[Outcome, str] | None = None,
     dead: Sequence[tuple[str, int]] = (),
 ) -> Resumed:
@@ -135,12 +135,12 @@ def resume(
         inventories: the reports of all nodes that have a lease, made for this leader.
         backlog: what the nodes have reported since that plan, in order.
         newest_worker: the highest number of a worker that was started since that plan.
-        decorated: an older leader knows that the script has a train function.
+        managed: an older leader knows that the script has a train function.
         ended: the outcome that an older leader has told the workers, and the reason. It remains
             valid.
         dead: nodes whose processes are known to be gone, each with its incarnation.
     """
-    state = State(config, decorated=decorated)
+    state = State(config, managed=managed)
     plan = None
     if published is not None:
         plan = published.plan
@@ -165,27 +165,27 @@ def resume(
             roster=roster,
             stepped=any(_has_stepped(plan, report) for report in reports.values()),
         )
-        extras = _extras(plan, reports)
-        move = Move(state, now_s)
-        for worker, known in extras.items():
-            extras[worker] = replace(
-                known, state_copies=move.usable(known.state_copies, known.generation)
+        unranked = _unranked(plan, reports)
+        draft = DecisionDraft(state, now_s)
+        for worker, known in unranked.items():
+            unranked[worker] = replace(
+                known, state_copies=draft.usable(known.state_copies, known.generation)
             )
-        state = replace(state, extras=extras)
+        state = replace(state, unranked=unranked)
         if not any(member.slot.node in same for member in plan.members):
             # No remaining rank knows whether the last generation has committed a step.
             state = replace(state, stepped=True, commit_status_unknown=True)
     standing_by = state.nodes.keys() - (plan.nodes if plan is not None else set())
-    away = {
+    unreachable = {
         node
         for node in state.unreachable_nodes | standing_by
         if node not in here and (node, state.incarnations.get(node)) not in dead
     }
-    if away:  # These nodes may have the newest state, so wait for them for a limited time.
+    if unreachable:  # These nodes may have the newest state, so wait for them for a limited time.
         state = replace(
             state,
-            unreachable_nodes=frozenset(away),
-            away_until_s=now_s + config.orphan_timeout_s + config.quorum_timeout_s,
+            unreachable_nodes=frozenset(unreachable),
+            unreachable_deadline_s=now_s + config.orphan_timeout_s + config.min_nodes_timeout_s,
             newer_copy_deadline_s=now_s + config.rendezvous_timeout_s,
         )
     else:
@@ -207,24 +207,24 @@ def resume(
         for node in sorted(state.nodes)
         if node not in here
     ]
-    told = {event.worker for event in backlog if isinstance(event, ev.WorkerExited)}
+    reported = {event.worker for event in backlog if isinstance(event, ev.WorkerExited)}
     lost = [
         ev.WorkerExited(
             member.worker, SIGKILL_STATUS, note="it was gone before this leader took over"
         )
         for member in (plan.members if plan is not None else ())
-        if member.slot.node in same and member.worker not in reports | dict.fromkeys(told)
+        if member.slot.node in same and member.worker not in reports | dict.fromkeys(reported)
     ]
-    move = Move(state, now_s)
+    draft = DecisionDraft(state, now_s)
     for joined in inventories:
-        move.know(persisted_step=joined.persisted_step)
+        draft.know(persisted_step=joined.persisted_step)
     if ended is not None:
-        close(move, *ended)
+        close(draft, *ended)
     elif plan is not None:
-        move.do(ev.OpenStore(plan.generation + 1))
+        draft.do(ev.OpenStore(plan.generation + 1))
     # Nodes that have joined come before nodes that have left. In the other order, too few nodes
     # might seem to be left, and the job would end.
-    return Resumed(move.state, tuple(move.effects), (*came, *gone, *backlog, *lost))
+    return Resumed(draft.state, tuple(draft.effects), (*came, *gone, *backlog, *lost))
 
 
 def _newest_held(joined: ev.NodeJoined) -> int:
@@ -280,13 +280,13 @@ def _has_stepped(plan: Plan, report: WorkerReport) -> bool:
     return report.generation == plan.generation and report.step > plan.resume_point.step
 
 
-def _extras(plan: Plan, reports: Mapping[Worker, WorkerReport]) -> dict[Worker, WorkerState]:
+def _unranked(plan: Plan, reports: Mapping[Worker, WorkerReport]) -> dict[Worker, WorkerState]:
     """Return the workers without a rank. If another worker has its slot, the worker becomes a
     spare."""
     members = {member.worker for member in plan.members}
     taken = {member.slot for member in plan.members}
     return {
-        worker: extra_of(report, taken)
+        worker: unranked_state_of(report, taken)
         for worker, report in sorted(reports.items())
         if worker not in members
     }

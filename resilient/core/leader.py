@@ -63,7 +63,7 @@ class LeaderState:
         published: the last plan, of this leader or of an older one.
         newest_worker: the highest number of a worker that an older leader has started since the
             last plan.
-        decorated: an older leader knows that the script has a train function.
+        managed: an older leader knows that the script has a train function.
         ended: the outcome that an older leader has told the workers, and the reason.
         backlog: reports that came before every node had reported its workers.
         job: the state of the coordinator. None while the leader is still waiting for the nodes.
@@ -83,7 +83,7 @@ class LeaderState:
     leads: bool = False
     published: ch.Published | None = None
     newest_worker: int = -1
-    decorated: bool = False
+    managed: bool = False
     ended: tuple[Outcome, str] | None = None
     backlog: tuple[ch.Reported, ...] = ()
     job: State | None = None
@@ -171,7 +171,7 @@ class LeaderDecision(NamedTuple):
     wake_s: float | None = None
     decisions: tuple[tuple[ev.Event, ev.Decision], ...] = ()
     reason: str = ""
-    took_over: tuple[State, failover.Told] | None = None
+    took_over: tuple[State, failover.FailoverInputs] | None = None
 
 
 def initial(config: Config, node: str, term: int) -> LeaderState:
@@ -208,8 +208,8 @@ class _Turn:
         self.effects: list[LeaderEffect] = []
         self.decisions: list[tuple[ev.Event, ev.Decision]] = []
         # Events that wait to be merged with equal ones, before the coordinator gets them.
-        self.told: list[ev.Event] = []
-        self.took_over: tuple[State, failover.Told] | None = None
+        self.pending_events: list[ev.Event] = []
+        self.took_over: tuple[State, failover.FailoverInputs] | None = None
         # For each node, the number of its newest report among these events.
         self.read: dict[str, int] = {}
 
@@ -226,7 +226,7 @@ class _Turn:
         equal ones."""
         if not isinstance(event, ev.MemberEvent):
             self.flush()
-        self.told.append(event)
+        self.pending_events.append(event)
         if report is not None and report.number:
             self.read[report.node] = report.number
         if not isinstance(event, ev.MemberEvent):
@@ -234,11 +234,11 @@ class _Turn:
 
     def flush(self) -> None:
         """Merge the events that wait, and let the coordinator handle them."""
-        told, self.told = self.told, []
+        pending_events, self.pending_events = self.pending_events, []
         read, self.read = self.read, {}
         if self.state.job is None:
             return
-        events = merged(told, self.state.job.plan, self.state.job.extras)
+        events = merged(pending_events, self.state.job.plan, self.state.job.unranked)
         for index, event in enumerate(events):
             if index == len(events) - 1:
                 # A plan that follows from the last of these events takes all of them into account,
@@ -255,11 +255,11 @@ class _Turn:
             return
         decision = coordinator.step(self.state.job, event, self.now_s)
         self.decisions.append((event, decision))
-        is_news = decision.state.decorated and not self.state.job.decorated
+        is_news = decision.state.managed and not self.state.job.managed
         self.set(job=decision.state, wake_s=decision.wake_s)
         if is_news and self.state.published is None:
             # Write this down before the first plan, or the next leader could not know it.
-            self.order((), decorated=True)
+            self.order((), managed=True)
         self.enqueue(decision.effects)
 
     def enqueue(self, effects: Iterable[ev.Effect]) -> None:
@@ -303,13 +303,13 @@ class _Turn:
         archive = failover.archive(self.state.job)
         self.write(ch.Published(plan, answered, incarnations, archive))
 
-    def order(self, effects: Sequence[ev.Effect], *, decorated: bool = False) -> None:
+    def order(self, effects: Sequence[ev.Effect], *, managed: bool = False) -> None:
         """Write effects as orders. Large sets of effects are divided, because the size of a record
         is limited."""
-        if decorated:
+        if managed:
             number = self.state.num_orders + 1
             self.set(num_orders=number)
-            self.write(ch.Ordered(self.state.term, number, (), decorated=True))
+            self.write(ch.Ordered(self.state.term, number, (), managed=True))
         for first in range(0, len(effects), MAX_EFFECTS_PER_ORDER):
             number = self.state.num_orders + 1
             some = tuple(effects[first : first + MAX_EFFECTS_PER_ORDER])
@@ -372,7 +372,13 @@ def _node_gone(turn: _Turn, change: ch.NodeGone) -> None:
 def _nodes_of(effect: ev.Effect) -> set[str]:
     """Return the nodes whose workers the effect concerns."""
     match effect:
-        case ev.StartWorker() | ev.KillWorker() | ev.TerminateWorker() | ev.Persist() | ev.Look():
+        case (
+            ev.StartWorker()
+            | ev.KillWorker()
+            | ev.TerminateWorker()
+            | ev.Persist()
+            | ev.ScanCheckpoints()
+        ):
             return {effect.worker.node}
         case ev.AbortGeneration() | ev.DumpStacks() | ev.Close() | ev.Stop():
             return {worker.node for worker in effect.workers}
@@ -408,7 +414,7 @@ def _ordered(turn: _Turn, change: ch.Ordered) -> None:
     """Read an order of an older leader, for what only this order says."""
     if change.term == turn.state.term:
         return
-    turn.set(decorated=turn.state.decorated or change.decorated)
+    turn.set(managed=turn.state.managed or change.managed)
     for effect in change.effects:
         if isinstance(effect, ev.StartWorker):
             turn.set(newest_worker=max(turn.state.newest_worker, effect.worker.number))
@@ -475,17 +481,17 @@ def _take_over_if_due(turn: _Turn) -> None:
         and report.incarnation == state.nodes[report.node].incarnation
         and state.nodes[report.node].joined is not None
     ]
-    told = failover.Told(
+    inputs = failover.FailoverInputs(
         state.published,
         tuple(inventories),
         tuple(backlog),
         state.newest_worker,
-        state.decorated,
+        state.managed,
         state.ended,
         tuple(sorted(state.dead.items())),
     )
-    resumed = told.resume(state.config, turn.now_s)
-    turn.took_over = (resumed.state, told)
+    resumed = inputs.resume(state.config, turn.now_s)
+    turn.took_over = (resumed.state, inputs)
     unheard = {node for node, known in state.nodes.items() if known.joined is None}
     later = tuple(report for report in state.backlog if report.node in unheard)
     turn.set(job=resumed.state, backlog=later, listen_until_s=None)
@@ -570,7 +576,7 @@ _HANDLERS: dict[type[Any], Callable[[_Turn, Any], None]] = {
 
 
 def merged(
-    events: Sequence[ev.Event], plan: Plan | None, extras: Container[Worker] = ()
+    events: Sequence[ev.Event], plan: Plan | None, unranked: Container[Worker] = ()
 ) -> list[ev.Event]:
     """Return the events, with equal events of different ranks merged into one `Alike` each.
 
@@ -578,7 +584,8 @@ def merged(
     together have no order.
 
     Args:
-        extras: workers that have no rank now, whatever the plan says. Their events are not merged.
+        unranked: workers that have no rank now, whatever the plan says. Their events are not
+            merged.
     """
     if plan is None or len(events) < 2:
         return list(events)
@@ -586,19 +593,19 @@ def merged(
     for index, event in enumerate(events):
         rank = None
         if isinstance(event, ev.MemberEvent) and event.generation == plan.generation:
-            rank = None if event.worker in extras else plan.rank_of(event.worker)
+            rank = None if event.worker in unranked else plan.rank_of(event.worker)
         if rank is None or not isinstance(event, ev.MemberEvent):
             groups[index] = []
         else:
             key = replace(event, worker=plan.members[0].worker)
             groups.setdefault(key, []).append((rank, event))
-    told: list[ev.Event] = []
+    result: list[ev.Event] = []
     for key, group in groups.items():
         if isinstance(key, int):
-            told.append(events[key])
+            result.append(events[key])
         elif len(group) == 1:
-            told.append(group[0][1])
+            result.append(group[0][1])
         else:
             group.sort(key=lambda one: one[0])
-            told.append(ev.Alike(group[0][1], spans(from_ranks(rank for rank, _ in group))))
-    return told
+            result.append(ev.Alike(group[0][1], spans(from_ranks(rank for rank, _ in group))))
+    return result

@@ -95,7 +95,7 @@ class Ordered:
             recognize an order that it has carried out already.
         incarnations: the incarnation of each node that the order concerns. An agent that has
             restarted under the same name ignores orders to its predecessor.
-        decorated: the script has a train function. This is written once, before the first plan, for
+        managed: the script has a train function. This is written once, before the first plan, for
             later leaders.
     """
 
@@ -103,7 +103,7 @@ class Ordered:
     number: int
     effects: tuple[Effect, ...]
     incarnations: Mapping[str, int] = field(default_factory=dict)
-    decorated: bool = False
+    managed: bool = False
 
 
 @dataclass(frozen=True)

@@ -104,15 +104,15 @@ class _Draft:
         """Fill these gaps with workers of the same node: with one that is ready, or else one that
         is starting, or else a new one."""
         slots = [(rank, self.last.members[rank].slot) for rank in iterate(holes)]
-        extra = _extra_on(self.state, {slot.node for _, slot in slots})
+        unranked = _unranked_on(self.state, {slot.node for _, slot in slots})
         late = []
         for rank, slot in slots:
-            substitute = _take(extra, slot, ready=True)
+            substitute = _take(unranked, slot, ready=True)
             if substitute is not None:
                 self.substitutes[rank] = substitute
                 continue
             late.append(rank)
-            if _take(extra, slot, ready=False) is None:
+            if _take(unranked, slot, ready=False) is None:
                 self.to_start.append(slot)
         self.filled |= from_ranks(self.substitutes)
         self.waiting |= from_ranks(late)
@@ -130,7 +130,7 @@ class _Draft:
         stay = self.filled & ~from_ranks(self.substitutes)
         held = [what for ranks, what in self.state.roster.state_copies if ranks & stay]
         others = (*self.substitutes.values(), *self.idle.values())
-        held += [self.state.extras[worker].state_copies for worker in others]
+        held += [self.state.unranked[worker].state_copies for worker in others]
         return max((state_copy.step for what in held for state_copy in what), default=-1)
 
     def keep_last_source(self, nodes: Sequence[Standby]) -> None:
@@ -191,7 +191,7 @@ def choose_members(state: State, *, give_up_waiting: bool = False) -> Membership
     # Finding the standby nodes takes time for every node, and this function runs for each of 80,000
     # workers that start. So look for them only if they could be used.
     has_room = chosen.num_nodes < config.max_nodes
-    wanted = has_room or any(known.state_copies for known in state.extras.values())
+    wanted = has_room or any(known.state_copies for known in state.unranked.values())
     standby = standby_nodes(state) if replaces and wanted else []
     if not replaces and chosen.last.idle:
         # The options forbid new nodes. But nodes that had no place in the last mesh belong to the
@@ -237,19 +237,19 @@ def _excluded_ranks(excluded: frozenset[Slot], plan: Plan) -> Ranks:
     return from_ranks([rank for rank in ranks if plan.members[rank].slot in excluded])
 
 
-def _extra_on(state: State, nodes: set[str]) -> dict[Worker, WorkerState]:
+def _unranked_on(state: State, nodes: set[str]) -> dict[Worker, WorkerState]:
     """Return the living workers without a rank on these nodes, ascending."""
     if not nodes:
         return {}
-    known = state.extras.items()
+    known = state.unranked.items()
     return dict(sorted((w, s) for w, s in known if w.node in nodes and not s.killed))
 
 
-def _take(extra: dict[Worker, WorkerState], slot: Slot, *, ready: bool) -> Worker | None:
-    """Remove the best worker for the slot from `extra` and return it: one that was started for this
-    slot, or else a spare of the same node."""
+def _take(unranked: dict[Worker, WorkerState], slot: Slot, *, ready: bool) -> Worker | None:
+    """Remove the best worker for the slot from `unranked` and return it: one that was started for
+    this slot, or else a spare of the same node."""
     best = None
-    for worker, known in extra.items():
+    for worker, known in unranked.items():
         if (known.status is Status.READY) is not ready or worker.node != slot.node:
             continue
         if known.slot == slot:
@@ -258,7 +258,7 @@ def _take(extra: dict[Worker, WorkerState], slot: Slot, *, ready: bool) -> Worke
         if best is None and known.slot is None:
             best = worker
     if best is not None:
-        del extra[best]
+        del unranked[best]
     return best
 
 
@@ -326,5 +326,5 @@ def held_by(state: State, chosen: Membership) -> list[Group]:
         groups += [(held, what), (moved, whatever_the_rank(what))]
     new_rank = {old: new for new, old in chosen.moves.items()}
     for rank, worker in chosen.substitutes.items():
-        groups.append((bit(new_rank.get(rank, rank)), state.extras[worker].state_copies))
+        groups.append((bit(new_rank.get(rank, rank)), state.unranked[worker].state_copies))
     return [(ranks, what) for ranks, what in groups if ranks and what]

@@ -128,18 +128,18 @@ def layout_of(plan: Plan) -> MeshLayout | None:
 
 
 def resume_point_with_donors(
-    laid: PlacedMesh, *, committed_step: int, persisted_step: int | None
+    placed: PlacedMesh, *, committed_step: int, persisted_step: int | None
 ) -> tuple[ResumePoint | None, tuple[tuple[Worker, int], ...]]:
     """Return the newest step that the members and the idle workers have together, and the donors.
 
     The ranks with the state include those that receive a part of it from a donor.
     """
-    size = len(laid.members)
+    size = len(placed.members)
     giving = [
         (bit(size + i), tuple(replace(h, ready=False) for h in state_copies if h.sharding_id))
-        for i, (_, state_copies) in enumerate(laid.others)
+        for i, (_, state_copies) in enumerate(placed.others)
     ]
-    everyone = [*laid.held, *giving]
+    everyone = [*placed.held, *giving]
     resume_point = newest_resume_point(
         everyone, committed_step=committed_step, persisted_step=persisted_step
     )
@@ -153,8 +153,8 @@ def resume_point_with_donors(
         if not ranks & inside and not ranks & given:
             first = next(iterate(ranks))
             given |= bit(first)
-            worker = laid.others[first - size][0]
-            donors.append((worker, _taker(laid, worker, len(donors))))
+            worker = placed.others[first - size][0]
+            donors.append((worker, _taker(placed, worker, len(donors))))
     taken = {rank for _, rank in donors}
     source_ranks = tuple(
         sorted(taken.union(rank for rank in resume_point.source_ranks if rank < size))
@@ -170,15 +170,15 @@ def held_by_all(state: State, chosen: Membership) -> list[Group]:
     groups = [(ranks & stay, what) for ranks, what in state.roster.state_copies]
     others = sorted({*chosen.substitutes.values(), *chosen.idle.values()})
     for rank, worker in enumerate(others, state.plan.world_size):
-        groups.append((bit(rank), state.extras[worker].state_copies))
+        groups.append((bit(rank), state.unranked[worker].state_copies))
     return [(ranks, what) for ranks, what in groups if ranks and what]
 
 
-def _taker(laid: PlacedMesh, donor: Worker, number: int) -> int:
+def _taker(placed: PlacedMesh, donor: Worker, number: int) -> int:
     """Return the rank that receives the state from this donor: one on the same node, if there is
     one."""
-    near = [member.rank for member in laid.members if member.slot.node == donor.node]
-    ranks = near or range(len(laid.members))
+    near = [member.rank for member in placed.members if member.slot.node == donor.node]
+    ranks = near or range(len(placed.members))
     return ranks[number % len(ranks)]
 
 
@@ -262,7 +262,7 @@ def _idle_slots(state: State, chosen: Membership, layout: MeshLayout) -> tuple[S
     nodes = {slot.node for slot in taken}
     later = {
         known.slot
-        for known in state.extras.values()
+        for known in state.unranked.values()
         if known.slot is not None and not known.killed and known.slot.node in nodes
     }
     if config.replace or not plan.first_world_size:
@@ -278,7 +278,7 @@ def _held_by(
     """Return the copies that the new ranks have, and those that the workers of idle slots have."""
     assert state.plan is not None
     new = {workers[slot]: rank for rank, slot in enumerate(layout.slots)}
-    members, extras = state.plan.members, state.extras
+    members, unranked = state.plan.members, state.unranked
     stay = chosen.filled & ~from_ranks(chosen.substitutes)
     groups: list[Group] = []
     others: list[tuple[Worker, tuple[StateCopy, ...]]] = []
@@ -294,7 +294,7 @@ def _held_by(
         groups.append((from_ranks(same), what))
         groups.append((from_ranks(moved), whatever_the_rank(what)))
     for worker in {*chosen.substitutes.values(), *chosen.idle.values()}:
-        rank, what = new.get(worker), extras[worker].state_copies
+        rank, what = new.get(worker), unranked[worker].state_copies
         if rank is None:
             others.append((worker, what))
         else:

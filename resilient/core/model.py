@@ -409,8 +409,8 @@ class Config:
         max_restarts: how often all processes of a script without a train function start again.
         max_deaths_per_slot: a slot is excluded after this number of deaths without a committed
             step.
-        max_barren_generations: the job ends after this number of generations without a committed
-            step.
+        max_generations_without_progress: the job ends after this number of generations without a
+            committed step.
         interrupt_timeout_s: the least time that a rank has to leave its train function after an
             abort. The limit is three usual steps if that is longer.
         kill_timeout_s: the time in which a process must end after SIGKILL. Otherwise its slot is
@@ -426,7 +426,7 @@ class Config:
         min_nodes, max_nodes: the option `--nnodes MIN:MAX`. With fewer nodes, the job waits and
             keeps its state. Further nodes are standby nodes.
         last_call_s: how long the start waits for further nodes, after min_nodes have joined.
-        quorum_timeout_s: the job ends if it has had fewer than min_nodes for this long.
+        min_nodes_timeout_s: the job ends if it has had fewer than min_nodes for this long.
         grow_delay_s: a new node gets ranks at the earliest this long after the generation began.
         orphan_timeout_s: how long a node without a lease may continue to train. If no rank of the
             last generation can be reached, the next generation waits this long, because the old one
@@ -438,7 +438,7 @@ class Config:
     replace: bool = True
     max_restarts: int = 0
     max_deaths_per_slot: int = 3
-    max_barren_generations: int = 3
+    max_generations_without_progress: int = 3
     interrupt_timeout_s: float = 5.0
     kill_timeout_s: float = 10.0
     start_timeout_s: float = 600.0
@@ -449,7 +449,7 @@ class Config:
     min_nodes: int = 1
     max_nodes: int = 1
     last_call_s: float = 30.0
-    quorum_timeout_s: float = 600.0
+    min_nodes_timeout_s: float = 600.0
     grow_delay_s: float = 30.0
     orphan_timeout_s: float = 300.0
 
@@ -490,7 +490,7 @@ class WorkerState:
     killed: bool = False
 
 
-def extra_of(report: WorkerReport, taken: Container[Slot | None] = ()) -> WorkerState:
+def unranked_state_of(report: WorkerReport, taken: Container[Slot | None] = ()) -> WorkerState:
     """Return the state of a worker without a rank. If another worker has its slot, it becomes a
     spare."""
     slot = None if report.slot in taken else report.slot
@@ -594,7 +594,7 @@ class State:
     Attributes:
         nodes: number of slots of each node.
         roster: what the members of the plan are doing.
-        extras: living workers without a rank: spares, and replacements that are not ready yet.
+        unranked: living workers without a rank: spares, and replacements that are not ready yet.
         incarnations: the incarnation of each node. Nodes that have left keep their last one.
         losses: how often each node was lost.
         next_number: the number of the next worker that starts.
@@ -603,7 +603,7 @@ class State:
         stores: address of the TCPStore of each later generation, as far as it is open.
         excluded: slots that must not get a rank.
         unhealthy: excluded slots that a health check has excluded.
-        decorated: a worker has reached `@resilient.train`. So the script has a train function.
+        managed: a worker has reached `@resilient.train`. So the script has a train function.
         parallel: the meshes that the train function allows; None if it asks for none.
         committed_step: the newest step that any worker is known to have committed.
         reached_step: the value of `committed_step` when the current generation began.
@@ -626,10 +626,11 @@ class State:
         commit_status_unknown: no rank is left that knows whether the last generation committed a
             step.
         orphans_until_s: from this time on, no unreachable node can train any more.
-        away_until_s: how long to wait for unreachable nodes, if only they can have the state.
+        unreachable_deadline_s: how long to wait for unreachable nodes, if only they can have the
+            state.
         newer_copy_deadline_s: how long to wait for unreachable nodes to return with a newer step,
             before the job continues from an older checkpoint.
-        quorum_by_s: set while there are too few nodes: the time at which the job gives up.
+        min_nodes_deadline_s: set while there are too few nodes: the time at which the job gives up.
         last_call_over: the wait for nodes beyond the minimum is over. Only used at the start.
         stepped: the current generation has committed a step.
         faults: the faults of the current recovery, in the order in which they were noticed.
@@ -639,7 +640,7 @@ class State:
             reached. For a hang it is (step, "hang", where it began).
         deaths: number of deaths of each slot since the last committed step.
         can_have_spares: False if a spare has ended with NEEDS_RANK.
-        num_barren: number of generations in a row that ended without a committed step.
+        num_without_progress: number of generations in a row that ended without a committed step.
         num_restarts: number of restarts of an unmodified script.
         num_scale_ups: restarts whose only reason was a new node. `--max-restarts` does not count
             them.
@@ -665,11 +666,11 @@ class State:
     next_number: int = 0
     plan: Plan | None = None
     roster: Roster = Roster()
-    extras: Mapping[Worker, WorkerState] = field(default_factory=dict)
+    unranked: Mapping[Worker, WorkerState] = field(default_factory=dict)
     stores: Mapping[int, tuple[str, int]] = field(default_factory=dict)
     excluded: frozenset[Slot] = frozenset()
     unhealthy: frozenset[Slot] = frozenset()
-    decorated: bool = False
+    managed: bool = False
     parallel: Parallel | None = None
     committed_step: int = 0
     reached_step: int = 0
@@ -685,9 +686,9 @@ class State:
     commit_status_unknown: bool = False
     checkpoint_scan_worker: Worker | None = None
     orphans_until_s: float | None = None
-    away_until_s: float | None = None
+    unreachable_deadline_s: float | None = None
     newer_copy_deadline_s: float | None = None
-    quorum_by_s: float | None = None
+    min_nodes_deadline_s: float | None = None
     last_call_over: bool = False
     stepped: bool = False
     faults: tuple[Fault, ...] = ()
@@ -697,7 +698,7 @@ class State:
     deaths: Mapping[Slot, int] = field(default_factory=dict)
     num_spare_deaths: int = 0
     can_have_spares: bool = True
-    num_barren: int = 0
+    num_without_progress: int = 0
     num_restarts: int = 0
     num_scale_ups: int = 0
     draining: int | None = None
@@ -755,4 +756,4 @@ class State:
         decisions."""
         members = self.plan.members if self.plan else ()
         known = ((member.worker, self.member_state(member.rank)) for member in members)
-        return {**{w: state for w, state in known if state is not None}, **self.extras}
+        return {**{w: state for w, state in known if state is not None}, **self.unranked}

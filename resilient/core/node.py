@@ -105,7 +105,7 @@ _ADVICE = (ev.PaceMeasured, ev.WorkMeasured, ev.TimePassed)
 _FAULTS = (ev.WorkerExited, ev.WorkerFailed, ev.WorkersHung)
 """A node without a lease stops at the first of these events."""
 
-_OF_A_LEASE = (ev.StartWorker, ev.KillWorker, ev.TerminateWorker, ev.Persist, ev.Look)
+_OF_A_LEASE = (ev.StartWorker, ev.KillWorker, ev.TerminateWorker, ev.Persist, ev.ScanCheckpoints)
 """Effects that a node must not carry out without a lease. The leader believes that this node is
 gone, or soon will, and then it decides anew."""
 
@@ -180,7 +180,7 @@ class NodeState:
         lost_lease: the rendezvous has ended the lease.
         term: the term in which this node leads; None if it does not lead.
         leader_term: the term of the newest leader.
-        told: (incarnation, term) for which the inventory was last reported.
+        inventory_reported: (incarnation, term) for which the inventory was last reported.
         last_order: (term, number) of the newest order that was carried out.
         plan: the newest plan.
         is_meant: the plan was made for this incarnation of the node.
@@ -199,7 +199,7 @@ class NodeState:
         workers: the living workers of this node.
         persisted_step: the newest step on disk that one of them has reported.
         in_memory: the complete checkpoints in the memory of this node, as last reported.
-        decorated: one of them has reached the train function.
+        managed: one of them has reached the train function.
         parallel: the meshes that the train function allows.
         deferred: orders that came while there was no lease. They are carried out if it is renewed
             after all.
@@ -214,7 +214,7 @@ class NodeState:
     lost_lease: bool = False
     term: int | None = None
     leader_term: int = 0
-    told: tuple[int, int] | None = None
+    inventory_reported: tuple[int, int] | None = None
     last_order: tuple[int, int] = (0, 0)
     plan: Plan | None = None
     is_meant: bool = False
@@ -233,7 +233,7 @@ class NodeState:
     workers: Mapping[Worker, WorkerReport] = field(default_factory=dict)
     persisted_step: int | None = None
     in_memory: tuple[StateCopy, ...] = ()
-    decorated: bool = False
+    managed: bool = False
     parallel: Parallel | None = None
     deferred: tuple[ev.Effect, ...] = ()
     asked: tuple[float, int] | None = None
@@ -271,7 +271,7 @@ def step(state: NodeState, event: NodeEvent, now_s: float) -> NodeDecision:
     state, effects, reason = _HANDLERS[type(event)](state, event, now_s)
     if state.closed:
         return NodeDecision(state, tuple(effects), None, reason)
-    rules = (_fence_if_due, _kill_if_due, _stop_if_asked, _give_up_if_due, _tell_inventory)
+    rules = (_fence_if_due, _kill_if_due, _stop_if_asked, _give_up_if_due, _report_inventory)
     for rule in rules:
         result = rule(state, event, now_s)
         if result is not None:
@@ -478,7 +478,13 @@ def _own_part(state: NodeState, effect: ev.Effect) -> ev.Effect | None:
     """Return the part of the effect that concerns this node, or None."""
     node = state.config.node
     match effect:
-        case ev.StartWorker() | ev.KillWorker() | ev.TerminateWorker() | ev.Persist() | ev.Look():
+        case (
+            ev.StartWorker()
+            | ev.KillWorker()
+            | ev.TerminateWorker()
+            | ev.Persist()
+            | ev.ScanCheckpoints()
+        ):
             return effect if effect.worker.node == node else None
         case ev.AbortGeneration() | ev.DumpStacks() | ev.Close() | ev.Stop():
             workers = tuple(worker for worker in effect.workers if worker.node == node)
@@ -524,11 +530,11 @@ _CHANGES: dict[type[Any], Callable[[NodeState, Any, float], _Result]] = {
 def _seen(state: NodeState, event: Seen, now_s: float) -> _Result:
     """Note what a worker has done, and report it to the leader."""
     state = replace(state, workers=_note(state.workers, event.event))
-    told = event.event.step if isinstance(event.event, ev.Persisted) else None
-    persisted_step = getattr(event.event, "persisted_step", told)
+    reported_step = event.event.step if isinstance(event.event, ev.Persisted) else None
+    persisted_step = getattr(event.event, "persisted_step", reported_step)
     if isinstance(event.event, ev.WorkerReady):
         parallel = state.parallel or event.event.parallel
-        state = replace(state, decorated=True, parallel=parallel)
+        state = replace(state, managed=True, parallel=parallel)
     if isinstance(event.event, ev.DrainRequested) and state.asked is None:
         state = replace(state, asked=(now_s, event.event.signum))
     if isinstance(event.event, ev.PaceMeasured):
@@ -738,7 +744,7 @@ def _stop_if_asked(state: NodeState, event: NodeEvent, now_s: float) -> _Result 
         return None
     end_s = asked_s + state.config.grace_s
     is_over = now_s >= end_s
-    if not state.decorated and state.workers and not is_over:
+    if not state.managed and state.workers and not is_over:
         # An unmodified script may want to clean up, so pass the signal on to it first.
         if state.has_forwarded:
             return None
@@ -755,7 +761,7 @@ def _stop_if_asked(state: NodeState, event: NodeEvent, now_s: float) -> _Result 
     step = max((known.step for known in state.workers.values()), default=0)
     if state.config.persists and step > (state.persisted_step or 0):
         reason += f": step {step} is not written to disk, because other nodes may have continued"
-    outcome = Outcome.DRAINED if state.decorated else Outcome.SIGNALLED
+    outcome = Outcome.DRAINED if state.managed else Outcome.SIGNALLED
     state = replace(state, closed=True, outbox=(), term=None)
     return state, [End(reason, outcome, signum=signum)], reason
 
@@ -785,12 +791,12 @@ def _give_up_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result
     return state, [End(reason, Outcome.UNRECOVERABLE)], reason
 
 
-def _tell_inventory(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:
+def _report_inventory(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:
     """Report the inventory of this node, once to each leader and once from each incarnation."""
     if state.incarnation is None or state.lost_lease or state.leader_term == 0:
         return None
     now = (state.incarnation, state.leader_term)
-    if state.told == now:
+    if state.inventory_reported == now:
         return None
     config = state.config
     workers = tuple(report for _, report in sorted(state.workers.items()))
@@ -801,13 +807,13 @@ def _tell_inventory(state: NodeState, event: NodeEvent, now_s: float) -> _Result
         workers,
         now[1],
         state.persisted_step,
-        state.decorated,
+        state.managed,
         state.parallel,
         state.in_memory,
     )
     old = (ev.NodeJoined, ev.HealthCheckFailed, ev.HealthRestored)
     kept = tuple(r for r in state.outbox if not isinstance(r.event, old))
-    state = _enqueue(replace(state, outbox=kept, told=now), inventory)
+    state = _enqueue(replace(state, outbox=kept, inventory_reported=now), inventory)
     for slot, note in sorted(state.unfit.items()):
         state = _enqueue(state, ev.HealthCheckFailed(slot, note))
     return state, [], "reports its workers"

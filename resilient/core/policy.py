@@ -103,16 +103,18 @@ def judge(state: State) -> FaultVerdict:
     state, excluded = count_deaths(state, state.faults)
     # An error that shows that the ranks need new processes costs one generation. If the same error
     # comes again, the generation counts as any other.
-    is_barren = not state.stepped or _is_repeated(state)
-    num_barren = state.num_barren + (not needs_new_process) if is_barren else 0
+    made_no_progress = not state.stepped or _is_repeated(state)
+    num_without_progress = (
+        state.num_without_progress + (not needs_new_process) if made_no_progress else 0
+    )
     if excluded:  # the next generation has other slots, and may succeed
-        num_barren = 0
-    state = replace(state, num_barren=num_barren)
-    if num_barren >= state.config.max_barren_generations:
+        num_without_progress = 0
+    state = replace(state, num_without_progress=num_without_progress)
+    if num_without_progress >= state.config.max_generations_without_progress:
         return FaultVerdict(
             state,
             Outcome.UNRECOVERABLE,
-            f"no new step was committed in {num_barren} generations in a row",
+            f"no new step was committed in {num_without_progress} generations in a row",
             excluded,
         )
     what = f"{cause.kind.value}, rank {cause.rank}" if cause else "interrupted"
@@ -185,7 +187,7 @@ def count_deaths(state: State, faults: Sequence[Fault]) -> tuple[State, tuple[Sl
 
 def _slot_of(state: State, fault: Fault) -> Slot | None:
     """Return the slot in which the fault happened, if it is known."""
-    known, plan = state.extras.get(fault.worker), state.plan
+    known, plan = state.unranked.get(fault.worker), state.plan
     if known is not None or plan is None:
         return known.slot if known else None
     current = fault.generation == plan.generation

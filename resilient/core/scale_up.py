@@ -20,7 +20,7 @@ MAX_LOSSES_COUNTED = 7
 """Further losses of a node do not make the wait longer. So it is at most 2 ** 7 times as long."""
 
 
-def growth_due_s(state: State) -> float | None:
+def scale_up_due_s(state: State) -> float | None:
     """Return when the job may scale up to the standby nodes that are ready. Return None if this is
     not possible, or would not make the job faster."""
     plan, config = state.plan, state.config
@@ -38,7 +38,7 @@ def growth_due_s(state: State) -> float | None:
     return state.began_s + config.grow_delay_s * 2.0 ** min(lost, MAX_LOSSES_COUNTED)
 
 
-def script_growth_due_s(state: State) -> float | None:
+def script_scale_up_due_s(state: State) -> float | None:
     """Return when an unmodified script is restarted on more nodes; None if there are none to add.
 
     Each of these restarts waits twice as long as the one before. The reason is that a managed

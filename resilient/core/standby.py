@@ -56,7 +56,7 @@ def standby_nodes(state: State) -> list[Standby]:
         return []
     ready: dict[Slot, Worker] = {}
     held: dict[str, int] = {}
-    for worker, known in state.extras.items():
+    for worker, known in state.unranked.items():
         if worker.node in wanted and known.status is Status.READY and not known.killed:
             if known.slot is not None and (known.slot not in ready or known.state_copies):
                 ready[known.slot] = worker
@@ -97,7 +97,7 @@ def idle_workers(state: State) -> dict[Slot, Worker]:
     wanted = {slot for slot in plan.idle if slot.node in plan.nodes and slot.node in state.nodes}
     wanted -= state.excluded
     found: dict[Slot, Worker] = {}
-    for worker, known in sorted(state.extras.items()):
+    for worker, known in sorted(state.unranked.items()):
         if known.status is not Status.READY or known.killed or known.slot not in wanted:
             continue
         if known.slot not in found or known.state_copies:

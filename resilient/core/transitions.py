@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 
 from resilient.core import events as ev
+from resilient.core.draft import DecisionDraft
 from resilient.core.frozen import replace
 from resilient.core.membership import (
     Membership,
@@ -48,7 +49,6 @@ from resilient.core.model import (
     Status,
     Worker,
 )
-from resilient.core.move import Move
 from resilient.core.policy import count_deaths, judge
 from resilient.core.ranks import Ranks, bit, from_ranks, full, iterate
 from resilient.core.ranks import count as count_ranks
@@ -59,7 +59,7 @@ from resilient.core.resume_point import (
     newest_resume_point,
     newest_whole,
 )
-from resilient.core.scale_up import growth_due_s, script_growth_due_s
+from resilient.core.scale_up import scale_up_due_s, script_scale_up_due_s
 from resilient.core.standby import Standby, slots_of, usable_nodes
 
 MAX_SPARE_DEATHS = 3
@@ -71,44 +71,44 @@ LAST_STEP_TIMEOUT_S = 1200.0
 minutes, but a storage that never answers must not keep the job for ever."""
 
 
-def terminate_group(move: Move, signum: int, reason: str) -> None:
+def terminate_group(draft: DecisionDraft, signum: int, reason: str) -> None:
     """End all processes of an unmodified script. They are killed when the grace period is over."""
-    for worker in move.living():
-        move.do(ev.TerminateWorker(worker, signum))
-    move.enter(Phase.STOPPING, move.state.config.grace_s)
-    move.why(reason)
+    for worker in draft.living():
+        draft.do(ev.TerminateWorker(worker, signum))
+    draft.enter(Phase.STOPPING, draft.state.config.grace_s)
+    draft.why(reason)
 
 
-def abort(move: Move, reason: str) -> None:
+def abort(draft: DecisionDraft, reason: str) -> None:
     """Let all ranks leave the current generation, and wait until they have done so."""
-    assert move.state.plan is not None
-    inside = move.inside()
-    donors = [worker for worker, _ in move.state.plan.donors if worker in move.state.extras]
+    assert draft.state.plan is not None
+    inside = draft.inside()
+    donors = [worker for worker, _ in draft.state.plan.donors if worker in draft.state.unranked]
     if inside or donors:
-        workers = tuple(sorted([*move.workers(inside), *donors]))
-        move.do(ev.AbortGeneration(move.state.plan.generation, workers, reason))
-    bound_s = max(move.state.config.interrupt_timeout_s, 3 * (move.state.usual_step_s or 0.0))
-    move.set(grace_extended=False)
-    move.enter(Phase.STOPPING, bound_s)
-    move.why(reason)
+        workers = tuple(sorted([*draft.workers(inside), *donors]))
+        draft.do(ev.AbortGeneration(draft.state.plan.generation, workers, reason))
+    bound_s = max(draft.state.config.interrupt_timeout_s, 3 * (draft.state.usual_step_s or 0.0))
+    draft.set(grace_extended=False)
+    draft.enter(Phase.STOPPING, bound_s)
+    draft.why(reason)
 
 
-def count(move: Move, faults: Iterable[Fault]) -> None:
+def count(draft: DecisionDraft, faults: Iterable[Fault]) -> None:
     """Count these deaths, and exclude the slots that have died too often."""
-    state, excluded = count_deaths(move.state, tuple(faults))
-    move.set(deaths=state.deaths)
-    exclude(move, excluded)
+    state, excluded = count_deaths(draft.state, tuple(faults))
+    draft.set(deaths=state.deaths)
+    exclude(draft, excluded)
 
 
-def exclude(move: Move, slots: Iterable[Slot]) -> None:
+def exclude(draft: DecisionDraft, slots: Iterable[Slot]) -> None:
     """Exclude these slots, so that they get no rank any more."""
     for slot in slots:
-        move.set(excluded=move.state.excluded | {slot})
-        died = move.state.deaths.get(slot, 0)
-        move.do(ev.ExcludeSlot(slot, f"{died} deaths without a committed step"))
+        draft.set(excluded=draft.state.excluded | {slot})
+        died = draft.state.deaths.get(slot, 0)
+        draft.do(ev.ExcludeSlot(slot, f"{died} deaths without a committed step"))
 
 
-def staff(move: Move, only: str | None = None, *, needed: bool = False) -> None:
+def staff(draft: DecisionDraft, only: str | None = None, *, needed: bool = False) -> None:
     """Start the missing workers that should wait for a rank.
 
     On a node that has ranks, these are the spares and the workers of idle slots. Any other node
@@ -118,82 +118,84 @@ def staff(move: Move, only: str | None = None, *, needed: bool = False) -> None:
         only: the node to check; None: check all nodes.
         needed: there are too few ranks, so start workers even if `config.replace` is False.
     """
-    state = move.state
-    needed = needed or state.config.replace or state.quorum_by_s is not None
-    if not needed or not state.decorated or state.plan is None or state.draining is not None:
+    state = draft.state
+    needed = needed or state.config.replace or state.min_nodes_deadline_s is not None
+    if not needed or not state.managed or state.plan is None or state.draining is not None:
         return
-    extras = state.extras.items()
-    living = {w: k.slot for w, k in extras if not k.killed and only in (None, w.node)}
-    num_extras = Counter(map(_NODE_OF, living))
+    unranked = state.unranked.items()
+    living = {w: k.slot for w, k in unranked if not k.killed and only in (None, w.node)}
+    num_unranked = Counter(map(_NODE_OF, living))
     taken = set(living.values())
     are_useful = state.can_have_spares and state.num_spare_deaths < MAX_SPARE_DEATHS
     spares = state.config.num_spares if state.config.replace and are_useful else 0
     nodes = state.nodes.keys() if only is None else {only}
-    lacking = {node for node in nodes if num_extras.get(node, 0) < spares}
+    lacking = {node for node in nodes if num_unranked.get(node, 0) < spares}
     idle = [slot for slot in state.plan.idle if slot.node in nodes and slot not in state.excluded]
     for node in sorted(lacking.union(nodes - state.plan.nodes, map(_NODE_OF, idle))):
         if state.plan.ranks_on(node):
             for slot in idle:
                 if slot.node == node and slot not in taken:
-                    move.launch(slot, node)
-            for _ in range(spares - num_extras[node]):
-                move.launch(None, node)
+                    draft.launch(slot, node)
+            for _ in range(spares - num_unranked[node]):
+                draft.launch(None, node)
         else:
             for slot in slots_of(state, node):
                 if slot not in taken:
-                    move.launch(slot, node)
+                    draft.launch(slot, node)
 
 
-def advance(move: Move) -> None:
+def advance(draft: DecisionDraft) -> None:
     """Take every transition whose condition holds now."""
     while True:
-        before = move.state
-        _ADVANCE[move.state.phase](move)
-        if move.state.phase is before.phase or move.state.finished:
+        before = draft.state
+        _ADVANCE[draft.state.phase](draft)
+        if draft.state.phase is before.phase or draft.state.finished:
             return
 
 
-def _advance_forming(move: Move) -> None:
+def _advance_forming(draft: DecisionDraft) -> None:
     """Start the first workers, and publish the first plan when all of them have reached the train
     function."""
-    state = move.state
+    state = draft.state
     if state.plan is None:
-        if _wait_for_first_nodes(move):
+        if _wait_for_first_nodes(draft):
             store = state.stores.get(state.num_restarts)
             if store is not None:
-                _form(move, store)
-    elif state.decorated:
-        if move.expired and state.quorum_by_s is None:
-            extras = move.state.extras
+                _form(draft, store)
+    elif state.managed:
+        if draft.expired and state.min_nodes_deadline_s is None:
+            unranked = draft.state.unranked
             # One worker that never reaches the train function would block the job for ever.
-            late = [w for w in move.living(Status.STARTING) if w not in extras or extras[w].slot]
-            kill_late(move, late, "did not reach the train function in time")
-            move.enter(Phase.FORMING, state.config.start_timeout_s)
-        _try_plan(move)
+            late = [
+                w for w in draft.living(Status.STARTING) if w not in unranked or unranked[w].slot
+            ]
+            kill_late(draft, late, "did not reach the train function in time")
+            draft.enter(Phase.FORMING, state.config.start_timeout_s)
+        _try_plan(draft)
     elif not state.roster.alive:
-        close(move, Outcome.DONE, "every process of the script has ended with exit code 0")
+        close(draft, Outcome.DONE, "every process of the script has ended with exit code 0")
     else:
-        _restart_on_more_nodes(move)
+        _restart_on_more_nodes(draft)
 
 
-def _restart_on_more_nodes(move: Move) -> None:
+def _restart_on_more_nodes(draft: DecisionDraft) -> None:
     """Restart an unmodified script, as torchrun does, when nodes have come that it can use."""
-    due_s = script_growth_due_s(move.state)
-    if due_s is not None and move.now_s >= due_s:
-        move.set(num_scale_ups=move.state.num_scale_ups + 1)
-        terminate_group(move, 15, "the script restarts, because more nodes have joined")
-    elif due_s != move.state.deadline_s:
-        move.set(deadline_s=due_s)
+    due_s = script_scale_up_due_s(draft.state)
+    if due_s is not None and draft.now_s >= due_s:
+        draft.set(num_scale_ups=draft.state.num_scale_ups + 1)
+        terminate_group(draft, 15, "the script restarts, because more nodes have joined")
+    elif due_s != draft.state.deadline_s:
+        draft.set(deadline_s=due_s)
 
 
-def _wait_for_first_nodes(move: Move) -> bool:
+def _wait_for_first_nodes(draft: DecisionDraft) -> bool:
     """Return whether the job starts now, with the nodes that are there.
 
     It starts at once when the maximum number of nodes has joined. When only the minimum has joined,
     it waits for further nodes until the last call is over. A later scale-up would interrupt every
     rank.
     """
-    state, config = move.state, move.state.config
+    state, config = draft.state, draft.state.config
     num_slots = sum(state.nodes.values()) - sum(s.node in state.nodes for s in state.excluded)
     num_nodes = len(usable_nodes(state))
     shortage = ""
@@ -202,212 +204,216 @@ def _wait_for_first_nodes(move: Move) -> bool:
     elif num_slots < max(config.min_world_size, 1):
         shortage = f"{num_slots} of at least {config.min_world_size} slots are there"
     if shortage:
-        move.set(last_call_over=False)
-        if state.nodes or state.quorum_by_s is not None:
-            _wait_for_nodes(move, shortage)
+        draft.set(last_call_over=False)
+        if state.nodes or state.min_nodes_deadline_s is not None:
+            _wait_for_nodes(draft, shortage)
         else:
             # All nodes have left during the last call, so its time limit does not apply any more.
-            move.set(deadline_s=None)
+            draft.set(deadline_s=None)
         return False
     if num_nodes >= config.max_nodes or state.last_call_over:
-        move.set(deadline_s=None, quorum_by_s=None)
+        draft.set(deadline_s=None, min_nodes_deadline_s=None)
         return True
-    if state.quorum_by_s is not None or state.deadline_s is None:
-        move.set(quorum_by_s=None)
-        move.enter(Phase.FORMING, config.last_call_s)
-    elif move.expired:
-        move.set(last_call_over=True, deadline_s=None)
+    if state.min_nodes_deadline_s is not None or state.deadline_s is None:
+        draft.set(min_nodes_deadline_s=None)
+        draft.enter(Phase.FORMING, config.last_call_s)
+    elif draft.expired:
+        draft.set(last_call_over=True, deadline_s=None)
         return True
     return False
 
 
-def _wait_for_nodes(move: Move, why: str, outcome: Outcome = Outcome.UNRECOVERABLE) -> None:
+def _wait_for_nodes(
+    draft: DecisionDraft, why: str, outcome: Outcome = Outcome.UNRECOVERABLE
+) -> None:
     """Keep the state and wait for more nodes, because there are fewer nodes or ranks than the
     minimum. End the job if no others can come, or if they do not come in time.
 
     Args:
         outcome: how the job ends in this case.
     """
-    config = move.state.config
-    by_s = move.state.quorum_by_s
-    if by_s is None and move.state.may_grow:
-        by_s = move.now_s + config.quorum_timeout_s
-        move.set(quorum_by_s=by_s)
-        staff(move)
-        move.why(f"{why}: waiting for others")
+    config = draft.state.config
+    by_s = draft.state.min_nodes_deadline_s
+    if by_s is None and draft.state.may_grow:
+        by_s = draft.now_s + config.min_nodes_timeout_s
+        draft.set(min_nodes_deadline_s=by_s)
+        staff(draft)
+        draft.why(f"{why}: waiting for others")
     if by_s is None:
-        end(move, outcome, why)
-    elif move.now_s >= by_s:
+        end(draft, outcome, why)
+    elif draft.now_s >= by_s:
         end(
-            move,
+            draft,
             outcome,
-            f"{why}, and no others joined within {config.quorum_timeout_s:g} s. Start "
+            f"{why}, and no others joined within {config.min_nodes_timeout_s:g} s. Start "
             "resilient-run on the other nodes, too, with the same --rdzv-id and --rdzv-endpoint",
         )
     else:
-        move.set(deadline_s=by_s)
+        draft.set(deadline_s=by_s)
 
 
-def kill_late(move: Move, workers: Iterable[Worker], reason: str) -> None:
+def kill_late(draft: DecisionDraft, workers: Iterable[Worker], reason: str) -> None:
     """Kill workers that do not reach the train function. Each counts as a death of its slot."""
     for worker in workers:
         note = {"status": SIGKILL_STATUS, "note": reason}
-        move.fault(FaultKind.HUNG, worker, 0, **note)
-        move.kill([worker], reason)
-        count(move, move.state.faults[-1:])
+        draft.fault(FaultKind.HUNG, worker, 0, **note)
+        draft.kill([worker], reason)
+        count(draft, draft.state.faults[-1:])
 
 
-def _form(move: Move, store: tuple[str, int]) -> None:
+def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
     """Make the first plan: one worker in every slot, with ranks in the order of nodes and slots."""
-    nodes = sorted(usable_nodes(move.state))[: move.state.config.max_nodes]
-    slots = [slot for node in nodes for slot in slots_of(move.state, node)]
-    first = move.state.next_number
-    running = {known.slot: w for w, known in sorted(move.state.extras.items()) if not known.killed}
+    nodes = sorted(usable_nodes(draft.state))[: draft.state.config.max_nodes]
+    slots = [slot for node in nodes for slot in slots_of(draft.state, node)]
+    first = draft.state.next_number
+    running = {
+        known.slot: w for w, known in sorted(draft.state.unranked.items()) if not known.killed
+    }
     members = tuple(
         Member(rank, slot, running.get(slot) or Worker(slot.node, first + rank))
         for rank, slot in enumerate(slots)
     )
-    generation = move.state.num_restarts
+    generation = draft.state.num_restarts
     plan = Plan(generation, members, store, ResumePoint(ResumeKind.INITIAL, 0))
     statuses: dict[Status, list[int]] = {Status.STARTING: [], Status.READY: []}
     for member in members:
-        known = move.state.extras.get(member.worker)
+        known = draft.state.unranked.get(member.worker)
         statuses[known.status if known else Status.STARTING].append(member.rank)
     roster = Roster(
         starting=from_ranks(statuses[Status.STARTING]), ready=from_ranks(statuses[Status.READY])
     )
-    extras = {w: k for w, k in move.state.extras.items() if plan.rank_of(w) is None}
-    new = [member for member in members if member.worker not in move.state.extras]
-    move.set(plan=plan, roster=roster, extras=extras, next_number=first + len(members))
-    move.set(began_s=move.now_s)
+    unranked = {w: k for w, k in draft.state.unranked.items() if plan.rank_of(w) is None}
+    new = [member for member in members if member.worker not in draft.state.unranked]
+    draft.set(plan=plan, roster=roster, unranked=unranked, next_number=first + len(members))
+    draft.set(began_s=draft.now_s)
     for member in new:
-        move.do(ev.StartWorker(member.worker, member.slot, plan, generation))
-    move.why(f"starting {len(new)} workers")
-    if move.state.decorated:
-        move.enter(Phase.FORMING, move.state.config.start_timeout_s)
+        draft.do(ev.StartWorker(member.worker, member.slot, plan, generation))
+    draft.why(f"starting {len(new)} workers")
+    if draft.state.managed:
+        draft.enter(Phase.FORMING, draft.state.config.start_timeout_s)
 
 
-def _advance_stopping(move: Move) -> None:
+def _advance_stopping(draft: DecisionDraft) -> None:
     """Decide what follows when every rank has left the generation, or kill those that do not leave
     in time."""
-    if not move.state.decorated:
-        _advance_stopping_script(move)
+    if not draft.state.managed:
+        _advance_stopping_script(draft)
         return
-    inside = move.inside()
-    if not inside and not move.state.roster.killed:
-        _decide(move)
-    elif move.expired:
-        _enforce(move, inside)
+    inside = draft.inside()
+    if not inside and not draft.state.roster.killed:
+        _decide(draft)
+    elif draft.expired:
+        _enforce(draft, inside)
 
 
-def _enforce(move: Move, inside: Ranks) -> None:
+def _enforce(draft: DecisionDraft, inside: Ranks) -> None:
     """Handle ranks that did not leave the generation in time.
 
     First they are killed. If a process does not even end after SIGKILL, for example because it
     waits for a broken device, it is given up and its slot is excluded.
     """
-    config = move.state.config
+    config = draft.state.config
     if not inside:
-        by_s = move.state.killed_by_s
-        if by_s is not None and move.now_s < by_s and not move.drain_is_over:
+        by_s = draft.state.killed_by_s
+        if by_s is not None and draft.now_s < by_s and not draft.drain_is_over:
             # The kill was ordered only a moment ago. Exclude a slot only after the kill timeout has
             # passed.
-            move.set(deadline_s=by_s)
+            draft.set(deadline_s=by_s)
             return
-        killed = move.workers(move.state.roster.killed)
-        slots = [member.slot for member in map(move.member, killed) if member is not None]
+        killed = draft.workers(draft.state.roster.killed)
+        slots = [member.slot for member in map(draft.member, killed) if member is not None]
         for slot in slots:
-            move.do(ev.ExcludeSlot(slot, "its process does not end after SIGKILL"))
+            draft.do(ev.ExcludeSlot(slot, "its process does not end after SIGKILL"))
         # These ranks cannot report any more, but may have written a newer checkpoint.
-        move.set(excluded=move.state.excluded.union(slots), checkpoint_scan_needed=True)
-        move.drop(killed)
-        _decide(move)
+        draft.set(excluded=draft.state.excluded.union(slots), checkpoint_scan_needed=True)
+        draft.drop(killed)
+        _decide(draft)
         return
     # If these ranks have the only copies of the newest step, killing them would lose it. So they
     # get more time once, unless the job must end now.
-    may_extend = not (is_held_outside(move) or move.state.grace_extended or move.drain_is_over)
-    if may_extend and move.state.committed_step > 0:
+    may_extend = not (is_held_outside(draft) or draft.state.grace_extended or draft.drain_is_over)
+    if may_extend and draft.state.committed_step > 0:
         more_s = config.last_source_timeout_s
-        if _has_unreported_source(move):
+        if _has_unreported_source(draft):
             more_s = max(more_s, config.orphan_timeout_s)
-        move.set(grace_extended=True)
-        move.enter(Phase.STOPPING, more_s)
-        move.why("the ranks with the last copies of the state get more time")
+        draft.set(grace_extended=True)
+        draft.enter(Phase.STOPPING, more_s)
+        draft.why("the ranks with the last copies of the state get more time")
         return
-    move.do(ev.DumpStacks(tuple(move.workers(inside))))
-    kill_hung(move, inside, "did not leave its generation in time")
-    move.enter(Phase.STOPPING, config.kill_timeout_s)
-    move.why(f"killing {count_ranks(inside)} ranks that did not leave the generation")
+    draft.do(ev.DumpStacks(tuple(draft.workers(inside))))
+    kill_hung(draft, inside, "did not leave its generation in time")
+    draft.enter(Phase.STOPPING, config.kill_timeout_s)
+    draft.why(f"killing {count_ranks(inside)} ranks that did not leave the generation")
 
 
-def is_held_outside(move: Move) -> bool:
+def is_held_outside(draft: DecisionDraft) -> bool:
     """Return whether the ranks that have left the generation have copies of its newest step."""
-    newest, _ = _newest_held(move)
+    newest, _ = _newest_held(draft)
     held = newest.step if newest is not None else 0
     at_least = max(
-        move.state.committed_step, move.state.plan.resume_point.step if move.state.plan else 0
+        draft.state.committed_step, draft.state.plan.resume_point.step if draft.state.plan else 0
     )
     return held >= at_least
 
 
-def _has_unreported_source(move: Move) -> bool:
+def _has_unreported_source(draft: DecisionDraft) -> bool:
     """Return whether a rank with the state may not have heard of this generation.
 
     Such a rank has not joined the generation, and nobody on its node has joined it or reported a
     fault. Its node may still renew its lease, but read no changes. It gets as much time as a node
     that is cut off from the rendezvous.
     """
-    state = move.state
+    state = draft.state
     if state.plan is None or state.plan.num_nodes == 1:
         # The leader runs on this node, so the node has heard of it.
         return False
-    joined = move.workers(state.roster.alive & ~state.roster.entered)
+    joined = draft.workers(state.roster.alive & ~state.roster.entered)
     heard = {fault.worker.node for fault in state.faults} | {worker.node for worker in joined}
     entered = from_ranks(state.plan.resume_point.source_ranks) & state.roster.entered
-    return any(worker.node not in heard for worker in move.workers(entered))
+    return any(worker.node not in heard for worker in draft.workers(entered))
 
 
-def kill_hung(move: Move, ranks: Ranks, why: str) -> None:
+def kill_hung(draft: DecisionDraft, ranks: Ranks, why: str) -> None:
     """Kill ranks that do not leave the generation.
 
     If a hang was reported before, the new faults repeat when it began and what was observed.
     """
-    seen = next((fault for fault in move.state.faults if fault.kind is FaultKind.HUNG), None)
-    move.faults_of(
+    seen = next((fault for fault in draft.state.faults if fault.kind is FaultKind.HUNG), None)
+    draft.faults_of(
         FaultKind.HUNG,
         ranks,
-        move.state.committed_step,
+        draft.state.committed_step,
         began_s=seen.began_s if seen else None,
         status=SIGKILL_STATUS,
         note="; ".join(filter(None, (why, seen.note if seen else ""))),
     )
-    move.kill_ranks(ranks, why)
+    draft.kill_ranks(ranks, why)
 
 
-def _advance_stopping_script(move: Move) -> None:
+def _advance_stopping_script(draft: DecisionDraft) -> None:
     """Wait until all processes of an unmodified script have ended. Then restart the script or end
     the job."""
-    state = move.state
+    state = draft.state
     max_restarts = state.config.max_restarts + state.num_scale_ups
-    if move.anyone:
-        if move.expired:
-            if move.anyone_living:
-                move.kill(move.living(), "the grace period is over")
-                move.enter(Phase.STOPPING, state.config.kill_timeout_s)
+    if draft.anyone:
+        if draft.expired:
+            if draft.anyone_living:
+                draft.kill(draft.living(), "the grace period is over")
+                draft.enter(Phase.STOPPING, state.config.kill_timeout_s)
             else:  # These processes do not end after SIGKILL, and nothing else could end them.
-                move.drop_all()
-        if move.anyone:
+                draft.drop_all()
+        if draft.anyone:
             return
     if state.draining is not None:
-        close(move, Outcome.SIGNALLED, f"asked to stop by signal {state.draining}")
+        close(draft, Outcome.SIGNALLED, f"asked to stop by signal {state.draining}")
     elif state.num_restarts < max_restarts and not _cannot_import(state.root_cause):
-        move.set(num_restarts=state.num_restarts + 1, plan=None, roster=Roster())
-        move.set(faults=(), stacks=())
-        move.do(ev.OpenStore(move.state.num_restarts))
-        move.enter(Phase.FORMING)
-        move.why(f"restart {move.state.num_restarts} of {max_restarts}")
+        draft.set(num_restarts=state.num_restarts + 1, plan=None, roster=Roster())
+        draft.set(faults=(), stacks=())
+        draft.do(ev.OpenStore(draft.state.num_restarts))
+        draft.enter(Phase.FORMING)
+        draft.why(f"restart {draft.state.num_restarts} of {max_restarts}")
     else:
-        close(move, Outcome.SCRIPT_FAILED, _why_script_ends(state))
+        close(draft, Outcome.SCRIPT_FAILED, _why_script_ends(state))
 
 
 def _cannot_import(cause: Fault | None) -> bool:
@@ -430,61 +436,63 @@ def _why_script_ends(state: State) -> str:
     )
 
 
-def _decide(move: Move) -> None:
+def _decide(draft: DecisionDraft) -> None:
     """Find the root cause, and begin to form the next generation. Call this when every rank has
     reported or is dead."""
-    verdict = judge(move.state)
-    move.state = verdict.state
-    exclude(move, verdict.excluded)
-    move.enter(Phase.COLLECTING, move.state.config.rendezvous_timeout_s)
+    verdict = judge(draft.state)
+    draft.state = verdict.state
+    exclude(draft, verdict.excluded)
+    draft.enter(Phase.COLLECTING, draft.state.config.rendezvous_timeout_s)
     if verdict.outcome is None:
-        move.why(verdict.reason)
+        draft.why(verdict.reason)
     elif verdict.outcome is not Outcome.DRAINED:
         # A drain may have to wait for a newer step. _advance_collecting ends the job then.
-        end(move, verdict.outcome, verdict.reason)
+        end(draft, verdict.outcome, verdict.reason)
 
 
-def _advance_collecting(move: Move) -> None:
+def _advance_collecting(draft: DecisionDraft) -> None:
     """Publish the next plan, or end the job when its last step is on disk."""
-    if move.state.outcome is Outcome.DONE and not _has_finished(move.state):
+    if draft.state.outcome is Outcome.DONE and not _has_finished(draft.state):
         # A rank was lost while the last step was being written. Replace it, as at any other time,
         # so that the code after main() runs on every rank.
-        move.set(outcome=None, outcome_reason="", persisting=None)
-    if move.state.outcome is None:
-        if move.state.draining is None:
-            _try_plan(move)
-        elif not _waits_for_newer_step(move):
-            end(move, Outcome.DRAINED, f"asked to stop by signal {move.state.draining}")
+        draft.set(outcome=None, outcome_reason="", persisting=None)
+    if draft.state.outcome is None:
+        if draft.state.draining is None:
+            _try_plan(draft)
+        elif not _waits_for_newer_step(draft):
+            end(draft, Outcome.DRAINED, f"asked to stop by signal {draft.state.draining}")
         return
-    writer = move.state.persisting
-    if writer is not None and (move.worker(writer) is None or move.expired):
-        move.set(persisting=None)
+    writer = draft.state.persisting
+    if writer is not None and (draft.worker(writer) is None or draft.expired):
+        draft.set(persisting=None)
         # The worker that writes the last step has died or takes too long. Another worker may have a
         # copy.
-        reason = move.state.outcome_reason
-        if move.expired:
+        reason = draft.state.outcome_reason
+        if draft.expired:
             reason += "; the newest step was not written to disk in time"
-        end(move, move.state.outcome, reason, given_up=move.expired)
+        end(draft, draft.state.outcome, reason, given_up=draft.expired)
 
 
-def _try_plan(move: Move) -> None:
+def _try_plan(draft: DecisionDraft) -> None:
     """Publish the next plan if every slot has a ready worker, or if the time to wait for workers is
     over.
 
     Before that, this function makes sure that the plan loses no step: it waits for nodes and
     checkpoints that may have a newer state.
     """
-    late = move.expired and move.now_s >= (move.state.quorum_by_s or move.now_s)
+    late = draft.expired and draft.now_s >= (draft.state.min_nodes_deadline_s or draft.now_s)
     if late:
         # A spare that is still starting after this time is stuck. If it stayed, every later
         # recovery would wait for it again.
-        extras = move.state.extras.items()
-        stuck = [w for w, known in extras if known.status is Status.STARTING and known.slot is None]
-        move.kill(sorted(stuck), "did not reach the train function in time")
-    chosen = choose_members(move.state, give_up_waiting=late)
-    if not _is_quorum(move, chosen, late):
+        unranked = draft.state.unranked.items()
+        stuck = [
+            w for w, known in unranked if known.status is Status.STARTING and known.slot is None
+        ]
+        draft.kill(sorted(stuck), "did not reach the train function in time")
+    chosen = choose_members(draft.state, give_up_waiting=late)
+    if not _has_min_nodes(draft, chosen, late):
         return
-    state, last = move.state, move.state.plan
+    state, last = draft.state, draft.state.plan
     assert last is not None
     if state.parallel is not None and last.mesh is not None:
         # More ranks do not always make a faster mesh. Then it is useless to wait for them.
@@ -500,22 +508,22 @@ def _try_plan(move: Move) -> None:
         committed_step=state.committed_step,
         persisted_step=state.persisted_step,
     )
-    waits = chosen.source_comes or _looks_at_disk(move, chosen, resume_point)
-    waits = waits or _may_hold_more(move, resume_point, needs_checkpoint=needs_checkpoint)
+    waits = chosen.source_comes or _scans_checkpoints(draft, chosen, resume_point)
+    waits = waits or _may_hold_more(draft, resume_point, needs_checkpoint=needs_checkpoint)
     # Give up only if no copy of the state can appear any more. A worker that is still starting may
     # find a checkpoint on disk.
     if resume_point is None and not waits and not (chosen.waiting and state.config.persists):
         cause = state.root_cause
         if cause is not None and cause.kind is FaultKind.RAISED and cause.error is not None:
             end(
-                move,
+                draft,
                 Outcome.TRAIN_FUNCTION_FAILED,
                 f"step {cause.step} cannot be repeated, because no rank has a copy of the state "
                 "before it; --checkpoint-dir would have kept one",
             )
             return
         end(
-            move,
+            draft,
             Outcome.UNRECOVERABLE,
             _what_is_lost(held, last)
             or f"no copy of step {state.committed_step} is left, in memory or on disk: every rank "
@@ -524,13 +532,13 @@ def _try_plan(move: Move) -> None:
         )
         return
     for slot in chosen.to_start:
-        move.launch(slot, slot.node)
+        draft.launch(slot, slot.node)
     if chosen.to_start:
-        move.why(f"starting workers for {len(chosen.to_start)} slots")
+        draft.why(f"starting workers for {len(chosen.to_start)} slots")
     if waits or chosen.waiting:
         return  # `advance` calls this again after the next event, or at the time limit
     # Two generations that train at the same time would write different states for the same step.
-    if _may_train_elsewhere(move):
+    if _may_train_elsewhere(draft):
         return
     forming = state.phase is Phase.FORMING
     generation = last.generation + (0 if forming else 1)
@@ -538,47 +546,47 @@ def _try_plan(move: Move) -> None:
     # The address of the store is part of the plan, so wait until the store is open.
     if store is None:
         if late:
-            end(move, Outcome.UNRECOVERABLE, "no store could be opened for the next generation")
+            end(draft, Outcome.UNRECOVERABLE, "no store could be opened for the next generation")
         return
     assert resume_point is not None
     if state.parallel is not None:
-        _publish_laid_out(move, chosen, Plan(generation, (), store, resume_point))
+        _publish_placed(draft, chosen, Plan(generation, (), store, resume_point))
         return
     members = members_of(state, chosen)
     first_world_size = last.first_world_size or len(members)
     plan = Plan(generation, members, store, resume_point, first_world_size)
-    _publish(move, plan, chosen.substitutes.values())
+    _publish(draft, plan, chosen.substitutes.values())
 
 
-def _publish_laid_out(move: Move, chosen: Membership, draft: Plan) -> None:
+def _publish_placed(draft: DecisionDraft, chosen: Membership, template: Plan) -> None:
     """Publish a plan with a mesh. Workers that have no place in the mesh stay, and wait for the
     next one.
 
     Args:
-        draft: the plan without its members.
+        template: the plan without its members.
     """
-    state, last = move.state, move.state.plan
+    state, last = draft.state, draft.state.plan
     assert last is not None
-    laid = lay_out(state, chosen)
-    assert isinstance(laid, PlacedMesh)  # _too_few() has checked that a mesh fits
+    placed = lay_out(state, chosen)
+    assert isinstance(placed, PlacedMesh)  # _too_few() has checked that a mesh fits
     resume_point, donors = resume_point_with_donors(
-        laid, committed_step=state.committed_step, persisted_step=state.persisted_step
+        placed, committed_step=state.committed_step, persisted_step=state.persisted_step
     )
     if resume_point is None:
-        why = f"no rank in the mesh has the state of step {draft.resume_point.step}"
-        end(move, Outcome.UNRECOVERABLE, why)
+        why = f"no rank in the mesh has the state of step {template.resume_point.step}"
+        end(draft, Outcome.UNRECOVERABLE, why)
         return
     plan = replace(
-        draft,
-        members=laid.members,
+        template,
+        members=placed.members,
         resume_point=resume_point,
-        first_world_size=last.first_world_size or laid.layout.dp,
-        mesh=laid.layout.mesh,
-        idle=laid.idle,
+        first_world_size=last.first_world_size or placed.layout.dp,
+        mesh=placed.layout.mesh,
+        idle=placed.idle,
         parallel=state.parallel,
         donors=donors,
     )
-    _publish(move, plan, [w for w in state.extras if plan.rank_of(w) is not None])
+    _publish(draft, plan, [w for w in state.unranked if plan.rank_of(w) is not None])
 
 
 def _what_is_lost(held: list[Group], last: Plan) -> str:
@@ -606,38 +614,38 @@ def _what_is_lost(held: list[Group], last: Plan) -> str:
     )
 
 
-def _is_quorum(move: Move, chosen: Membership, late: bool) -> bool:
+def _has_min_nodes(draft: DecisionDraft, chosen: Membership, late: bool) -> bool:
     """Return whether enough nodes and ranks are ready. If not, let the job wait for others, or end
     it.
 
     Args:
         late: the time to wait for workers is over.
     """
-    state = move.state
+    state = draft.state
     shortage = _too_few(state, chosen)
     if not shortage:
-        if state.quorum_by_s is not None:
-            _wait_for_workers(move)
+        if state.min_nodes_deadline_s is not None:
+            _wait_for_workers(draft)
         return True
     if late and state.may_grow:
         # These workers had the whole time to get ready, so they are stuck. Count them as dead.
-        extras = state.extras.items()
-        slow = [w for w, k in extras if k.status is not Status.READY and not k.killed]
-        kill_late(move, sorted(slow), "did not reach the train function in time")
+        unranked = state.unranked.items()
+        slow = [w for w, k in unranked if k.status is not Status.READY and not k.killed]
+        kill_late(draft, sorted(slow), "did not reach the train function in time")
     # If there are enough nodes together with the standby nodes that are still starting, wait only
     # for their workers.
     if not _too_few(state, chosen, chosen.coming):
-        if late or state.quorum_by_s is not None:
-            _wait_for_workers(move)
-        staff(move, needed=True)
+        if late or state.min_nodes_deadline_s is not None:
+            _wait_for_workers(draft)
+        staff(draft, needed=True)
         return False
     never_began = state.plan is not None and not state.plan.first_world_size
     # If no node can join later and the job has never trained, the options ask for more ranks than
     # the user has started.
     if state.parallel is not None and never_began and not state.may_grow:
-        _wait_for_nodes(move, shortage, Outcome.MISCONFIGURED)
+        _wait_for_nodes(draft, shortage, Outcome.MISCONFIGURED)
     else:
-        _wait_for_nodes(move, shortage)
+        _wait_for_nodes(draft, shortage)
     return False
 
 
@@ -657,16 +665,18 @@ def _too_few(state: State, chosen: Membership, coming: Iterable[Standby] = ()) -
     return why_no_mesh(state, chosen, [slot for n in coming for slot in slots_of(state, n.node)])
 
 
-def _wait_for_workers(move: Move) -> None:
+def _wait_for_workers(draft: DecisionDraft) -> None:
     """Wait only for workers, because there are enough nodes again. So the time limit of the phase
     applies, and not that for nodes."""
-    move.set(quorum_by_s=None)
-    config, forming = move.state.config, move.state.phase is Phase.FORMING
+    draft.set(min_nodes_deadline_s=None)
+    config, forming = draft.state.config, draft.state.phase is Phase.FORMING
     bound_s = config.start_timeout_s if forming else config.rendezvous_timeout_s
-    move.enter(move.state.phase, bound_s)
+    draft.enter(draft.state.phase, bound_s)
 
 
-def _may_hold_more(move: Move, resume_point: ResumePoint | None, *, needs_checkpoint: bool) -> bool:
+def _may_hold_more(
+    draft: DecisionDraft, resume_point: ResumePoint | None, *, needs_checkpoint: bool
+) -> bool:
     """Return whether to wait for lost nodes, whose workers may have a newer step than the resume
     point.
 
@@ -676,16 +686,16 @@ def _may_hold_more(move: Move, resume_point: ResumePoint | None, *, needs_checkp
     Args:
         needs_checkpoint: the resume point is from a checkpoint, in memory or on disk.
     """
-    state = move.state
+    state = draft.state
     is_newest = resume_point is not None and not (
         state.commit_status_unknown
         and (needs_checkpoint or resume_point.kind is not ResumeKind.MEMORY)
     )
     if resume_point is not None and resume_point.step >= state.committed_step and is_newest:
         return False
-    leaving = any(k.status in INSIDE and not k.killed for k in state.extras.values())
+    leaving = any(k.status in INSIDE and not k.killed for k in state.unranked.values())
     # These workers are about to report which copies they have.
-    if leaving and not move.expired:
+    if leaving and not draft.expired:
         return True
     if not state.unreachable_nodes:
         return False
@@ -693,20 +703,24 @@ def _may_hold_more(move: Move, resume_point: ResumePoint | None, *, needs_checkp
         resume_point.kind is ResumeKind.DISK or (needs_checkpoint and resume_point.source_ranks)
     ):
         return _wait_until(
-            move, state.newer_copy_deadline_s, "unreachable nodes may have a newer step"
+            draft, state.newer_copy_deadline_s, "unreachable nodes may have a newer step"
         )
     if is_newest:
         return False
-    return _wait_until(move, state.away_until_s, "only unreachable nodes may have the state")
+    return _wait_until(
+        draft, state.unreachable_deadline_s, "only unreachable nodes may have the state"
+    )
 
 
-def _looks_at_disk(move: Move, chosen: Membership, resume_point: ResumePoint | None) -> bool:
+def _scans_checkpoints(
+    draft: DecisionDraft, chosen: Membership, resume_point: ResumePoint | None
+) -> bool:
     """Return whether the job must wait until a worker has found the newest checkpoint on disk. If
     no worker is looking for it yet, let one do so.
 
     Ranks that were lost with their nodes may have written a newer step than anybody has reported.
     """
-    state = move.state
+    state = draft.state
     newest = (
         resume_point is not None
         and resume_point.kind is ResumeKind.MEMORY
@@ -715,37 +729,37 @@ def _looks_at_disk(move: Move, chosen: Membership, resume_point: ResumePoint | N
     needed = state.checkpoint_scan_needed or (
         resume_point is None and not state.checkpoint_scan_done
     )
-    if not needed or not state.config.persists or newest or move.expired:
+    if not needed or not state.config.persists or newest or draft.expired:
         return False
     if (
         state.checkpoint_scan_worker is not None
-        and move.worker(state.checkpoint_scan_worker) is not None
+        and draft.worker(state.checkpoint_scan_worker) is not None
     ):
         return True
     ready = [chosen.substitutes[rank] for rank in sorted(chosen.substitutes)]
-    ready = ready or move.workers(chosen.filled)[:1]
+    ready = ready or draft.workers(chosen.filled)[:1]
     if not ready:
         return False
-    move.set(checkpoint_scan_worker=ready[0])
-    move.do(ev.Look(ready[0]))
-    move.why("looking for the newest checkpoint on disk")
+    draft.set(checkpoint_scan_worker=ready[0])
+    draft.do(ev.ScanCheckpoints(ready[0]))
+    draft.why("looking for the newest checkpoint on disk")
     return True
 
 
-def _waits_for_newer_step(move: Move) -> bool:
+def _waits_for_newer_step(draft: DecisionDraft) -> bool:
     """Return whether a job that was asked to stop waits for nodes that are cut off or have just
     returned.
 
     These nodes may have a newer step than all others, and it should be written to disk. The job
     waits for half of the grace period, and keeps the other half for writing.
     """
-    state = move.state
+    state = draft.state
     if state.drain_by_s is None or not state.config.persists:
         return False
-    returning = any(k.status in INSIDE and not k.killed for k in state.extras.values())
+    returning = any(k.status in INSIDE and not k.killed for k in state.unranked.values())
     if not returning and not state.unreachable_nodes:
         return False
-    newest, _ = _newest_held(move)
+    newest, _ = _newest_held(draft)
     step = max(newest.step if newest is not None else 0, state.persisted_step or 0)
     if (
         step >= state.committed_step
@@ -754,29 +768,29 @@ def _waits_for_newer_step(move: Move) -> bool:
     ):
         return False
     until_s = state.drain_by_s - state.config.grace_s / 2
-    return _wait_until(move, until_s, "unreachable nodes may have a newer step")
+    return _wait_until(draft, until_s, "unreachable nodes may have a newer step")
 
 
-def _wait_until(move: Move, until_s: float | None, why: str) -> bool:
+def _wait_until(draft: DecisionDraft, until_s: float | None, why: str) -> bool:
     """Wait for nodes that were cut off. Return False if the time for this is over."""
-    if until_s is None or move.now_s >= until_s:
+    if until_s is None or draft.now_s >= until_s:
         return False
-    if move.state.deadline_s != until_s:
-        move.set(deadline_s=until_s)
-        move.why(f"{why}: waiting")
+    if draft.state.deadline_s != until_s:
+        draft.set(deadline_s=until_s)
+        draft.why(f"{why}: waiting")
     return True
 
 
-def _may_train_elsewhere(move: Move) -> bool:
+def _may_train_elsewhere(draft: DecisionDraft) -> bool:
     """Return whether the last generation may still be training, on nodes that are cut off together.
 
     It cannot train if one of its ranks is known to have left it, because no step is complete
     without this rank. A generation on a single node has stopped by itself before its lease ended.
     """
-    if not _is_out_of_reach(move.state):
+    if not _is_out_of_reach(draft.state):
         return False
     why = "no rank of the last generation can be reached, and it may still train"
-    return _wait_until(move, move.state.orphans_until_s, why)
+    return _wait_until(draft, draft.state.orphans_until_s, why)
 
 
 def _is_out_of_reach(state: State) -> bool:
@@ -787,108 +801,108 @@ def _is_out_of_reach(state: State) -> bool:
     return not full(plan.world_size) & ~state.ranks_possibly_training
 
 
-def _publish(move: Move, plan: Plan, newcomers: Iterable[Worker]) -> None:
+def _publish(draft: DecisionDraft, plan: Plan, newcomers: Iterable[Worker]) -> None:
     """Publish the plan, and enter RESTORING.
 
     Args:
         newcomers: workers without a rank that get one in this plan.
     """
-    _hand_over(move, plan, newcomers)
+    _hand_over(draft, plan, newcomers)
     # A worker that was started for a slot, but has no rank now, becomes a spare. It can then
     # replace any rank on its node.
-    extras = move.state.extras.items()
-    with_slot = sorted(w for w, known in extras if known.slot is not None and not known.killed)
+    unranked = draft.state.unranked.items()
+    with_slot = sorted(w for w, known in unranked if known.slot is not None and not known.killed)
     idle = set(plan.idle)
     for worker in with_slot:
-        if move.state.extras[worker].slot in move.state.excluded:
-            move.kill([worker], "its slot is excluded")
-        elif (slot := move.state.extras[worker].slot) in idle:
+        if draft.state.unranked[worker].slot in draft.state.excluded:
+            draft.kill([worker], "its slot is excluded")
+        elif (slot := draft.state.unranked[worker].slot) in idle:
             idle.discard(slot)
         elif plan.ranks_on(worker.node):
-            move.change(worker, slot=None)
-    stores = {g: s for g, s in move.state.stores.items() if g > plan.generation}
-    move.set(stores=stores, stepped=False, faults=(), stacks=(), began_s=move.now_s)
-    move.set(ranks_possibly_training=0, orphans_until_s=None, quorum_by_s=None)
-    move.set(
+            draft.change(worker, slot=None)
+    stores = {g: s for g, s in draft.state.stores.items() if g > plan.generation}
+    draft.set(stores=stores, stepped=False, faults=(), stacks=(), began_s=draft.now_s)
+    draft.set(ranks_possibly_training=0, orphans_until_s=None, min_nodes_deadline_s=None)
+    draft.set(
         checkpoint_scan_needed=False,
         checkpoint_scan_done=False,
         checkpoint_scan_worker=None,
         commit_status_unknown=False,
     )
-    _continue_from(move, plan)
-    move.set(reached_step=move.state.committed_step)
+    _continue_from(draft, plan)
+    draft.set(reached_step=draft.state.committed_step)
     if plan.resume_point.kind is not ResumeKind.INITIAL:
-        move.know(plan.resume_point.step)
-    move.do(ev.PublishPlan(plan), ev.StartGeneration(plan), ev.OpenStore(plan.generation + 1))
-    move.enter(Phase.RESTORING)
+        draft.know(plan.resume_point.step)
+    draft.do(ev.PublishPlan(plan), ev.StartGeneration(plan), ev.OpenStore(plan.generation + 1))
+    draft.enter(Phase.RESTORING)
     mesh = f" ({show(plan)})" if plan.mesh is not None else ""
     ranks = f"{plan.world_size} ranks{mesh}"
-    move.why(f"generation {plan.generation}: {ranks} from step {plan.resume_point.step}")
+    draft.why(f"generation {plan.generation}: {ranks} from step {plan.resume_point.step}")
 
 
-def _continue_from(move: Move, plan: Plan) -> None:
+def _continue_from(draft: DecisionDraft, plan: Plan) -> None:
     """Drop all copies of steps after the resume point, because the job has given up these steps. A
     rank that used such a copy later would have different parameters."""
     step = plan.resume_point.step
-    kept = tuple(pair for pair in move.state.resume_steps if pair[1] < step)[-MAX_RESUME_STEPS:]
-    move.set(resume_steps=(*kept, (plan.generation, step)))
-    held = [(w, known) for w, known in move.state.extras.items() if known.state_copies]
+    kept = tuple(pair for pair in draft.state.resume_steps if pair[1] < step)[-MAX_RESUME_STEPS:]
+    draft.set(resume_steps=(*kept, (plan.generation, step)))
+    held = [(w, known) for w, known in draft.state.unranked.items() if known.state_copies]
     for worker, known in held:
-        move.change(worker, state_copies=move.usable(known.state_copies, known.generation))
+        draft.change(worker, state_copies=draft.usable(known.state_copies, known.generation))
 
 
-def _hand_over(move: Move, plan: Plan, newcomers: Iterable[Worker]) -> None:
+def _hand_over(draft: DecisionDraft, plan: Plan, newcomers: Iterable[Worker]) -> None:
     """Replace the last plan by this one. Processes that lose their rank become workers without a
     rank.
 
     Args:
         newcomers: workers without a rank that get one in this plan.
     """
-    last = move.state.plan
+    last = draft.state.plan
     assert last is not None
     changed = plan.changes_since(last)
     plan.share_index(last, changed)
     maybe_out = from_ranks((*changed, *range(plan.world_size, last.world_size)))
-    extras = move.own_extras()
-    for rank in iterate(maybe_out & move.state.roster.alive):
-        worker, known = last.members[rank].worker, move.state.member_state(rank)
+    unranked = draft.own_unranked()
+    for rank in iterate(maybe_out & draft.state.roster.alive):
+        worker, known = last.members[rank].worker, draft.state.member_state(rank)
         if known is not None and plan.rank_of(worker) is None:
             if known.status is Status.FINISHED:
                 # A worker that has finished can enter the next generation like one that is ready.
                 known = replace(known, status=Status.READY)
-            extras[worker] = known
+            unranked[worker] = known
     for worker in newcomers:
         # A worker whose node was lost may get back the rank that it had before.
-        del extras[worker]
-    move.set(plan=plan, roster=Roster(entered=full(plan.world_size)))
+        del unranked[worker]
+    draft.set(plan=plan, roster=Roster(entered=full(plan.world_size)))
 
 
-def _advance_restoring(move: Move) -> None:
+def _advance_restoring(draft: DecisionDraft) -> None:
     """Enter RUNNING when every rank has restored its state."""
-    roster = move.state.roster
+    roster = draft.state.roster
     if not roster.entered | roster.joined:
-        move.enter(Phase.RUNNING)
-        move.set(num_spare_deaths=0)
-        staff(move)
-        move.why("every rank is restored")
+        draft.enter(Phase.RUNNING)
+        draft.set(num_spare_deaths=0)
+        staff(draft)
+        draft.why("every rank is restored")
 
 
-def _advance_running(move: Move) -> None:
+def _advance_running(draft: DecisionDraft) -> None:
     """End the generation if the training is over, or if other slots should be used."""
-    assert move.state.plan is not None
-    if _has_finished(move.state):
-        end(move, Outcome.DONE, "every rank has finished")
+    assert draft.state.plan is not None
+    if _has_finished(draft.state):
+        end(draft, Outcome.DONE, "every rank has finished")
         return
     # An excluded slot keeps its rank if it has the only copy of the state. After a committed step,
     # the other ranks have a copy too, so the slot can be left out.
-    if move.state.stepped and any(map(move.state.plan.has_slot, move.state.excluded)):
-        abort(move, "other ranks now have the state that only an excluded slot had")
+    if draft.state.stepped and any(map(draft.state.plan.has_slot, draft.state.excluded)):
+        abort(draft, "other ranks now have the state that only an excluded slot had")
         return
-    due_s = growth_due_s(move.state)
-    if due_s is not None and move.now_s >= due_s:
-        abort(move, "adding standby nodes")
-    elif due_s != move.state.deadline_s:
-        move.set(deadline_s=due_s)
+    due_s = scale_up_due_s(draft.state)
+    if due_s is not None and draft.now_s >= due_s:
+        abort(draft, "adding standby nodes")
+    elif due_s != draft.state.deadline_s:
+        draft.set(deadline_s=due_s)
 
 
 # ---------------------------------------------------------------- the end
@@ -899,40 +913,45 @@ def _has_finished(state: State) -> bool:
     return state.plan is not None and count_ranks(state.roster.finished) == state.plan.world_size
 
 
-def end(move: Move, outcome: Outcome, reason: str, *, given_up: bool = False) -> None:
+def end(draft: DecisionDraft, outcome: Outcome, reason: str, *, given_up: bool = False) -> None:
     """End the job with this outcome. If memory has a newer step than the disk, it is written to
     disk first.
 
     Args:
         given_up: do not write to disk, because this has already failed.
     """
-    move.set(outcome=outcome, outcome_reason=reason)
-    newest, source_ranks = _newest_held(move)
-    given_up = given_up or move.drain_is_over
-    on_disk = move.state.persisted_step or 0
-    if newest is not None and newest.step > on_disk and move.state.config.persists and not given_up:
-        move.set(persisting=source_ranks[0])
+    draft.set(outcome=outcome, outcome_reason=reason)
+    newest, source_ranks = _newest_held(draft)
+    given_up = given_up or draft.drain_is_over
+    on_disk = draft.state.persisted_step or 0
+    if (
+        newest is not None
+        and newest.step > on_disk
+        and draft.state.config.persists
+        and not given_up
+    ):
+        draft.set(persisting=source_ranks[0])
         for writer in dict.fromkeys(source_ranks):
             shards = tuple(shard for shard, its in enumerate(source_ranks) if its == writer)
-            move.do(ev.Persist(writer, newest.step, newest.sharding_id, shards))
+            draft.do(ev.Persist(writer, newest.step, newest.sharding_id, shards))
         is_done = outcome is Outcome.DONE
-        timeout_s = LAST_STEP_TIMEOUT_S if is_done else move.state.config.grace_s
-        move.enter(Phase.COLLECTING, timeout_s)
-        move.why(f"{reason}; writing step {newest.step} to disk")
+        timeout_s = LAST_STEP_TIMEOUT_S if is_done else draft.state.config.grace_s
+        draft.enter(Phase.COLLECTING, timeout_s)
+        draft.why(f"{reason}; writing step {newest.step} to disk")
         return
-    close(move, outcome, reason)
+    close(draft, outcome, reason)
 
 
-def _newest_held(move: Move) -> tuple[Whole | None, list[Worker]]:
+def _newest_held(draft: DecisionDraft) -> tuple[Whole | None, list[Worker]]:
     """Return the newest complete step that waiting workers have, and for each shard the first
     worker that has it."""
-    members = move.state.plan.members if move.state.plan is not None else ()
+    members = draft.state.plan.members if draft.state.plan is not None else ()
     outside = [
         (worker, known.state_copies)
-        for worker, known in sorted(move.state.extras.items())
+        for worker, known in sorted(draft.state.unranked.items())
         if not known.killed and known.status in (Status.READY, Status.FINISHED)
     ]
-    held = move.held()
+    held = draft.held()
     held += [(bit(len(members) + i), state_copies) for i, (_, state_copies) in enumerate(outside)]
     newest = newest_whole(held, may_replay=False)
     if newest is None:
@@ -940,54 +959,54 @@ def _newest_held(move: Move) -> tuple[Whole | None, list[Worker]]:
     inside = full(len(members))
     found = []
     for _, ranks in sorted(newest.source_ranks.items()):
-        workers = move.workers(ranks & inside)[:1]
+        workers = draft.workers(ranks & inside)[:1]
         workers += [outside[place][0] for place in iterate(ranks >> len(members))]
         found.append(min(workers))
     return newest, found
 
 
-def close(move: Move, outcome: Outcome, reason: str) -> None:
+def close(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:
     """Tell all workers that the job has ended. The agents end when all processes are gone."""
-    move.set(outcome=outcome, outcome_reason=reason)
-    waiting = 0 if move.drain_is_over else move.state.roster.waiting
-    listening = move.workers(waiting & ~move.state.roster.killed)
+    draft.set(outcome=outcome, outcome_reason=reason)
+    waiting = 0 if draft.drain_is_over else draft.state.roster.waiting
+    listening = draft.workers(waiting & ~draft.state.roster.killed)
     listen = set(listening)
-    move.kill([w for w in move.living() if w not in listen], "the job has ended")
+    draft.kill([w for w in draft.living() if w not in listen], "the job has ended")
     if outcome is Outcome.DONE:
         if listening:
-            move.do(ev.Close(tuple(listening)))
-        move.enter(Phase.CLOSED)
+            draft.do(ev.Close(tuple(listening)))
+        draft.enter(Phase.CLOSED)
     else:
         if listening:
-            move.do(ev.Stop(tuple(listening), outcome, reason))
-        config = move.state.config
-        move.enter(Phase.CLOSED, config.grace_s if listening else config.kill_timeout_s)
-    move.why(reason)
+            draft.do(ev.Stop(tuple(listening), outcome, reason))
+        config = draft.state.config
+        draft.enter(Phase.CLOSED, config.grace_s if listening else config.kill_timeout_s)
+    draft.why(reason)
 
 
-def _advance_closed(move: Move) -> None:
+def _advance_closed(draft: DecisionDraft) -> None:
     """Finish the job when all processes have ended, and kill those that do not end in time."""
-    if move.anyone and not move.anyone_living and move.state.deadline_s is None:
+    if draft.anyone and not draft.anyone_living and draft.state.deadline_s is None:
         # All scripts have ended. The processes that are left were killed, and must end in this
         # time.
-        move.enter(Phase.CLOSED, move.state.config.kill_timeout_s)
-    if move.anyone and move.expired:
-        if move.anyone_living:
-            move.kill(move.living(), "the grace period is over")
-            move.enter(Phase.CLOSED, move.state.config.kill_timeout_s)
+        draft.enter(Phase.CLOSED, draft.state.config.kill_timeout_s)
+    if draft.anyone and draft.expired:
+        if draft.anyone_living:
+            draft.kill(draft.living(), "the grace period is over")
+            draft.enter(Phase.CLOSED, draft.state.config.kill_timeout_s)
         else:
-            move.drop_all()
-            move.why("some processes do not end after SIGKILL")
+            draft.drop_all()
+            draft.why("some processes do not end after SIGKILL")
     # Nodes that are cut off may still train. Announce the end only when they must have stopped,
     # because their work would be lost otherwise.
-    if not move.anyone and not _may_train_elsewhere(move):
-        assert move.state.outcome is not None
-        move.set(finished=True, deadline_s=None)
-        cause = None if move.state.outcome is Outcome.DONE else move.state.root_cause
-        move.do(ev.Finish(move.state.outcome, cause, move.state.outcome_reason))
+    if not draft.anyone and not _may_train_elsewhere(draft):
+        assert draft.state.outcome is not None
+        draft.set(finished=True, deadline_s=None)
+        cause = None if draft.state.outcome is Outcome.DONE else draft.state.root_cause
+        draft.do(ev.Finish(draft.state.outcome, cause, draft.state.outcome_reason))
 
 
-_ADVANCE: dict[Phase, Callable[[Move], None]] = {
+_ADVANCE: dict[Phase, Callable[[DecisionDraft], None]] = {
     Phase.FORMING: _advance_forming,
     Phase.RUNNING: _advance_running,
     Phase.STOPPING: _advance_stopping,

@@ -113,8 +113,8 @@ def _run(what: str, timeout_s: float) -> list[Check]:
     lines = [line for line in out.splitlines() if line.strip()]
     reading = (lines[0] if lines else f"exit code {code}")[:MAX_TEXT]
     verdict = _BY_CODE.get(code, Verdict.UNKNOWN) if is_script(what) else Verdict.UNKNOWN
-    said = (lines[1:] or err.strip().splitlines()[-1:]) if code else []
-    why = (said[-1] if said else f"exit code {code}")[:MAX_TEXT] if code else ""
+    output = (lines[1:] or err.strip().splitlines()[-1:]) if code else []
+    why = (output[-1] if output else f"exit code {code}")[:MAX_TEXT] if code else ""
     return [Check(name, reading, verdict, why)]
 
 

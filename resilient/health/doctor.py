@@ -71,7 +71,7 @@ def check_node(checkpoint_dir: str = "", own_checks: Sequence[str] = ()) -> list
 def _doctor(arguments: argparse.Namespace) -> int:
     checks = check_node(arguments.checkpoint_dir, arguments.health_check)
     if arguments.json:
-        told = [
+        as_json = [
             {
                 "name": check.name,
                 "reading": check.reading,
@@ -81,7 +81,7 @@ def _doctor(arguments: argparse.Namespace) -> int:
             }
             for check in checks
         ]
-        print(json.dumps(told, indent=1))
+        print(json.dumps(as_json, indent=1))
     else:
         _print(checks)
     return 0 if is_fit(checks) else 1

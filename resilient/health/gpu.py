@@ -147,10 +147,10 @@ class Gpus:
         while True:
             left_s = min(deadline_s, self._hangs_at_s) - time.monotonic()
             line = self._lines.get(timeout=max(0.0, left_s))
-            said = "" if line is None else line.strip()
-            if said == nvml_probe.STARTED:
+            output = "" if line is None else line.strip()
+            if output == nvml_probe.STARTED:
                 self._hangs_at_s = time.monotonic() + SETUP_S
-            elif said == nvml_probe.READY:
+            elif output == nvml_probe.READY:
                 self._is_ready, self._hangs_at_s = True, time.monotonic() + HANG_S
             else:
                 return line

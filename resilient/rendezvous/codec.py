@@ -90,7 +90,7 @@ class _Ordered(msgspec.Struct, frozen=True, tag="ordered"):
     effects: tuple[dict[str, Any], ...]
     plans: tuple[_PlanRecord, ...]
     incarnations: dict[str, int]
-    decorated: bool
+    managed: bool
 
 
 class _Closed(msgspec.Struct, frozen=True, tag="closed"):
@@ -146,7 +146,7 @@ def encode(record: Record) -> bytes:
                     effects,
                     tuple(map(_encode_plan, plans)),
                     dict(record.incarnations),
-                    record.decorated,
+                    record.managed,
                 )
             )
         case ch.Closed():
@@ -166,7 +166,7 @@ def decode(data: bytes) -> Record:
                 plans = _decode_plans(value.plans)
                 effects = tuple(_decode_effect(effect, plans) for effect in value.effects)
                 return ch.Ordered(
-                    value.term, value.number, effects, value.incarnations, value.decorated
+                    value.term, value.number, effects, value.incarnations, value.managed
                 )
             case _Closed(reason, outcome, cause, signum):
                 return ch.Closed(reason, outcome, cause, signum)
@@ -362,7 +362,7 @@ def _decode_effect(value: Mapping[str, Any], plans: Sequence[Plan]) -> ev.Effect
 _NOT_ARCHIVED = (
     "plan",
     "roster",
-    "extras",
+    "unranked",
     "stores",
     "faults",
     "stacks",
@@ -384,35 +384,35 @@ def _is_keyed_by_slots(hint: Any) -> bool:
 
 
 def _encode_archive(state: State) -> dict[str, Any]:
-    assert state.roster == Roster() and not state.extras, (
+    assert state.roster == Roster() and not state.unranked, (
         "only the result of failover.archive can be encoded"
     )
-    told: dict[str, Any] = {}
+    as_json: dict[str, Any] = {}
     for name, hint in _hints().items():
         value = getattr(state, name)
         if _is_keyed_by_slots(hint):
             value = sorted(value.items())
         elif isinstance(value, frozenset):
             value = sorted(value)
-        told[name] = msgspec.to_builtins(value)
-    return told
+        as_json[name] = msgspec.to_builtins(value)
+    return as_json
 
 
-def _decode_archive(told: Mapping[str, Any]) -> State:
+def _decode_archive(as_json: Mapping[str, Any]) -> State:
     """Return the state. Unknown fields are ignored, and missing fields get their defaults.
 
     All nodes of a job use the same release, but the data in the store may be older.
     """
     known: dict[str, Any] = {}
     for name, hint in _hints().items():
-        if name not in told:
+        if name not in as_json:
             continue
         if _is_keyed_by_slots(hint):
             key, value = get_args(hint)
-            pairs: Iterable[Any] = msgspec.convert(told[name], list[tuple[key, value]])  # type: ignore[valid-type]
+            pairs: Iterable[Any] = msgspec.convert(as_json[name], list[tuple[key, value]])  # type: ignore[valid-type]
             known[name] = dict(pairs)
         else:
-            known[name] = msgspec.convert(told[name], _concrete(hint))
+            known[name] = msgspec.convert(as_json[name], _concrete(hint))
     return State(**known)
 
 

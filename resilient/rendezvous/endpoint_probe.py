@@ -43,20 +43,20 @@ async def read_greeting(reader: asyncio.StreamReader) -> None:
         HungUp: the server has sent nothing.
         EOFError: the connection has ended within the greeting.
     """
-    said = b""
+    received = b""
     try:
-        while len(said) < len(GREETING):
-            more = await reader.read(len(GREETING) - len(said))
+        while len(received) < len(GREETING):
+            more = await reader.read(len(GREETING) - len(received))
             if not more:
                 break
-            said += more
-            if not GREETING.startswith(said):
-                raise WrongService(f"{_NOT_A_RENDEZVOUS}: it answers {said!r}")
+            received += more
+            if not GREETING.startswith(received):
+                raise WrongService(f"{_NOT_A_RENDEZVOUS}: it answers {received!r}")
     except ConnectionError:
         pass
-    if not said:
+    if not received:
         raise HungUp
-    if len(said) < len(GREETING):
+    if len(received) < len(GREETING):
         raise EOFError
 
 

@@ -223,7 +223,7 @@ class EtcdRendezvous:
         presence = self._presence(lease)
         deadline_s = None if timeout_s is None else deadline(timeout_s)
         attempt: asyncio.Future[tuple[int | None, int]] | None = None
-        is_unsure = False  # an attempt without an answer may have been successful
+        is_outcome_unknown = False  # an attempt without an answer may have been successful
         try:
             while True:
                 attempt_s = DEFAULT_TIMEOUT_S if deadline_s is None else left_s(deadline_s)
@@ -234,12 +234,12 @@ class EtcdRendezvous:
                 try:
                     term, revision = await asyncio.shield(attempt)
                 except RendezvousTimeout as error:
-                    is_unsure |= isinstance(error, etcd.OutcomeUnknown)
+                    is_outcome_unknown |= isinstance(error, etcd.OutcomeUnknown)
                     if self._is_over or (deadline_s is not None and left_s(deadline_s) <= 0.001):
                         raise
                     await self._wait_lost(presence, RETRY_S)
                 else:
-                    attempt, is_unsure = None, False
+                    attempt, is_outcome_unknown = None, False
                     if term is not None:
                         self._term = term
                         return term
@@ -248,26 +248,31 @@ class EtcdRendezvous:
                     raise lost(lease)
         except BaseException:
             if attempt is not None:
-                self._run_in_background(self._give_up_leadership(lease, attempt, is_unsure))
+                self._run_in_background(
+                    self._give_up_leadership(lease, attempt, is_outcome_unknown)
+                )
             raise
 
     async def _give_up_leadership(
-        self, lease: Lease, attempt: asyncio.Future[tuple[int | None, int]], is_unsure: bool
+        self,
+        lease: Lease,
+        attempt: asyncio.Future[tuple[int | None, int]],
+        is_outcome_unknown: bool,
     ) -> None:
         """Give up the leadership if a cancelled campaign has won it.
 
         Args:
             attempt: the last attempt, which may still be running.
-            is_unsure: an earlier attempt without an answer may have been successful.
+            is_outcome_unknown: an earlier attempt without an answer may have been successful.
         """
         try:
             term, _ = await attempt
-            is_unsure = term is not None
+            is_outcome_unknown = term is not None
         except etcd.OutcomeUnknown:
-            is_unsure = True
+            is_outcome_unknown = True
         except RendezvousTimeout:
             pass
-        while is_unsure and not self._is_over:
+        while is_outcome_unknown and not self._is_over:
             try:
                 return await self._run(
                     self._transactions.resign_other, lease, self._term, deadline(DEFAULT_TIMEOUT_S)

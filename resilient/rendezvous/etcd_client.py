@@ -842,5 +842,5 @@ def _short_text(error: grpc.RpcError) -> str:
 
 
 def _no_answer(problems: dict[str, str], addresses: Sequence[str], took_s: float) -> str:
-    told = [f"{address} ({problems.get(address, 'not tried')})" for address in addresses]
-    return f"no answer from etcd at {', '.join(told)}, tried for {took_s:.1f} s"
+    texts = [f"{address} ({problems.get(address, 'not tried')})" for address in addresses]
+    return f"no answer from etcd at {', '.join(texts)}, tried for {took_s:.1f} s"

@@ -138,11 +138,11 @@ class EtcdJob:
         None: another node has changed something at the same time, so the caller must try again.
         """
         keys = self._keys
-        look: list[etcd.Op] = [etcd.Get(keys.job), etcd.Get(keys.closed)]
+        reads: list[etcd.Op] = [etcd.Get(keys.job), etcd.Get(keys.closed)]
         read = self._client.txn(
             [etcd.range_is_empty(keys.nodes, keys.nodes_end)],
-            look,
-            look,
+            reads,
+            reads,
             timeout_s=left_s(deadline_s),
         )
         there, closed = map(first, read.responses)
@@ -243,8 +243,8 @@ class EtcdJob:
         keys, client, job = self._keys, self._client, self._job
         if job is None:
             return
-        looks: list[etcd.Op] = [etcd.Get(keys.job), etcd.Get(keys.closed)]
-        read = client.txn([etcd.absent(keys.plan)], looks, looks, timeout_s=left_s(deadline_s))
+        reads: list[etcd.Op] = [etcd.Get(keys.job), etcd.Get(keys.closed)]
+        read = client.txn([etcd.absent(keys.plan)], reads, reads, timeout_s=left_s(deadline_s))
         there, closed = map(first, read.responses)
         if there is None or there.value != job.value:
             return

@@ -184,8 +184,8 @@ class Transactions:
         """
         keys, key, client = self._keys, self._keys.node(node), self._client
         while True:
-            looks: list[etcd.Op] = [etcd.Get(key), etcd.Get(keys.gone(node))]
-            read = client.txn([], looks, timeout_s=left_s(deadline_s))
+            reads: list[etcd.Op] = [etcd.Get(key), etcd.Get(keys.gone(node))]
+            read = client.txn([], reads, timeout_s=left_s(deadline_s))
             found, marker = map(first, read.responses)
             before = _gone_value(marker)
             if found is None or found.create_revision != incarnation:
@@ -236,8 +236,8 @@ class Transactions:
         """Return the error for the first condition that is not true, or None if all of them are
         true now."""
         keys = self._keys
-        looks = [keys.job, keys.closed, keys.node(lease.node), keys.leader]
-        read = self._client.txn([], [etcd.Get(key) for key in looks], timeout_s=left_s(deadline_s))
+        reads = [keys.job, keys.closed, keys.node(lease.node), keys.leader]
+        read = self._client.txn([], [etcd.Get(key) for key in reads], timeout_s=left_s(deadline_s))
         job, closed, own, leader = map(first, read.responses)
         if job is None or job.value != self._job.joined.value:
             return self._job.gone()

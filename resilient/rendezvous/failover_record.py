@@ -16,7 +16,7 @@ import msgspec
 
 from resilient import wire
 from resilient.core import events as ev
-from resilient.core.failover import Told
+from resilient.core.failover import FailoverInputs
 from resilient.core.log import Published
 from resilient.core.model import Outcome
 from resilient.rendezvous import codec
@@ -31,35 +31,35 @@ class _Line(msgspec.Struct, frozen=True):
     inventories: tuple[dict[str, Any], ...]
     backlog: tuple[dict[str, Any], ...]
     newest_worker: int
-    decorated: bool
+    managed: bool
     ended: tuple[Outcome, str] | None
     dead: tuple[tuple[str, int], ...] = ()
 
 
-def to_json(told: Told, term: int) -> dict[str, Any]:
+def to_json(inputs: FailoverInputs, term: int) -> dict[str, Any]:
     """Return the line as JSON values, with a "type" like that of an event.
 
     The plan is in it twice: in the encoded record, and readable, for tools that cannot decode
     records.
     """
     published = None
-    if told.published is not None:
-        published = base64.b64encode(codec.encode(told.published)).decode()
+    if inputs.published is not None:
+        published = base64.b64encode(codec.encode(inputs.published)).decode()
     line = _Line(
         term,
         published,
-        tuple(map(wire.event_to_json, told.inventories)),
-        tuple(map(wire.event_to_json, told.backlog)),
-        told.newest_worker,
-        told.decorated,
-        told.ended,
-        told.dead,
+        tuple(map(wire.event_to_json, inputs.inventories)),
+        tuple(map(wire.event_to_json, inputs.backlog)),
+        inputs.newest_worker,
+        inputs.managed,
+        inputs.ended,
+        inputs.dead,
     )
-    plan = None if told.published is None else msgspec.to_builtins(told.published.plan)
+    plan = None if inputs.published is None else msgspec.to_builtins(inputs.published.plan)
     return {"type": TYPE, "plan": plan, **msgspec.to_builtins(line)}
 
 
-def from_json(value: Mapping[str, Any]) -> Told:
+def from_json(value: Mapping[str, Any]) -> FailoverInputs:
     """Return what `to_json` was given. Raise WireError if the line is invalid."""
     try:
         line = msgspec.convert(dict(value), _Line)
@@ -75,6 +75,6 @@ def from_json(value: Mapping[str, Any]) -> Told:
     if len(joined) < len(inventories):
         raise WireError(f"bad {TYPE}: not an inventory")
     backlog = tuple(map(wire.event_from_json, line.backlog))
-    return Told(
-        published, joined, backlog, line.newest_worker, line.decorated, line.ended, line.dead
+    return FailoverInputs(
+        published, joined, backlog, line.newest_worker, line.managed, line.ended, line.dead
     )

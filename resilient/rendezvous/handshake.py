@@ -101,7 +101,7 @@ class ConnectionLimiter:
 
     def __init__(self, say: Callable[[str], None]) -> None:
         self._say = say
-        self._has_said = False
+        self._has_logged = False
         self._refused: set[str] = set()  # the hosts that were refused
         self._num_waiting = 0
         # By host, with the oldest connection first.
@@ -142,8 +142,8 @@ class ConnectionLimiter:
             oldest = next(iter(self._waiting[most]))
             self._remove(most, oldest)
             oldest.transport.abort()
-            if not self._has_said:
-                self._has_said = True
+            if not self._has_logged:
+                self._has_logged = True
                 port = writer.get_extra_info("sockname")[1]
                 self._say(
                     f"port {port} gets many connections that do not belong to this "

@@ -262,7 +262,7 @@ class Leads(TcpMessage, frozen=True):
     term: int
 
 
-class Said(TcpMessage, frozen=True):
+class ReportMessage(TcpMessage, frozen=True):
     """`Reported` as a message. `reports` has a single report."""
 
     node: str
@@ -276,7 +276,7 @@ class Wrote(TcpMessage, frozen=True):
     record: bytes
 
 
-ChangeMessage = Union[Arrived, Gone, Leads, Said, Wrote]
+ChangeMessage = Union[Arrived, Gone, Leads, ReportMessage, Wrote]
 
 
 class Present(TcpMessage, frozen=True):
@@ -404,31 +404,33 @@ async def within(bound_s: float, work: Coroutine[Any, Any, _Result]) -> _Result:
 
 def encode_change(change: Change) -> msgspec.Raw:
     """Encode a change of the stream. This happens only once for all clients."""
-    told: ChangeMessage
+    change_message: ChangeMessage
     match change:
         case NodeArrived(node, incarnation, num_slots, address, role):
-            told = Arrived(node, incarnation, num_slots, address, role)
+            change_message = Arrived(node, incarnation, num_slots, address, role)
         case NodeGone(node, incarnation, certain):
-            told = Gone(node, incarnation, certain)
+            change_message = Gone(node, incarnation, certain)
         case LeaderChanged(leader, term):
-            told = Leads(leader, term)
+            change_message = Leads(leader, term)
         case Reported(node, incarnation, number, event):
-            told = Said(node, incarnation, codec.encode_reports([(number, event)]))
+            change_message = ReportMessage(
+                node, incarnation, codec.encode_reports([(number, event)])
+            )
         case Published() | Ordered() | Closed():
-            told = Wrote(codec.encode(change))
-    return msgspec.Raw(_encoder.encode(told))
+            change_message = Wrote(codec.encode(change))
+    return msgspec.Raw(_encoder.encode(change_message))
 
 
-def to_change(told: ChangeMessage) -> Change:
+def to_change(change_message: ChangeMessage) -> Change:
     """Return the change that the message stands for. Raise WireError if it is invalid."""
-    match told:
+    match change_message:
         case Arrived(node, incarnation, num_slots, address, role):
             return NodeArrived(node, incarnation, num_slots, address, role)
         case Gone(node, incarnation, certain):
             return NodeGone(node, incarnation, certain)
         case Leads(leader, term):
             return LeaderChanged(leader, term)
-        case Said(node, incarnation, reports):
+        case ReportMessage(node, incarnation, reports):
             number, event = decode_report(reports)
             return Reported(node, incarnation, number, event)
         case Wrote(record):

@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from resilient.core.model import Fault
-from resilient.report.summary import Growth, Phases, Recovery, Summary
+from resilient.report.summary import Phases, Recovery, ScaleUp, Summary
 from resilient.report.text import fault_text
 
 
@@ -38,7 +38,9 @@ def summary_to_json(summary: Summary) -> dict[str, Any]:
         ],
         "recoveries": [_recovery_to_json(stop, summary.began_s) for stop in summary.recoveries],
         "health": list(summary.health),
-        "growths": [_growth_to_json(growth, summary.began_s) for growth in summary.growths],
+        "scale_ups": [
+            _scale_up_to_json(scale_up, summary.began_s) for scale_up in summary.scale_ups
+        ],
     }
 
 
@@ -57,15 +59,15 @@ def _recovery_to_json(recovery: Recovery, start_s: float) -> dict[str, Any]:
     }
 
 
-def _growth_to_json(growth: Growth, start_s: float) -> dict[str, Any]:
+def _scale_up_to_json(scale_up: ScaleUp, start_s: float) -> dict[str, Any]:
     return {
-        "step": growth.step,
-        "generation": growth.generation,
-        "old_world_size": growth.old_world_size,
-        "world_size": growth.world_size,
-        "began_s": growth.began_s - start_s,
-        "total_s": growth.total_s,
-        "phases_s": _phases_to_json(growth.phases),
+        "step": scale_up.step,
+        "generation": scale_up.generation,
+        "old_world_size": scale_up.old_world_size,
+        "world_size": scale_up.world_size,
+        "began_s": scale_up.began_s - start_s,
+        "total_s": scale_up.total_s,
+        "phases_s": _phases_to_json(scale_up.phases),
     }
 
 

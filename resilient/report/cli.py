@@ -143,14 +143,14 @@ def _ask(path: str) -> dict[str, Any] | None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
             client.settimeout(STATUS_TIMEOUT_S)
             client.connect(f"/proc/self/fd/{directory}/{os.path.basename(path)}")
-            said = b""
-            while len(said) < MAX_STATUS_BYTES:
+            received = b""
+            while len(received) < MAX_STATUS_BYTES:
                 client.settimeout(max(deadline_s - time.monotonic(), 0))  # 0: it does not wait
                 chunk = client.recv(65536)
                 if not chunk:
                     break
-                said += chunk
-        now = json.loads(said)
+                received += chunk
+        now = json.loads(received)
         return {
             **now,
             "phase": str(now.get("phase", "?")).replace("forming", "starting"),

@@ -19,7 +19,7 @@ from resilient.report.metrics import DIRECTORY, Curve, parse_logged
 from resilient.report.summary import Summarizer, Summary
 
 MAX_SHOWN = 100
-"""The newest generations, recoveries and growths that the page shows."""
+"""The newest generations, recoveries and scale-ups that the page shows."""
 _NO_DATA = '<script type="application/json" id="data">null</script>'
 
 
@@ -63,7 +63,7 @@ def page_data(summary: Summary, curve: Curve) -> dict[str, Any]:
         summary,
         generations=summary.generations[-MAX_SHOWN:],
         recoveries=summary.recoveries[-MAX_SHOWN:],
-        growths=summary.growths[-MAX_SHOWN:],
+        scale_ups=summary.scale_ups[-MAX_SHOWN:],
         meshes=summary.meshes[-1:],
     )
     return {

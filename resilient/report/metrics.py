@@ -112,9 +112,11 @@ def _lines(logdir: str) -> Iterator[tuple[int, int, dict[str, float]]]:
 def parse_logged(line: bytes) -> tuple[int, int, dict[str, float]] | None:
     """Return the step, the generation and the values of a line; None if a kill has torn it."""
     try:
-        told = json.loads(line)
-        values = {str(k): float(value) for k, value in told["values"].items() if value is not None}
-        return int(told["step"]), int(told["generation"]), values
+        as_json = json.loads(line)
+        values = {
+            str(k): float(value) for k, value in as_json["values"].items() if value is not None
+        }
+        return int(as_json["step"]), int(as_json["generation"]), values
     except UNREADABLE:
         return None
 

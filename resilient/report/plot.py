@@ -58,13 +58,15 @@ def plot(
 def _marks(summary: Summary) -> list[tuple[int, str, str]]:
     """Return (step, text, colour) of each fault and of each change of the world size."""
     faults = [(r.step, fault_text(r.causes[0]).split(" at ")[0], "C3") for r in summary.recoveries]
-    grown = [(g.step, f"{g.old_world_size} to {g.world_size} ranks", "C2") for g in summary.growths]
+    grown = [
+        (g.step, f"{g.old_world_size} to {g.world_size} ranks", "C2") for g in summary.scale_ups
+    ]
     return sorted(faults + grown)
 
 
 def _name_meshes(axes: Any, summary: Summary, last_step: int) -> None:
     """Write the name of each mesh above its steps."""
-    stops: list[Any] = [*summary.recoveries, *summary.growths]
+    stops: list[Any] = [*summary.recoveries, *summary.scale_ups]
     ends = {stop.generation: stop.step for stop in stops}
     begun = 0
     for mesh, run in itertools.groupby(summary.meshes, key=lambda use: use.text):

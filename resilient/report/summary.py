@@ -13,11 +13,11 @@ the phases of a recovery, so their sum is its duration:
 
 If another fault ends an attempt, *fence* lasts until the COLLECTING of the last attempt.
 
-A *growth* is a change of the ranks without a fault: the ranks leave their generation because other
-nodes have joined, or because a health check has excluded a slot. It has the same phases, except
-*detect*. If a fault occurs before the first step, it counts as a recovery.
+A *scale-up* is a change of the ranks without a fault: the ranks leave their generation because
+other nodes have joined, or because a health check has excluded a slot. It has the same phases,
+except *detect*. If a fault occurs before the first step, it counts as a recovery.
 
-The *time lost* to a recovery or a growth is the sum of its phases. If training continues from an
+The *time lost* to a recovery or a scale-up is the sum of its phases. If training continues from an
 older step, the usual time of the repeated steps is added. The interrupted part of a step is not
 counted if the beginning of the fault is unknown.
 
@@ -107,7 +107,7 @@ class Recovery:
 
 
 @dataclass(frozen=True)
-class Growth:
+class ScaleUp:
     """The time from a change of the ranks without a fault to the next committed step.
 
     Attributes:
@@ -173,7 +173,7 @@ class Summary:
             unmodified script, the optimizer steps of its last attempt, which are known at its end.
         startup_s: time from the start of the agent to the first call of the train function.
         training_s: time from this call to the end of training, or until now.
-        lost_s: the part of training_s that recoveries and growths have taken.
+        lost_s: the part of training_s that recoveries and scale-ups have taken.
         usual_step_s: duration of a usual step. None: the agent has not measured it yet.
         began_s: the start of the agent, on its monotonic clock.
         elapsed_s: time from the start of the agent to the end of training, or to the newest record.
@@ -186,7 +186,7 @@ class Summary:
     root_cause: Fault | None = None
     collateral: tuple[Fault, ...] = ()
     recoveries: tuple[Recovery, ...] = ()
-    growths: tuple[Growth, ...] = ()
+    scale_ups: tuple[ScaleUp, ...] = ()
     num_steps: int = 0
     num_generations: int = 0
     world_size: int = 0
@@ -206,13 +206,13 @@ class Summary:
 
     @property
     def lost_by_phase(self) -> dict[str, float]:
-        """Divide `lost_s` among the phases of the recoveries and growths that have ended.
+        """Divide `lost_s` among the phases of the recoveries and scale-ups that have ended.
 
         "other" is the time that the journal does not divide into phases, such as the restart of an
-        unmodified script. "not ended" belongs to a recovery or growth without an end.
+        unmodified script. "not ended" belongs to a recovery or scale-up without an end.
         """
         lost = {**{name: 0.0 for name, _ in Phases().items()}, "other": 0.0}
-        stops: tuple[Recovery | Growth, ...] = (*self.recoveries, *self.growths)
+        stops: tuple[Recovery | ScaleUp, ...] = (*self.recoveries, *self.scale_ups)
         for stop in stops:
             if stop.total_s is not None:
                 known = [(name, span_s) for name, span_s in stop.phases.items() if span_s]
@@ -254,7 +254,7 @@ class _RecoveryFaults:
 
 @dataclass
 class _Open:
-    """A recovery or growth that has not ended. The times are None until the phase is reached."""
+    """A recovery or scale-up that has not ended. The times are None until the phase is reached."""
 
     first_seen_s: float
     step: int
@@ -280,7 +280,7 @@ class Summarizer:
         self.phase = ""
         self.ranks: dict[Worker, int] = {}
         self.killed: set[Worker] = set()
-        self.decorated = False
+        self.managed = False
         self.generation = -1
         self.world_size = 0
         self.generations: dict[int, Generation] = {}
@@ -290,7 +290,7 @@ class Summarizer:
         self.ended_s: float | None = None
         self.open: _Open | None = None
         self.recoveries: list[Recovery] = []
-        self.growths: list[Growth] = []
+        self.scale_ups: list[ScaleUp] = []
         self.num_steps = 0
         self.usual_step_s: float | None = None
         self.num_spare_deaths = 0
@@ -361,7 +361,7 @@ class Summarizer:
             return []
         if event.worker in self.killed:
             return []  # the agent has killed it
-        if event.status == 0 and not self.decorated:
+        if event.status == 0 and not self.managed:
             return []  # an unmodified script has ended
         fault = self._fault(FaultKind.DIED, event.worker, event.step, now_s)
         return [
@@ -403,7 +403,7 @@ class Summarizer:
             if plan is not None:
                 self._enter(plan, record.now_s)
             for joined in record.event_json["inventories"]:
-                self.decorated |= joined["decorated"]
+                self.managed |= joined["managed"]
                 steps = [report["step"] for report in joined["workers"]]
                 self.num_steps = max([self.num_steps, *steps])
         except (KeyError, TypeError, ValueError):
@@ -411,7 +411,7 @@ class Summarizer:
 
     def _count(self, event: ev.Event | None, now_s: float) -> None:
         if isinstance(event, ev.WorkerReady):
-            self.decorated = True
+            self.managed = True
         elif isinstance(event, ev.PaceMeasured):
             self.usual_step_s = event.usual_step_s
         elif isinstance(event, ev.DrainRequested):
@@ -432,7 +432,7 @@ class Summarizer:
                 self.persisted_step = max(step, self.persisted_step or 0)
         elif isinstance(step, int):
             self.num_steps = max(self.num_steps, step)
-        if isinstance(event, ev.WorkerExited) and not self.decorated:
+        if isinstance(event, ev.WorkerExited) and not self.managed:
             self.num_steps = max(self.num_steps, event.optimizer_steps or 0)
         persisted = getattr(event, "persisted_step", None)
         if isinstance(persisted, int):
@@ -565,7 +565,7 @@ class Summarizer:
             self.recoveries.append(_recovery(self.open, ended_s, restart))
             began_s = self.recoveries[-1].began_s
         elif self.open.world_size is not None:  # else the job was over
-            self.growths.append(_growth(self.open, ended_s))
+            self.scale_ups.append(_scale_up(self.open, ended_s))
         self._use(self.open.generation, self.open.first_step, began_s, self.open.step)
         self.open = None
 
@@ -581,7 +581,7 @@ class Summarizer:
             now_s: the time until which a running job is counted. Default: its newest record.
         """
         reader = copy.copy(self)
-        reader.recoveries, reader.growths = list(self.recoveries), list(self.growths)
+        reader.recoveries, reader.scale_ups = list(self.recoveries), list(self.scale_ups)
         reader.meshes = dict(self.meshes)
         if reader.open is not None:
             reader._close(None)
@@ -597,7 +597,7 @@ class Summarizer:
             startup_s = reader.entered_s - began_s
             training_s = ended_s - reader.entered_s
         lost_s = 0.0
-        stops: list[Recovery | Growth] = [*recoveries, *reader.growths]
+        stops: list[Recovery | ScaleUp] = [*recoveries, *reader.scale_ups]
         for stop in stops:
             until_s = stop.ended_s if stop.ended_s is not None else ended_s
             lost_s += until_s - stop.began_s
@@ -612,7 +612,7 @@ class Summarizer:
             root_cause=cause,
             collateral=collateral,
             recoveries=tuple(recoveries),
-            growths=tuple(reader.growths),
+            scale_ups=tuple(reader.scale_ups),
             num_steps=reader.num_steps,
             num_generations=len(reader.generations),
             world_size=reader.world_size,
@@ -647,8 +647,8 @@ def _recovery(opened: _Open, ended_s: float | None, restart: bool) -> Recovery:
         if cause is not None:
             causes.append(cause)
             # The sentence about a hang names the ranks that have waited because of it.
-            told = (FaultKind.HUNG,) if cause.hang else ()
-            collateral += [f for f in attempt.faults if f != cause and f.kind not in told]
+            reported = (FaultKind.HUNG,) if cause.hang else ()
+            collateral += [f for f in attempt.faults if f != cause and f.kind not in reported]
     began_s = opened.first_seen_s
     if causes[0].began_s is not None:
         began_s = min(began_s, causes[0].began_s)
@@ -670,9 +670,9 @@ def _recovery(opened: _Open, ended_s: float | None, restart: bool) -> Recovery:
     )
 
 
-def _growth(opened: _Open, ended_s: float | None) -> Growth:
+def _scale_up(opened: _Open, ended_s: float | None) -> ScaleUp:
     assert opened.world_size is not None
-    return Growth(
+    return ScaleUp(
         generation=opened.generation,
         step=opened.step,
         old_world_size=opened.old_world_size,

@@ -12,7 +12,7 @@ import signal
 from collections.abc import Sequence
 
 from resilient.core.model import ErrorInfo, Fault, FaultKind, Harm, Outcome
-from resilient.report.summary import Growth, MeshUse, Recovery, Summary
+from resilient.report.summary import MeshUse, Recovery, ScaleUp, Summary
 from resilient.stderr import printable
 from resilient.wire import checkpoint_name
 
@@ -80,8 +80,8 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
         lines.append(f"  other failures at the end: {_folded(summary.collateral)}")
     for number, recovery in enumerate(summary.recoveries, start=1):
         lines += _recovery_lines(number, recovery)
-    for number, growth in enumerate(summary.growths, start=1):
-        lines += _growth_lines(number, growth)
+    for number, scale_up in enumerate(summary.scale_ups, start=1):
+        lines += _scale_up_lines(number, scale_up)
     lines += _mesh_lines(summary.meshes)
     lines += [f"health: {line}" for line in summary.health[:MAX_HEALTH_LINES]]
     lines += _tail(summary, checkpoint_dir)
@@ -239,13 +239,13 @@ def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
     return lines
 
 
-def _growth_lines(number: int, growth: Growth) -> list[str]:
-    sizes = f"{growth.old_world_size} to {growth.world_size} ranks"
-    where = _where(growth.step, scripted=False)
-    word = "growth" if growth.world_size > growth.old_world_size else "change"
+def _scale_up_lines(number: int, scale_up: ScaleUp) -> list[str]:
+    sizes = f"{scale_up.old_world_size} to {scale_up.world_size} ranks"
+    where = _where(scale_up.step, scripted=False)
+    word = "scale-up" if scale_up.world_size > scale_up.old_world_size else "change"
     return [
-        f"{word} {number}: from {sizes}{where}: {_total(growth.total_s)}",
-        _phases_line(growth.phases.items()[1:]),
+        f"{word} {number}: from {sizes}{where}: {_total(scale_up.total_s)}",
+        _phases_line(scale_up.phases.items()[1:]),
     ]
 
 

@@ -251,18 +251,18 @@ def _verify(arguments: argparse.Namespace) -> int:
         if split is not None:
             is_equal = False
             print(f"  step {split.step}: its ranks differ in {_listed(split.names)}")
-        told = [
+        texts = [
             (n, f"step {n}: its ranks differed in {_listed(names)} before it was done again")
             for n, names in run.healed.items()
         ]
-        told += [
+        texts += [
             (n, f"step {n} was done again, and differs in {_listed(names)}")
             for n, names in run.changed.items()
         ]
-        for _, text in sorted(told)[:SHOWN_STEPS]:
+        for _, text in sorted(texts)[:SHOWN_STEPS]:
             print(f"  {text}")
-        if len(told) > SHOWN_STEPS:
-            print(f"  and {len(told) - SHOWN_STEPS} more lines of steps that were done again")
+        if len(texts) > SHOWN_STEPS:
+            print(f"  and {len(texts) - SHOWN_STEPS} more lines of steps that were done again")
     if len(runs) == 2:
         found = compare(*runs)
         print(f"compared: {len(found.steps)} steps, {found.num_values} values each")

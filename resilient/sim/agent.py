@@ -163,7 +163,7 @@ class SimulatedAgent:
         for member in plan.members:
             process = self.processes.get(member.worker)
             if process is not None and process.stage != "gone":
-                process.slot, process.told = member.slot, plan.generation
+                process.slot, process.requested_generation = member.slot, plan.generation
                 process.progress()
                 process.enter(plan)
         self._watched_hang = plan.generation
@@ -215,8 +215,8 @@ class SimulatedAgent:
             case ev.Persist(worker, step):
                 self.cluster.checks.on_persist(self)
                 self._with(worker, lambda process: process.persist(step))
-            case ev.Look(worker):
-                self._with(worker, lambda process: process.look())
+            case ev.ScanCheckpoints(worker):
+                self._with(worker, lambda process: process.scan_checkpoints())
             case ev.Close(workers):
                 self._let_go(workers, 0)
             case ev.Stop(workers):
@@ -421,7 +421,7 @@ class SimulatedAgent:
         self._led_term = term
         self.leader = leader.initial(self.cluster.settings.config, self.name, term)
         self.leader_watch = SimulatedWatch(self, self._on_leader_changes, self._on_compacted)
-        self.cluster.on_takeover(self)
+        self.cluster.on_failover(self)
 
     def _drop_leader(self) -> None:
         if self.leader is not None:
@@ -447,8 +447,8 @@ class SimulatedAgent:
         ):
             self._leader_timer_s = decision.wake_s
             self.host.at_clock(decision.wake_s, self._on_leader_timer)
-        for event_told, inner in decision.decisions:
-            self.cluster.decided(self, event_told, inner)
+        for job_event, inner in decision.decisions:
+            self.cluster.decided(self, job_event, inner)
         for effect in decision.effects:
             match effect:
                 case leader.Write(record):

@@ -151,7 +151,7 @@ class Checks:
         for member in plan.members:
             process = self.cluster.processes[member.worker]
             held = [steps[content] for content in self.valid_copies(process, base)]
-            held += [process.told_persisted] if process.told_persisted is not None else []
+            held += [process.reported_persisted] if process.reported_persisted is not None else []
             newest = max([newest, *held, self.cluster.newest_on_disk() or -1])
             if process.stage != "gone":
                 surest = max([surest, *held])
@@ -313,9 +313,11 @@ class Checks:
             if inner.wake_s is None and state.phase in (Phase.STOPPING, Phase.COLLECTING):
                 after = self.cluster.show(cause)
                 self.fail("bounds", f"{state.phase.value} has no time limit after {after}")
-            said = inner.reason.split("; ")
+            reasons = inner.reason.split("; ")
             self.ensure(
-                len(set(said)) == len(said), "reasons", f"the same reason twice: {inner.reason}"
+                len(set(reasons)) == len(reasons),
+                "reasons",
+                f"the same reason twice: {inner.reason}",
             )
 
     # ------------------------------------------------------------ generations

@@ -187,10 +187,10 @@ def _shrunk_text(simulate: Simulate, seed: int) -> str:
 
 def _totals_text(summaries: Sequence[RunSummary], wall_s: float) -> str:
     outcomes = Counter(summary.outcome for summary in summaries)
-    told = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
+    listing = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
     sim_s = sum(summary.sim_s for summary in summaries)
     return (
         f"{len(summaries)} {'seed' if len(summaries) == 1 else 'seeds'}: "
         f"{_num_failed(summaries)} failed; "
-        f"{sim_s:.0f} s simulated in {wall_s:.1f} s; {told}"
+        f"{sim_s:.0f} s simulated in {wall_s:.1f} s; {listing}"
     )

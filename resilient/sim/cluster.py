@@ -317,8 +317,8 @@ class Cluster:
     def in_phase(self, agent: SimulatedAgent, phase: Phase) -> None:
         self.fault_injector.trigger(phase.value)
 
-    def on_takeover(self, agent: SimulatedAgent) -> None:
-        self.fault_injector.trigger("takeover")
+    def on_failover(self, agent: SimulatedAgent) -> None:
+        self.fault_injector.trigger("failover")
 
     def on_publishing(self, agent: SimulatedAgent) -> None:
         self.fault_injector.trigger("publishing")

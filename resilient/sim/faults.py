@@ -17,7 +17,7 @@ from resilient.core.model import Config
 HURT_S = 300.0
 """Faults only happen before this time. Then everything is repaired."""
 
-PHASES = ("stopping", "collecting", "restoring", "takeover", "publishing")
+PHASES = ("stopping", "collecting", "restoring", "failover", "publishing")
 """What a fault may wait for: a phase of a recovery, a new leader, or the publication of a plan."""
 
 
@@ -174,7 +174,7 @@ def settings(seed: int, num_nodes: int) -> Settings:
         num_spares=rng.choice([0, 1, 1]),
         replace=rng.random() < 0.85,
         max_deaths_per_slot=rng.choice([3, 6, 10]),
-        max_barren_generations=rng.choice([3, 10, 30]),
+        max_generations_without_progress=rng.choice([3, 10, 30]),
         start_timeout_s=60.0,
         rendezvous_timeout_s=rng.choice([20.0, 60.0]),
         last_source_timeout_s=rng.choice([10.0, 30.0]),
@@ -182,7 +182,7 @@ def settings(seed: int, num_nodes: int) -> Settings:
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         last_call_s=rng.choice([0.5, 5.0]),
-        quorum_timeout_s=rng.choice([60.0, 600.0, 600.0]),
+        min_nodes_timeout_s=rng.choice([60.0, 600.0, 600.0]),
         grow_delay_s=rng.choice([2.0, 10.0, 30.0]),
         orphan_timeout_s=rng.choice([15.0, 60.0]),
     )

@@ -129,7 +129,7 @@ class Counts:
     num_decisions: int = 0
     num_decisions_to_start: int = 0
     num_recoveries: int = 0
-    num_growths: int = 0
+    num_scale_ups: int = 0
     committed_step: int = 0
     world_size: int = 0
     goodput: float = 0.0
@@ -239,10 +239,12 @@ class Fleet:
         Args:
             event: the event of the lowest of these ranks.
         """
-        said = spans(ranks)
-        one = said[0][0] == said[-1][1]
+        rank_spans = spans(ranks)
+        one = rank_spans[0][0] == rank_spans[-1][1]
         name = type(event).__name__
-        self._tell(event if one else ev.Alike(event, said), f"{name} {event.generation} {said}")
+        self._tell(
+            event if one else ev.Alike(event, rank_spans), f"{name} {event.generation} {rank_spans}"
+        )
 
     def _open_store(self, effect: ev.OpenStore) -> None:
         opened = ev.StoreOpened(effect.generation, "host", 1024 + effect.generation % 60_000)
@@ -258,7 +260,7 @@ class Fleet:
         self._nodes[name] = set()
         self._incarnations[name] = self._incarnation
         self._up_since_s[name] = self._changed_s = self.now_s
-        self._oracle.away.discard(name)
+        self._oracle.unreachable.discard(name)
         joined = ev.NodeJoined(name, self.settings.num_slots, incarnation=self._incarnation)
         self._tell(joined, name)
 
@@ -311,7 +313,7 @@ class Fleet:
         self._changed_s = self.now_s
         if last is not None:
             grown = plan.world_size > last.plan.world_size and not last.gone
-            self.counts.num_growths += grown
+            self.counts.num_scale_ups += grown
             self.counts.num_recoveries += not grown
         line = (
             f"plan {plan.generation} {plan.world_size} "
@@ -333,8 +335,8 @@ class Fleet:
         if generation.well:
             plan = generation.plan
             for delay_s, ranks in self._portions(full(plan.world_size)):
-                told = partial(self._joined, generation, ranks)
-                self._timeline.after(delay_s, told)
+                report = partial(self._joined, generation, ranks)
+                self._timeline.after(delay_s, report)
             self._timeline.after(self._rng.uniform(10, 40), partial(self._restore, generation))
 
     def _joined(self, generation: ActualGeneration, ranks: Ranks) -> None:
@@ -396,8 +398,8 @@ class Fleet:
         generation.left |= leaving
         for part, step, state_copies in self._held(generation, leaving):
             for delay_s, portion in self._portions(part):
-                said = partial(self._interrupted, generation, portion, step, state_copies)
-                self._timeline.after(delay_s, said)
+                report = partial(self._interrupted, generation, portion, step, state_copies)
+                self._timeline.after(delay_s, report)
 
     def _interrupted(
         self,
@@ -408,7 +410,7 @@ class Fleet:
     ) -> None:
         ranks &= ~generation.gone
         if ranks:
-            generation.told += [(ranks, held.step, held.generation) for held in state_copies]
+            generation.reported += [(ranks, held.step, held.generation) for held in state_copies]
             worker, number = _first(generation, ranks), generation.plan.generation
             self._tell_alike(ev.WorkerInterrupted(worker, number, step, state_copies), ranks)
 
@@ -498,7 +500,7 @@ class Fleet:
     def _left(self, name: str, workers: set[Worker], certain: bool) -> None:
         self._changed_s = self.now_s
         self._oracle.dead |= workers
-        self._oracle.away.add(name)
+        self._oracle.unreachable.add(name)
         left = ev.NodeLeft(name, incarnation=self._incarnations[name], certain=certain)
         self._tell(left, name)
 
@@ -515,7 +517,7 @@ class Fleet:
         for rank in iterate(raised):
             held = StateCopy(step, "live", number)
             worker = generation.plan.members[rank].worker
-            generation.told.append((bit(rank), step, number))
+            generation.reported.append((bit(rank), step, number))
             self._tell(ev.WorkerFailed(worker, number, step, REFUSED, True, (held,)), worker)
 
     def _strike_rank(self, member: Member, kind: str) -> None:

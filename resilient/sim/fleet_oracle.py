@@ -30,8 +30,8 @@ class ActualGeneration:
         left: ranks that have left their train function, or are leaving it.
         began_s: when the training began.
         stopped_s: since when no step completes any more.
-        told: what the ranks that left have reported: the ranks, the step, and the generation from
-            which the state comes.
+        reported: what the ranks that left have reported: the ranks, the step, and the generation
+            from which the state comes.
     """
 
     plan: Plan
@@ -42,7 +42,7 @@ class ActualGeneration:
     left: Ranks = 0
     began_s: float | None = None
     stopped_s: float | None = None
-    told: list[tuple[Ranks, int, int]] = field(default_factory=list)
+    reported: list[tuple[Ranks, int, int]] = field(default_factory=list)
 
     @property
     def well(self) -> bool:
@@ -62,7 +62,7 @@ class FleetOracle:
     Attributes:
         rank_of: the rank of each worker in the current plan.
         dead: workers whose end was reported to the coordinator.
-        away: nodes whose loss was reported to the coordinator.
+        unreachable: nodes whose loss was reported to the coordinator.
         kept: the copies of living workers that have lost their rank: the step, and the generation
             from which the state comes.
     """
@@ -75,7 +75,7 @@ class FleetOracle:
         self.slots: set[Slot] = set()
         self.num_on: dict[str, int] = {}
         self.dead: set[Worker] = set()
-        self.away: set[str] = set()
+        self.unreachable: set[str] = set()
         self.excluded: set[Slot] = set()
         self.kept: dict[Worker, tuple[int, int]] = {}
 
@@ -137,8 +137,8 @@ class FleetOracle:
             raise ValueError(f"{len(self.num_on)} nodes")
         if plan.world_size < config.min_world_size:
             raise ValueError(f"{plan.world_size} ranks")
-        if not self.num_on.keys().isdisjoint(self.away):
-            raise ValueError(f"is on {min(self.num_on.keys() & self.away)}, which has left")
+        if not self.num_on.keys().isdisjoint(self.unreachable):
+            raise ValueError(f"is on {min(self.num_on.keys() & self.unreachable)}, which has left")
         if not self.slots.isdisjoint(self.excluded):
             raise ValueError(f"is on {min(self.slots & self.excluded)}, which is excluded")
         if not self.rank_of.keys().isdisjoint(self.dead):
@@ -153,15 +153,17 @@ class FleetOracle:
     ) -> tuple[ResumePoint, int]:
         """Return the newest step that members of the new plan have reported, with all members that
         have it."""
-        held = [(ranks & same, step, of) for ranks, step, of in last.told] if last else []
+        held = [(ranks & same, step, of) for ranks, step, of in last.reported] if last else []
         for member in coming:
             before = rank_before.get(member.worker)
             if before is not None and last is not None:
-                told = next(((s, of) for ranks, s, of in last.told if has(ranks, before)), None)
+                reported = next(
+                    ((s, of) for ranks, s, of in last.reported if has(ranks, before)), None
+                )
             else:
-                told = self.kept.get(member.worker)
-            if told is not None:
-                held.append((bit(member.rank), *told))
+                reported = self.kept.get(member.worker)
+            if reported is not None:
+                held.append((bit(member.rank), *reported))
         held = [group for group in held if group[0]]
         if not held:
             return ResumePoint(ResumeKind.INITIAL, 0), -1
@@ -180,7 +182,7 @@ class FleetOracle:
         for worker, rank in rank_before.items():
             if worker in self.rank_of or worker in self.dead or last is None:
                 continue
-            for ranks, step, of in last.told:
+            for ranks, step, of in last.reported:
                 if has(ranks, rank):
                     self.kept[worker] = step, of
         self.kept = {

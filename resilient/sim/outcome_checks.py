@@ -35,7 +35,7 @@ class OutcomeChecks:
         self._lack_since_s: float | None = 0.0
         self._published_s = 0.0
         self._gone_s: dict[str, float] = {}
-        self._is_decorated = False
+        self._is_managed = False
         self._ended_as_script = False
         self._to_be_killed: set[Worker] = set()  # workers that were ordered to be killed
         # One entry for each generation; None if it has made no step.
@@ -53,14 +53,14 @@ class OutcomeChecks:
             self._stepped.append(None)
             self._newest_steps_before.append(self._newest_step)
         elif isinstance(change, ch.Reported):
-            self._is_decorated = self._is_decorated or isinstance(change.event, ev.WorkerReady)
+            self._is_managed = self._is_managed or isinstance(change.event, ev.WorkerReady)
         elif isinstance(change, ch.Ordered):
             for one in change.effects:
                 if isinstance(one, ev.KillWorker) and not self.checks.is_ending:
                     self.checks.on_kill(one.worker, one.reason)
                     self._to_be_killed.add(one.worker)
             terminates = any(isinstance(one, ev.TerminateWorker) for one in change.effects)
-            self._ended_as_script |= terminates and not self._is_decorated
+            self._ended_as_script |= terminates and not self._is_managed
 
     def on_step(self, model: GenerationModel) -> None:
         if self._stepped:
@@ -127,7 +127,7 @@ class OutcomeChecks:
     def _none_was_ready(self) -> bool:
         """Return whether no worker had reported that the script has a train function. Then the job
         may treat it as an unmodified script."""
-        return self._ended_as_script or not self._is_decorated
+        return self._ended_as_script or not self._is_managed
 
     def _is_signalled(self) -> bool:
         """Return whether an unmodified script was stopped, or a script that still ran after its
@@ -146,15 +146,15 @@ class OutcomeChecks:
         cluster, config = self.cluster, self.cluster.settings.config
         now_s = cluster.timeline.now_s
         since_s = self._lack_since_s
-        if since_s is not None and now_s - since_s >= config.quorum_timeout_s - SLACK_S:
+        if since_s is not None and now_s - since_s >= config.min_nodes_timeout_s - SLACK_S:
             return True
         waited_s = now_s - self._published_s
-        if waited_s >= config.quorum_timeout_s - SLACK_S and cluster.starts_were_bad:
+        if waited_s >= config.min_nodes_timeout_s - SLACK_S and cluster.starts_were_bad:
             return True
-        last = slice(-config.max_barren_generations, None)
-        barren = self._stepped[last]
-        if len(barren) == config.max_barren_generations and not any(
-            map(self._made_progress, barren, self._newest_steps_before[last])
+        last = slice(-config.max_generations_without_progress, None)
+        stepped = self._stepped[last]
+        if len(stepped) == config.max_generations_without_progress and not any(
+            map(self._made_progress, stepped, self._newest_steps_before[last])
         ):
             return True
         return self._all_copies_are_lost() or self._too_few_slots()
@@ -168,7 +168,7 @@ class OutcomeChecks:
         base = self.checks.bases[max(plans)]
         now_s, patience_s = (
             self.cluster.timeline.now_s,
-            self.cluster.settings.config.quorum_timeout_s,
+            self.cluster.settings.config.min_nodes_timeout_s,
         )
         for worker, process in self.cluster.living():
             if process.stuck or process.doomed or not process.agent.runs:

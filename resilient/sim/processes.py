@@ -34,7 +34,7 @@ class Process:
         stuck: the process does nothing by itself any more.
         stopped: the kernel has stopped the process.
         doomed: the process is about to end.
-        told: the newest generation that the agent has told it to enter.
+        requested_generation: the newest generation that the agent has told it to enter.
         progress_s: time of the last progress, on the timeline.
     """
 
@@ -45,7 +45,7 @@ class Process:
         self.slot = slot
         self.stage = "starting"
         self.generation = -1
-        self.told = -1
+        self.requested_generation = -1
         self.model: GenerationModel | None = None
         self.live: Copy | None = None
         self.undo: Copy | None = None
@@ -59,7 +59,7 @@ class Process:
         self.error: ErrorInfo | None = None
         self.step = 0
         self.persisted: int | None = None
-        self.told_persisted: int | None = None
+        self.reported_persisted: int | None = None
         self.progress_s = self.cluster.timeline.now_s
         self._next_plan: Plan | None = None
         self._stepped = -1
@@ -78,7 +78,7 @@ class Process:
     def is_due(self, generation: int) -> bool:
         """Return whether the process must show progress, because it is in this generation or was
         told to enter it."""
-        if self.stage == "gone" or self.told != generation:
+        if self.stage == "gone" or self.requested_generation != generation:
             return False
         return self.generation < generation or (self.inside and self.generation == generation)
 
@@ -96,9 +96,9 @@ class Process:
         self.agent.host.later(delay_s, act)
 
     def say(self, event: ev.Event) -> None:
-        told = getattr(event, "persisted_step", None)
-        if told is not None and self.agent.runs:
-            self.told_persisted = told
+        reported = getattr(event, "persisted_step", None)
+        if reported is not None and self.agent.runs:
+            self.reported_persisted = reported
         self.agent.see(event)
 
     def start(self, delay_s: float) -> None:
@@ -287,7 +287,7 @@ class Process:
 
     # ------------------------------------------------------------ the disk
 
-    def look(self) -> None:
+    def scan_checkpoints(self) -> None:
         def done() -> None:
             self.persisted = self.cluster.newest_on_disk()
             self.say(ev.Persisted(self.worker, self.persisted))

@@ -42,7 +42,7 @@ class Recorded:
         now_s: the time of the event, on the clock of the recorded job.
         phase: the value of the phase after the decision.
         effects: as JSON values, each with a "type".
-        told: if a new leader took over at this line, what it had read then. None: the line is an
+        inputs: if a new leader took over at this line, what it had read then. None: the line is an
             event.
     """
 
@@ -51,7 +51,7 @@ class Recorded:
     event: Event
     phase: str
     effects: tuple[Mapping[str, Any], ...]
-    told: failover.Told | None = None
+    inputs: failover.FailoverInputs | None = None
 
 
 @dataclass(frozen=True)
@@ -101,8 +101,8 @@ def replay(
     differences: list[Difference] = []
     of_one: Counter[str] = Counter()
     for recorded in records:
-        if recorded.told is not None:
-            state = recorded.told.resume(config, recorded.now_s).state
+        if recorded.inputs is not None:
+            state = recorded.inputs.resume(config, recorded.now_s).state
             continue
         try:
             decision = coordinator.step(state, recorded.event, recorded.now_s)

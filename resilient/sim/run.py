@@ -114,7 +114,7 @@ def bound_s(chosen: Settings) -> float:
     recovery_s = (
         2 * chosen.ttl_s
         + config.orphan_timeout_s
-        + config.quorum_timeout_s
+        + config.min_nodes_timeout_s
         + chosen.hang_timeout_s
         + chosen.group_timeout_s
         + max(config.interrupt_timeout_s, 9 * chosen.step_s)

@@ -87,8 +87,8 @@ def settings_lines(chosen: Settings) -> list[str]:
         f"lease {chosen.ttl_s:g} s, renewed every {chosen.renew_s:g} s; timeouts in s: "
         f"interrupt {config.interrupt_timeout_s:g}, kill {config.kill_timeout_s:g}, "
         f"start {config.start_timeout_s:g}, rendezvous {config.rendezvous_timeout_s:g}, "
-        f"last holder {config.last_source_timeout_s:g}, quorum {config.quorum_timeout_s:g}, "
+        f"last holder {config.last_source_timeout_s:g}, quorum {config.min_nodes_timeout_s:g}, "
         f"orphans {config.orphan_timeout_s:g}, last call {config.last_call_s:g}, "
-        f"growth {config.grow_delay_s:g}, hang {chosen.hang_timeout_s:g}, "
+        f"scale-up {config.grow_delay_s:g}, hang {chosen.hang_timeout_s:g}, "
         f"collective {f'{chosen.group_timeout_s:g}' if chosen.group_timeout_s else 'never'}",
     ]

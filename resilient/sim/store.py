@@ -51,12 +51,12 @@ class SimulatedStore:
 
     Args:
         ttl_s: how long a lease lives without a renewal.
-        told: is called after each change was appended to `log`.
+        on_change: is called after each change was appended to `log`.
     """
 
-    def __init__(self, ttl_s: float, told: Callable[[Change], None]) -> None:
+    def __init__(self, ttl_s: float, on_change: Callable[[Change], None]) -> None:
         self.ttl_s = ttl_s
-        self._told = told
+        self._on_change = on_change
         self.leases: dict[str, LeaseRecord] = {}
         self.log: list[Change] = []
         self.published: Published | None = None
@@ -246,7 +246,7 @@ class SimulatedStore:
 
     def _tell(self, change: Change) -> None:
         self.log.append(change)
-        self._told(change)
+        self._on_change(change)
 
     def _remove(self, lease: LeaseRecord, *, certain: bool) -> None:
         del self.leases[lease.node]

@@ -76,18 +76,18 @@ class Job:
         self.reports.append(report)
         return report
 
-    def inventory(self, node: str, *words: str, decorated: bool = False) -> ev.NodeJoined:
+    def inventory(self, node: str, *words: str, managed: bool = False) -> ev.NodeJoined:
         arrived = self.nodes[node]
         persisted = [int(word.split("=")[1]) for word in words if word.startswith("persisted=")]
         reports = tuple(parse_report(word) for word in words if ":" in word)
         return ev.NodeJoined(
             node, arrived.num_slots, arrived.incarnation, reports, self.term,
-            max(persisted, default=None), decorated,
+            max(persisted, default=None), managed,
         )  # fmt: skip
 
-    def joined(self, node: str, *words: str, decorated: bool = False) -> list[str]:
+    def joined(self, node: str, *words: str, managed: bool = False) -> list[str]:
         """The node tells this term's leader what it runs."""
-        return self.report(node, self.inventory(node, *words, decorated=decorated))
+        return self.report(node, self.inventory(node, *words, managed=managed))
 
     def elect(self, node: str) -> list[str]:
         """The last leader is gone; this one is fed the stream from its beginning."""

@@ -134,8 +134,8 @@ def show_effect(effect: ev.Effect) -> str:
             return f"kill {show_worker(worker)}" + f" after {after_s:g}" * bool(after_s)
         case ev.ExcludeSlot(slot, _):
             return f"exclude {show_slot(slot)}"
-        case ev.Look(worker):
-            return f"look {show_worker(worker)}"
+        case ev.ScanCheckpoints(worker):
+            return f"scan-checkpoints {show_worker(worker)}"
         case ev.Persist(worker, step):
             return f"persist {show_worker(worker)} {step}"
         case ev.Close(workers):
@@ -291,7 +291,7 @@ def _node(line: Line, state: State) -> ev.Event:
         line.number("inc", next_one),
         tuple(parse_report(word) for word in words if ":" in word),
         persisted_step=line.number("persisted"),
-        decorated="decorated" in words,
+        managed="managed" in words,
     )
 
 

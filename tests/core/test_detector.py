@@ -17,13 +17,13 @@ POLL_S = 0.1
 class Bench:
     """Pages that the test sets, a clock that it turns, and the detector that looks at both."""
 
-    def __init__(self, *workers: Worker, decorated: bool = True, **limits: float) -> None:
+    def __init__(self, *workers: Worker, managed: bool = True, **limits: float) -> None:
         self.detector = d.Detector(d.Limits(**limits))
         self.now_s = 1000.0
         self.generation = 0
         self.pulses = {w: d.Pulse(w, -1, 0, d.Activity.STARTING, self.now_s) for w in workers}
         self.paces: list[float] = []
-        self.detector.watch(0, workers, self.now_s, decorated=decorated)
+        self.detector.watch(0, workers, self.now_s, managed=managed)
 
     def set(self, worker: Worker, **changes: object) -> None:
         changes.setdefault("progress_s", self.now_s)
@@ -348,16 +348,16 @@ def test_many_steps_between_two_looks_count_as_their_mean() -> None:
 
 class TestUnmodified:
     def test_without_an_explicit_timeout_nothing_is_watched(self) -> None:
-        bench = Bench(A, decorated=False)
+        bench = Bench(A, managed=False)
         bench.set(A, ticks=5)
         assert bench.wait(2000.0) is None
 
     def test_nothing_is_watched_before_the_first_tick(self) -> None:
-        bench = Bench(A, decorated=False, hang_timeout_s=5.0)
+        bench = Bench(A, managed=False, hang_timeout_s=5.0)
         assert bench.wait(1000.0) is None
 
     def test_from_the_first_tick_on_the_timeout_holds(self) -> None:
-        bench = Bench(A, decorated=False, hang_timeout_s=5.0)
+        bench = Bench(A, managed=False, hang_timeout_s=5.0)
         bench.wait(10.0)
         bench.set(A, ticks=1)
         bench.look()
@@ -366,7 +366,7 @@ class TestUnmodified:
         assert hung is not None and "tick 1" in hung.note
 
     def test_the_pace_comes_from_ticks(self) -> None:
-        bench = Bench(A, decorated=False)
+        bench = Bench(A, managed=False)
         for _ in range(10):
             bench.wait(2.0)
             bench.set(A, ticks=bench.pulses[A].ticks + 1)

@@ -147,7 +147,7 @@ def test_a_failure_while_restoring_is_judged_by_the_next_leader() -> None:
     job.joined("n0", "w0/0:entered:g1:s40")
     assert job.joined("n1") == ["abort 1: w0"]
     assert job.feed(job.left("w0", 40, 1)) == ["start w3@n1 n1/0"]
-    assert job.core.num_barren == 1
+    assert job.core.num_without_progress == 1
 
 
 def test_a_node_that_went_and_came_while_nobody_led() -> None:
@@ -162,7 +162,7 @@ def test_a_node_that_went_and_came_while_nobody_led() -> None:
 
 def test_a_node_that_only_the_last_leader_took_for_lost_comes_in_again() -> None:
     """It read nothing for a while, and never lost its lease: its incarnation is the old one."""
-    archive = State(CONFIG, nodes={"n0": 1}, incarnations={"n0": 2, "n1": 1}, decorated=True)
+    archive = State(CONFIG, nodes={"n0": 1}, incarnations={"n0": 2, "n1": 1}, managed=True)
     plan = Plan(
         2, (Member(0, Slot("n0", 0), Worker("n0", 0)),), ("h", 1), ResumePoint(ResumeKind.DISK, 45)
     )
@@ -195,7 +195,7 @@ def test_a_node_that_was_away_may_still_come_with_the_state(is_dead: bool) -> No
         nodes={"n0": 1},
         incarnations={"n0": 2, "n1": 1},
         unreachable_nodes=frozenset({"n1"}),
-        decorated=True,
+        managed=True,
     )
     plan = Plan(
         2,
@@ -253,9 +253,9 @@ def test_who_came_is_known_before_who_left() -> None:
 
 
 @pytest.mark.parametrize("step", [0, 5])
-def test_whether_a_generation_was_barren_is_told_by_the_inventories(step: int) -> None:
+def test_whether_a_generation_made_progress_is_told_by_the_inventories(step: int) -> None:
     """A WorkerStepped is gone with its node's incarnation, or was never heard."""
-    job = training(replace(CONFIG, max_barren_generations=1, persists=True))
+    job = training(replace(CONFIG, max_generations_without_progress=1, persists=True))
     job.reports = []
     job.elect("n1")
     job.joined("n0", f"w0/0:restored:g0:s{step}", "persisted=0")
@@ -280,7 +280,7 @@ def test_what_is_on_disk_is_told_by_the_inventories() -> None:
     assert job.ready("w3@n1", persisted=100) == ["publish 1: 0=w2 1=w3@n1; disk 200"]
 
 
-def test_that_the_script_is_decorated_is_told_by_the_inventories() -> None:
+def test_that_the_script_is_managed_is_told_by_the_inventories() -> None:
     job = Job()
     for node in ("n0", "n1"):
         job.arrive(node)
@@ -290,7 +290,7 @@ def test_that_the_script_is_decorated_is_told_by_the_inventories() -> None:
     job.ready("w1@n1")
     job.gone("n1", certain=True)
     job.elect("n0")
-    job.joined("n0", "w0/0:starting", decorated=True)
+    job.joined("n0", "w0/0:starting", managed=True)
     job.at(CONFIG.last_call_s)
     assert job.exited("w0", 0) == ["start w3 n0/0"]  # else: the script has ended well, all done
 
@@ -333,7 +333,7 @@ def test_a_start_from_nothing_waits_no_longer_than_for_nodes() -> None:
     job.joined("n2")
     job.ready("w2@n2")
     began_s = job.now_s
-    until_s = began_s + CONFIG.orphan_timeout_s + CONFIG.quorum_timeout_s
+    until_s = began_s + CONFIG.orphan_timeout_s + CONFIG.min_nodes_timeout_s
     times = []
     while job.core.phase is Phase.COLLECTING and job.wake_s is not None:
         times.append(job.wake_s)
@@ -353,7 +353,7 @@ def test_a_copy_of_an_abandoned_branch_is_none_for_the_next_leader_either() -> N
     job.joined("n0", "w0/0:restored:g1:s45")
     job.joined("n1", "w1@n1/0:restored:g1:s45")
     job.joined("n2", "w2@n2/0:ready:g0:s41:live41:undo40")
-    held = job.core.extras[Worker("n2", 2)].state_copies
+    held = job.core.unranked[Worker("n2", 2)].state_copies
     assert held == (StateCopy(40, "undo", 0),)
 
 
@@ -373,7 +373,7 @@ def test_nor_is_one_on_a_node_that_the_last_plan_knew_already() -> None:
         ev.NodeJoined("n1", 1, 2, (parse_report("w1@n1/0:restored:g2:s50"),)),
     ]
     resumed = failover.resume(CONFIG, ch.Published(plan, archive=archive), inventories, [], 0.0)
-    assert resumed.state.extras[standing].state_copies == (StateCopy(40, "undo", 0),)
+    assert resumed.state.unranked[standing].state_copies == (StateCopy(40, "undo", 0),)
     assert resumed.events == ()
 
 
@@ -446,7 +446,7 @@ def test_an_archive_has_no_times_and_no_members() -> None:
         if field.name.endswith("_s") and field.name != "usual_step_s":
             assert value in (None, 0.0), field.name
         assert not isinstance(value, float) or value < 1000.0, field.name
-    assert (archive.plan, archive.roster, archive.extras, archive.stores) == (
+    assert (archive.plan, archive.roster, archive.unranked, archive.stores) == (
         None,
         Roster(),
         {},
@@ -460,7 +460,7 @@ def test_an_archive_has_no_times_and_no_members() -> None:
     assert (
         archive.usual_step_s == 0.5
         and archive.resume_steps == ((0, 0), (1, 40))
-        and archive.decorated
+        and archive.managed
     )
     assert archive.losses == {"n2": 1} and archive.committed_step == 40
     assert archive.deaths == {Slot("n1", 0): 1}
@@ -472,7 +472,7 @@ def test_nothing_of_that_is_archived_whatever_the_state() -> None:
     fault = Fault(FaultKind.DIED, worker, 0, 0, 0, 5.0)
     full: dict[str, Any] = {
         "roster": Roster(ready=1),
-        "extras": {worker: WorkerState()},
+        "unranked": {worker: WorkerState()},
         "stores": {1: ("h", 1)},
         "ranks_possibly_training": 1,
         "checkpoint_scan_needed": True,
@@ -482,7 +482,7 @@ def test_nothing_of_that_is_archived_whatever_the_state() -> None:
         "root_cause": fault,
     }
     times = {f.name for f in fields(State) if f.name.endswith("_s")} - {"usual_step_s"}
-    assert times >= {"deadline_s", "drain_by_s", "orphans_until_s", "quorum_by_s"}
+    assert times >= {"deadline_s", "drain_by_s", "orphans_until_s", "min_nodes_deadline_s"}
     full |= dict.fromkeys(sorted(times), 5.0)
     state = State(CONFIG, **full)
     assert failover.archive(state) == State(CONFIG)
@@ -490,7 +490,7 @@ def test_nothing_of_that_is_archived_whatever_the_state() -> None:
 
 def test_what_was_counted_goes_on_counting_under_the_next_leader() -> None:
     """The third death of a slot without a step excludes it, whoever leads."""
-    job = training(replace(CONFIG, max_barren_generations=9))
+    job = training(replace(CONFIG, max_generations_without_progress=9))
     for number, (worker, leader) in enumerate([("w1@n1", "n1"), ("w2@n1", "n0"), ("w3@n1", "n1")]):
         job.exited(worker)
         lines = job.feed(job.left("w0", 40, number))

@@ -292,7 +292,7 @@ def test_a_plan_does_not_answer_what_came_with_the_report_that_led_to_it() -> No
     job.exited("w1@n1")
     job.feed(job.left("w0", 40))
     assert job.core is not None
-    (slot,) = [w for w in job.core.extras if w.node == "n1"]
+    (slot,) = [w for w in job.core.unranked if w.node == "n1"]
     ready = job.reported("n1", ev.WorkerReady(slot))
     drain = job.reported("n0", ev.DrainRequested(15))
     job.feed(ld.ChangeBatch((ready, drain)))
@@ -341,11 +341,11 @@ def test_what_comes_with_an_inventory_is_of_those_it_tells_of() -> None:
     reports = [job.left(word, 41) for word in ("w1@n1", "w2@n2")]
     job.feed(ld.ChangeBatch((*joined, *reports)))
     assert job.core is not None
-    told = [known.status for worker, known in job.core.extras.items() if worker.node != "n0"]
+    told = [known.status for worker, known in job.core.unranked.items() if worker.node != "n0"]
     assert Status.RESTORED not in told
 
 
-def test_the_next_leader_knows_that_the_script_is_decorated() -> None:
+def test_the_next_leader_knows_that_the_script_is_managed() -> None:
     """Whoever told of it may be gone before the first plan."""
     job = Job(CONFIG)
     job.arrive("n0")
@@ -354,11 +354,11 @@ def test_the_next_leader_knows_that_the_script_is_decorated() -> None:
     job.joined("n0")
     job.joined("n1")
     job.report("n0", ev.WorkerReady(Worker("n0", 0)))
-    assert any(order.decorated for order in job.orders)
+    assert any(order.managed for order in job.orders)
     job.gone("n0")
     job.elect("n1")
     job.joined("n1", "w1@n1/0:starting")
-    assert job.core is not None and job.core.decorated
+    assert job.core is not None and job.core.managed
 
 
 # ---------------------------------------------------------------- dead for certain
@@ -373,7 +373,7 @@ def test_that_the_leader_is_dead_is_taken_up_at_once_in_whatever_order_it_is_tol
         assert job.published is not None
         arrived = [ch.NodeArrived("n0", 1, 1), ch.NodeArrived("n1", 2, 1)]
         job.term = 2
-        joined = job.inventory("n1", "w1@n1/0:restored:g0:s1", decorated=True)
+        joined = job.inventory("n1", "w1@n1/0:restored:g0:s1", managed=True)
         report = ch.Reported("n1", 2, 99, joined)
         for change in [*arrived, ch.LeaderChanged("n0", 1), job.published, *changes, report]:
             state = ld.step(state, change, 5.0).state
@@ -386,7 +386,7 @@ def test_a_node_that_has_not_told_anything_is_known_to_be_dead() -> None:
     """It was taken for cut off when this leader began, and waited for."""
     job = training()
     job.elect("n1")
-    job.joined("n1", "w1@n1/0:restored:g0:s1", decorated=True)
+    job.joined("n1", "w1@n1/0:restored:g0:s1", managed=True)
     job.at(job.now_s + ld.LISTEN_S)
     assert job.core.unreachable_nodes == {"n0"}
     job.gone("n0", certain=True)

@@ -268,7 +268,7 @@ def test_an_idle_process_that_dies_is_replaced_in_its_slot() -> None:
     for _ in range(2):
         world.die("b/1")
     assert world.shown(ev.ExcludeSlot) == ["exclude b/1"]
-    assert world.state.phase is Phase.RUNNING and len(world.state.extras) == 0
+    assert world.state.phase is Phase.RUNNING and len(world.state.unranked) == 0
 
 
 # ---------------------------------------------------------------- refusals
@@ -298,7 +298,7 @@ def test_a_wait_for_a_node_ends() -> None:
     world.begin(1)
     world.lose("b")
     world.out(1, lambda rank, step: world.replica(rank, step) + copy(world, 1 - rank // 2, rank))
-    world.later(world.config.quorum_timeout_s)
+    world.later(world.config.min_nodes_timeout_s)
     assert world.state.outcome is Outcome.UNRECOVERABLE
     assert "needs 2 groups of 2 slots" in world.state.outcome_reason
 
@@ -314,7 +314,7 @@ def test_the_least_world_size_of_the_command_line_counts_too() -> None:
     world.begin(1)
     world.tell(ev.HealthCheckFailed(Slot("b", 0), "hot"))
     world.out(1)
-    assert world.state.phase is Phase.COLLECTING and world.state.quorum_by_s is not None
+    assert world.state.phase is Phase.COLLECTING and world.state.min_nodes_deadline_s is not None
     assert "2 groups of 2 slots" in world.reason and "(min_world_size=3)" in world.reason
     world = World(1, Parallel(num_parts=1), Config(num_spares=0, min_world_size=2))
     assert world.state.outcome is Outcome.MISCONFIGURED
@@ -435,8 +435,8 @@ def test_a_new_leader_knows_the_mesh() -> None:
         resumed = failover.resume(world.config, published, inventories(world), (), 0.0)
         assert resumed.state.parallel == world.parallel
         assert resumed.state.plan == world.plan and not resumed.events
-        assert resumed.state.extras.keys() == world.state.extras.keys()
-        assert {k.slot for k in resumed.state.extras.values()} == set(world.plan.idle)
+        assert resumed.state.unranked.keys() == world.state.unranked.keys()
+        assert {k.slot for k in resumed.state.unranked.values()} == set(world.plan.idle)
 
 
 def test_a_new_leader_before_the_first_plan_is_told_of_the_mesh() -> None:
@@ -444,7 +444,7 @@ def test_a_new_leader_before_the_first_plan_is_told_of_the_mesh() -> None:
     state = coordinator.initial(world.config)
     for joined in inventories(world):
         state = coordinator.step(state, joined, 0.0).state
-    assert state.parallel == FREE and state.decorated
+    assert state.parallel == FREE and state.managed
 
 
 def test_what_happened_can_be_decided_again() -> None:
@@ -517,14 +517,14 @@ def check(world: World) -> None:
     for first in range(0, plan.world_size, tp):
         assert len({slot.node for slot in taken[first : first + tp]}) == 1
     workers = [member.worker for member in plan.members]
-    assert len(set(workers)) == len(workers) and not {*workers} & state.extras.keys()
-    slotted = [k.slot for k in state.extras.values() if k.slot and k.slot.node in plan.nodes]
+    assert len(set(workers)) == len(workers) and not {*workers} & state.unranked.keys()
+    slotted = [k.slot for k in state.unranked.values() if k.slot and k.slot.node in plan.nodes]
     assert len(set(slotted)) == len(slotted) and {*slotted} <= {*plan.idle}
     for donor, rank in plan.donors:
-        assert donor in state.extras and rank in plan.resume_point.source_ranks
+        assert donor in state.unranked and rank in plan.resume_point.source_ranks
     found = {
         state_copy.shard
-        for known in state.extras.values()
+        for known in state.unranked.values()
         for state_copy in known.state_copies
         if (state_copy.step, state_copy.sharding_id)
         == (plan.resume_point.step, plan.resume_point.sharding_id)

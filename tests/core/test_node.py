@@ -383,7 +383,7 @@ def test_the_newest_generation_is_fenced() -> None:
 
 
 KILL, PERSIST = ev.KillWorker(W0, "did not leave"), ev.Persist(W0, 5)
-LOOK, START = ev.Look(W0), ev.StartWorker(Worker("n0", 9), None)
+SCAN, START = ev.ScanCheckpoints(W0), ev.StartWorker(Worker("n0", 9), None)
 
 
 def test_orders_that_come_while_the_lease_ends_wait_for_its_renewal() -> None:
@@ -391,11 +391,11 @@ def test_orders_that_come_while_the_lease_ends_wait_for_its_renewal() -> None:
     agent.enter(plan(0, "n0", "n1"))
     agent.store()
     agent.now_s = 8.5
-    order = ordered(KILL, PERSIST, LOOK, START, ev.DumpStacks((W0,)), number=5)
+    order = ordered(KILL, PERSIST, SCAN, START, ev.DumpStacks((W0,)), number=5)
     assert agent.tell(order) == [n.CarryOut(ev.DumpStacks((W0,)))]
     assert agent.tell(order) == []
     effects = agent.tell(n.Renewed(18.0))
-    late = [n.CarryOut(KILL), n.CarryOut(PERSIST), n.CarryOut(LOOK), n.CarryOut(START)]
+    late = [n.CarryOut(KILL), n.CarryOut(PERSIST), n.CarryOut(SCAN), n.CarryOut(START)]
     assert effects == [n.Campaign(), *late]
     assert Worker("n0", 9) in agent.state.workers
     assert agent.tell(n.Renewed(19.0)) == []  # once
@@ -453,18 +453,18 @@ def test_the_end_of_its_own_lease_in_the_stream_is_its_end() -> None:
     assert agent.tell(n.Renewed(99.0)) == []  # an answer that comes too late
 
 
-def test_an_inventory_has_what_is_on_disk_and_whether_the_script_is_decorated() -> None:
+def test_an_inventory_has_what_is_on_disk_and_whether_the_script_is_managed() -> None:
     agent = Agent(ends_s=1e6)
     agent.tell(ordered(ev.StartWorker(W0, Slot("n0", 0))))
     first = inventory(agent.tell(n.Changed(ch.LeaderChanged("n1", 1)))[-1])
-    assert (first.persisted_step, first.decorated) == (None, False)
+    assert (first.persisted_step, first.managed) == (None, False)
     agent.store()
     agent.tell(n.Seen(ev.WorkerReady(W0, 20)))
     agent.tell(n.Seen(ev.Persisted(W0, 40)))
     agent.tell(n.Seen(ev.WorkerExited(W0, -9, 35, persisted_step=30)))
     agent.store()
     second = inventory(agent.tell(n.Changed(ch.LeaderChanged("n0", 2)))[-1])
-    assert (second.persisted_step, second.decorated, second.workers) == (40, True, ())
+    assert (second.persisted_step, second.managed, second.workers) == (40, True, ())
 
 
 def test_a_member_that_stands_by_without_a_lease_enters_when_it_has_one_again() -> None:

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from resilient.core import membership, policy, transitions
+from resilient.core.draft import DecisionDraft
 from resilient.core.model import Phase, ResumeKind, ResumePoint, Status
-from resilient.core.move import Move
 from resilient.core.ranks import iterate
 from tests.core import walk
 
@@ -73,36 +73,36 @@ def _oldest_resume_point(held: Any, **_: Any) -> ResumePoint:
     )
 
 
-def _no_killing(move: Move, inside: list[Any]) -> None:
-    move.enter(Phase.STOPPING, 5.0)
+def _no_killing(draft: DecisionDraft, inside: list[Any]) -> None:
+    draft.enter(Phase.STOPPING, 5.0)
 
 
-def _no_deadline(move: Move, phase: Phase, timeout_s: float | None = None) -> None:
-    move.set(phase=phase, deadline_s=None)
+def _no_deadline(draft: DecisionDraft, phase: Phase, timeout_s: float | None = None) -> None:
+    draft.set(phase=phase, deadline_s=None)
 
 
 def _holes(filled: Any) -> Any:
     return {}
 
 
-def _hasty(move: Move) -> None:
-    if not any(known.killed for known in move.state.workers.values()):
-        transitions._decide(move)
+def _hasty(draft: DecisionDraft) -> None:
+    if not any(known.killed for known in draft.state.workers.values()):
+        transitions._decide(draft)
 
 
 _decide = transitions._decide
 
 
-def _decide_aloud(move: Move) -> None:
-    move.why(policy.judge(move.state).reason)
-    _decide(move)
+def _decide_aloud(draft: DecisionDraft) -> None:
+    draft.why(policy.judge(draft.state).reason)
+    _decide(draft)
 
 
 def _all_spares_ready(extra: Any, slot: Any, *, ready: bool) -> Any:
     return next((w for w in list(extra) if extra.pop(w)), None)
 
 
-def _no_check(move: Move, generation: int) -> bool:
+def _no_check(draft: DecisionDraft, generation: int) -> bool:
     return True
 
 
@@ -112,10 +112,10 @@ def _no_check(move: Move, generation: int) -> bool:
         (transitions, "newest_resume_point", _oldest_resume_point),
         (transitions, "_enforce", _no_killing),
         (transitions, "_decide", _decide_aloud),
-        (Move, "enter", _no_deadline),
+        (DecisionDraft, "enter", _no_deadline),
         (membership, "_dense", _holes),
         (membership, "_take", _all_spares_ready),
-        (Move, "current", _no_check),
+        (DecisionDraft, "current", _no_check),
     ],
     ids=lambda value: getattr(value, "__name__", str(value)),
 )
@@ -142,10 +142,10 @@ def test_a_repeated_ready_that_counts_is_found(monkeypatch: pytest.MonkeyPatch) 
     from resilient.core import coordinator
     from resilient.core import events as ev
 
-    def ready(move: Move, event: ev.WorkerReady) -> None:
-        if move.worker(event.worker):
-            move.set(decorated=True)
-            move.change(event.worker, status=Status.READY)
+    def ready(draft: DecisionDraft, event: ev.WorkerReady) -> None:
+        if draft.worker(event.worker):
+            draft.set(managed=True)
+            draft.change(event.worker, status=Status.READY)
 
     row = dict.fromkeys(Phase, ready)
     monkeypatch.setitem(coordinator.TABLE, ev.WorkerReady, row)

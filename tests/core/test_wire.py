@@ -169,7 +169,7 @@ EFFECTS: list[ev.Effect] = [
     ev.KillWorker(Worker("n0", 0), "why"),
     ev.ExcludeSlot(Slot("n0", 0), "why"),
     ev.Persist(Worker("n0", 0), 40),
-    ev.Look(Worker("n0", 0)),
+    ev.ScanCheckpoints(Worker("n0", 0)),
     ev.Close((Worker("n0", 0),)),
     ev.Stop((Worker("n0", 0),), Outcome.DRAINED, "why"),
     ev.Finish(Outcome.TRAIN_FUNCTION_FAILED, CAUSE, "why"),

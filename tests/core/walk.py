@@ -233,7 +233,7 @@ class Walk:
             self._end(worker, 0, self.rng.uniform(1.0, HURT_S))
         elif hurts and self.rng.random() < 0.05:
             self._end(worker, self.rng.choice([0, 1, -9]), self.soon())
-        elif not (hurts and self.sloppy and self.state.decorated and self.rng.random() < 0.05):
+        elif not (hurts and self.sloppy and self.state.managed and self.rng.random() < 0.05):
 
             def ready() -> None:
                 if process.stage == "starting" and not process.doomed:
@@ -342,7 +342,7 @@ class Walk:
 
         self.tell(self.rng.choice([0.5, 5.0, 25.0]), persisted)
 
-    def _do_Look(self, effect: ev.Look) -> None:
+    def _do_ScanCheckpoints(self, effect: ev.ScanCheckpoints) -> None:
         process = self.processes[effect.worker]
         assert self.config.persists and process.stage in ("ready", "finished", "gone")
 

@@ -15,7 +15,7 @@ from tests.health.conftest import H100, PLAIN
 from tests.waiting import wait_until
 
 
-class Told(Health):
+class FailoverInputs(Health):
     """With all that it tells, and rounds one by one."""
 
     def __init__(self, *checks: str, checkpoint_dir: str = "") -> None:
@@ -42,7 +42,7 @@ class Told(Health):
 
 @pytest.fixture
 def health(nvml):
-    found = Told()
+    found = FailoverInputs()
     found._gpus.read(timeout_s=20)  # it has started
     yield found
     found.stop()
@@ -85,7 +85,7 @@ def test_a_driver_is_asked_while_a_file_system_hangs(nvml, health, monkeypatch) 
 
 
 def test_the_directory_of_checkpoints_is_looked_at_while_a_job_runs(tmp_path: Path) -> None:
-    health = Told(checkpoint_dir=str(tmp_path / "checkpoints"))
+    health = FailoverInputs(checkpoint_dir=str(tmp_path / "checkpoints"))
     health._read()
     health.start()
     (tmp_path / "checkpoints").rmdir()

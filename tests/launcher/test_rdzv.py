@@ -76,7 +76,7 @@ def test_unknown_keys_are_ignored(
     parse: Any, capsys: pytest.CaptureFixture[str], where: str
 ) -> None:
     options = parse(f"{where} --rdzv-conf 'jion_timeout=5,password_=secret,timeout=7'")
-    assert options.config.quorum_timeout_s == 7
+    assert options.config.min_nodes_timeout_s == 7
     assert capsys.readouterr().err == (
         "resilient-run: ignoring the quotes around the value of --rdzv-conf\n"
         "resilient-run: ignoring unknown keys of --rdzv-conf: jion_timeout (did you mean "
@@ -97,7 +97,7 @@ def test_etcd(parse: Any) -> None:
     assert meeting.spec["--nnodes"] == "2:4"
     assert meeting.spec["the script and its arguments"] == "train.py"
     assert (options.config.min_nodes, options.config.max_nodes) == (2, 4)
-    assert (options.config.quorum_timeout_s, options.config.last_call_s) == (60, 0)
+    assert (options.config.min_nodes_timeout_s, options.config.last_call_s) == (60, 0)
     assert options.config.grow_delay_s == 1
     assert (options.host, options.interface) == ("127.0.0.1", "lo")
     assert (options.ports, options.master_port) == (range(29500, 29601), 29501)

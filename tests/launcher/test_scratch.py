@@ -19,7 +19,7 @@ from tests.forms import slow
 from tests.launcher.harness import Launcher, Run, children_of
 from tests.waiting import wait_until
 
-DECORATED = """
+MANAGED = """
 import time, torch, resilient
 print("imported", flush=True)
 data = torch.utils.data.TensorDataset(torch.randn(64, 4096))
@@ -77,7 +77,7 @@ def wait_data_workers(launch: Launcher, run: Run, temporary: Path, num_ranks: in
 
 
 @pytest.mark.parametrize("options", [(), slow(("--start-method", "spawn"))], ids=["fork", "spawn"])
-@pytest.mark.parametrize("text", [DECORATED, UNMODIFIED], ids=["decorated", "unmodified"])
+@pytest.mark.parametrize("text", [MANAGED, UNMODIFIED], ids=["managed", "unmodified"])
 def test_nothing_is_left_of_a_rank_that_was_killed(
     launch: Launcher, temporary: Path, text: str, options: tuple[str, ...]
 ) -> None:
@@ -88,7 +88,7 @@ def test_nothing_is_left_of_a_rank_that_was_killed(
     pid = run.pids()[1]
     own = next(path for path in directory.iterdir() if path.name == "1")
     os.kill(pid, signal.SIGKILL)
-    if text is DECORATED:
+    if text is MANAGED:
         wait_until(lambda: not own.exists(), "its directory is gone")
         wait_until(lambda: run.ask_status()["recoveries"] == 1, "recovered", run._seen)
         run.signal(signal.SIGTERM)
@@ -103,7 +103,7 @@ def test_nothing_is_left_of_a_rank_that_was_killed(
 def test_nothing_is_left_of_a_job_that_was_killed(
     launch: Launcher, temporary: Path, victim: str
 ) -> None:
-    launch.script(DECORATED)
+    launch.script(MANAGED)
     run = launch("--nproc-per-node", 2, "script.py", env={"TMPDIR": str(temporary)})
     wait_data_workers(launch, run, temporary, 2)
     os.kill(run.pid if victim == "agent" else children_of(run.pid)[0], signal.SIGKILL)

@@ -25,7 +25,7 @@ from resilient_run.metrics import Metrics
 from resilient_run.options import Options
 from resilient_run.rdzv import RendezvousOptions
 from tests.launcher.harness import Launcher
-from tests.launcher.test_decorated import FAKE, wait_spare, wait_started, wait_step
+from tests.launcher.test_managed import FAKE, wait_spare, wait_started, wait_step
 from tests.waiting import wait_until, wait_until_async
 
 ANY: Any = None

@@ -87,7 +87,7 @@ class Moments:
                 raise type(f"Raised{ARGS.fault.index(fault)}", (Raised,), {})(fault)
 
 
-class Told(torch.autograd.Function):
+class FailoverInputs(torch.autograd.Function):
     """The same numbers; in the backward pass a moment."""
 
     @staticmethod
@@ -126,10 +126,10 @@ class Net(nn.Module):
         moments.at("forward")
         if ARGS.variant == "momentum":
             hidden = hidden + self.average(x)
-        hidden = Told.apply(hidden, moments, "backward-late")
+        hidden = FailoverInputs.apply(hidden, moments, "backward-late")
         hidden = self.dropout(hidden.relu())
-        hidden = Told.apply(hidden, moments, "backward-mid")
-        return Told.apply(self.head(hidden), moments, "backward-early")
+        hidden = FailoverInputs.apply(hidden, moments, "backward-mid")
+        return FailoverInputs.apply(self.head(hidden), moments, "backward-early")
 
 
 class ToldSGD(torch.optim.SGD):

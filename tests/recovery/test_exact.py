@@ -152,7 +152,7 @@ def test_a_frozen_rank_is_not_waited_for_whichever_node_tells_first(launcher, et
 
 
 @pytest.mark.slow
-def test_a_growth_beside_a_checkpoint_directory(launcher, etcd, exact_unbroken, tmp_path):
+def test_a_scale_up_beside_a_checkpoint_directory(launcher, etcd, exact_unbroken, tmp_path):
     """Who comes has no random numbers of its own; the disk is asked for them, too."""
     nodes = Nodes(
         launcher, etcd.endpoint, tmp_path / "out", "--steps", "0", "--pause-s", "0.02", max_nodes=2,

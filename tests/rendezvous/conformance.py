@@ -631,7 +631,7 @@ class Conformance:
             state = failover.archive(coordinator.initial(Config(max_nodes=1000)))
             large = plan(0, num_nodes=1000, slots=8)
             records: list[Any] = [
-                rdzv.Ordered(term, 1, (), decorated=True),
+                rdzv.Ordered(term, 1, (), managed=True),
                 rdzv.Ordered(term, 2, (ev.StartWorker(Worker("n0", 3), Slot("n0", 1), large),)),
                 rdzv.Published(
                     large, {f"n{i}": (i, 5) for i in range(1000)}, {"n0": lease.incarnation}, state
@@ -709,7 +709,7 @@ class Conformance:
             error = ErrorInfo("ValueError", "train.py:3 in main", "Traceback …\n" * 100)
             events: list[ev.Event] = [
                 ev.NodeJoined(
-                    "n0", 2, lease.incarnation, (report,), persisted_step=9, decorated=True
+                    "n0", 2, lease.incarnation, (report,), persisted_step=9, managed=True
                 ),
                 ev.StoreOpened(4, "::1", 4711),
                 ev.WorkerFailed(worker, 4, 9, error, True, (state_copy,), 8),

@@ -172,7 +172,7 @@ _spans = st.sets(st.integers(0, 99)).map(from_ranks).map(spans)
 _STRIPPED = (
     "plan",
     "roster",
-    "extras",
+    "unranked",
     "stores",
     "faults",
     "root_cause",
@@ -339,7 +339,7 @@ def test_what_unpacks_to_more_than_memory_should_hold_is_refused() -> None:
 @pytest.mark.security
 def test_many_large_plans_in_a_small_record_are_refused() -> None:
     some = _a_plan([[0, 0, 0, 0, codec.MAX_RANKS]])
-    order = {"term": 1, "number": 1, "effects": [], "incarnations": {}, "decorated": False}
+    order = {"term": 1, "number": 1, "effects": [], "incarnations": {}, "managed": False}
     with pytest.raises(WireError, match="impossible"):
         codec.decode(_written(type="ordered", plans=[some] * 2, **order))
     for runs in ([[0, 0, 0, 0, 0]], [[0, 0, 0, 0, -1]], [[-1, 0, 0, 0, 1]], [[1, 0, 0, 0, 1]]):

@@ -16,18 +16,18 @@ from resilient.wire import WireError
 from tests.rendezvous.test_codec import archive, plan, seeds
 
 
-def told() -> failover.Told:
+def told() -> failover.FailoverInputs:
     from resilient.core.log import Published
 
     report = WorkerReport(Worker("n1", 3), Status.RESTORED, None, 7, 12)
     joined = ev.NodeJoined("n1", 2, 9, (report,), 4, 10, True)
     failed = ev.WorkerExited(Worker("n1", 4), -9, 12)
-    return failover.Told(
+    return failover.FailoverInputs(
         Published(plan(2, 2), {"n1": (9, 3)}, {"n1": 9}, archive(2)),
         (joined,),
         (failed,),
         newest_worker=5,
-        decorated=True,
+        managed=True,
         ended=(Outcome.DRAINED, "asked to stop"),
     )
 
@@ -40,7 +40,7 @@ def test_it_comes_back() -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(12, 3))
-def test_every_takeover_of_a_simulated_cluster_is_resumed_the_same(
+def test_every_failover_of_a_simulated_cluster_is_resumed_the_same(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = []
@@ -80,7 +80,7 @@ def test_what_is_none_is_refused(change: dict[str, Any]) -> None:
 
 def test_who_begins_a_job_takes_nothing_over() -> None:
     joined = ev.NodeJoined("n1", 2, 9)
-    beginning = failover.Told(None, (joined,))
+    beginning = failover.FailoverInputs(None, (joined,))
     assert beginning.is_beginning
     assert not told().is_beginning
     assert beginning.resume(Config(), 0.0).state == failover.State(Config())

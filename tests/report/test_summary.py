@@ -231,7 +231,7 @@ def others_come(job: Job, now_s: float, node: str) -> None:
     job.ready_all(now_s + 0.5)
 
 
-def test_growth_is_told_with_its_phases_and_is_time_lost(growing_job: Job) -> None:
+def test_scale_up_is_told_with_its_phases_and_is_time_lost(growing_job: Job) -> None:
     job = growing_job
     job.start()
     others_come(job, 3.0, "b")
@@ -248,7 +248,7 @@ def test_growth_is_told_with_its_phases_and_is_time_lost(growing_job: Job) -> No
     job.step_all(5.2, 43)
     summary = summary_of(job)
     assert not summary.recoveries
-    first, second = summary.growths
+    first, second = summary.scale_ups
     assert (first.old_world_size, first.world_size, first.step) == (4, 6, 41)
     assert (second.old_world_size, second.world_size, second.step) == (6, 8, 42)
     assert [span_s for _, span_s in first.phases.items()] == [
@@ -257,7 +257,7 @@ def test_growth_is_told_with_its_phases_and_is_time_lost(growing_job: Job) -> No
     ]
     assert first.total_s == pytest.approx(1.2)
     assert summary.lost_s == pytest.approx(1.2 + 0.5)
-    assert "growth 1: from 4 to 6 ranks, at step 41: 1200 ms" in summary_text(summary)
+    assert "scale-up 1: from 4 to 6 ranks, at step 41: 1200 ms" in summary_text(summary)
 
 
 def test_the_pace_of_each_mesh_is_told(growing_job: Job) -> None:
@@ -283,7 +283,7 @@ def test_the_pace_of_each_mesh_is_told(growing_job: Job) -> None:
     assert "generations 1 to 2: pp 1 x dp 3 x tp 2; 0.1 s a step, over 50" in text
 
 
-def test_growth_with_a_fault_on_the_way_is_a_recovery(growing_job: Job) -> None:
+def test_scale_up_with_a_fault_on_the_way_is_a_recovery(growing_job: Job) -> None:
     job = growing_job
     job.start()
     others_come(job, 3.0, "b")
@@ -294,7 +294,7 @@ def test_growth_with_a_fault_on_the_way_is_a_recovery(growing_job: Job) -> None:
     job.enter(3.7, joined_s=3.8, restored_s=4.0)
     job.step_all(4.7, 42)
     summary = summary_of(job)
-    assert not summary.growths
+    assert not summary.scale_ups
     (recovery,) = summary.recoveries
     assert recovery.causes[0].rank == 1
     assert recovery.began_s == pytest.approx(3.5)

@@ -32,6 +32,7 @@ from resilient.core import (
 )
 from resilient.core import events as ev
 from resilient.core import log as ch
+from resilient.core.draft import DecisionDraft
 from resilient.core.events import Event
 from resilient.core.membership import Membership
 from resilient.core.model import (
@@ -47,7 +48,6 @@ from resilient.core.model import (
     Worker,
     WorkerState,
 )
-from resilient.core.move import Move
 from resilient.core.policy import FaultVerdict
 from resilient.core.ranks import Ranks, iterate
 from resilient.sim.run import run
@@ -260,12 +260,12 @@ def obeys_orders_to_its_former_life(
     return right(state, replace(change, incarnations=mine), now_s)
 
 
-@mistake((node, "_tell_inventory"), seed=8)
+@mistake((node, "_report_inventory"), seed=8)
 def tells_only_one_leader(
     right: Callable[..., _NodeResult | None], state: node.NodeState, event: Any, now_s: float
 ) -> _NodeResult | None:
     """A node reports its workers to the first leader only, and not to each new leader."""
-    if state.told is not None and state.told[0] == state.incarnation:
+    if state.inventory_reported is not None and state.inventory_reported[0] == state.incarnation:
         return None
     return right(state, event, now_s)
 
@@ -305,7 +305,7 @@ def writes_a_record_once(right: Callable[..., None], turn: Any, event: Any) -> N
 
 
 def _forgets(**fields: Any) -> Callable[..., failover.Resumed]:
-    """As `takeover.resume`, of an archive that lacks these."""
+    """As `failover.resume`, of an archive that lacks these."""
 
     def resume(
         right: Callable[..., failover.Resumed],
@@ -403,9 +403,9 @@ def takes_in_more_than_the_most(
     return right(replace(state, config=replace(state.config, max_nodes=10**6)), **keywords)
 
 
-@mistake((transitions, "_is_quorum"), seed=6)
+@mistake((transitions, "_has_min_nodes"), seed=6)
 def goes_on_below_the_minimum(
-    right: Callable[..., bool], move: Move, chosen: Membership, late: bool
+    right: Callable[..., bool], draft: DecisionDraft, chosen: Membership, late: bool
 ) -> bool:
     """The job continues with fewer nodes than the minimum."""
     return chosen.world_size > 0
@@ -458,11 +458,13 @@ def takes_who_is_not_ready(
 
 
 @mistake((transitions, "_hand_over"), seed=2)
-def keeps_members_among_the_extras(right: Callable[..., None], move: Move, *rest: Any) -> None:
+def keeps_members_among_the_unranked(
+    right: Callable[..., None], draft: DecisionDraft, *rest: Any
+) -> None:
     """A worker that got a rank stays in the list of workers without a rank."""
-    extras = dict(move.state.extras)
-    right(move, *rest)
-    move.set(extras={**extras, **move.state.extras})
+    unranked = dict(draft.state.unranked)
+    right(draft, *rest)
+    draft.set(unranked={**unranked, **draft.state.unranked})
 
 
 # ---------------------------------------------------------------- from which step it goes on
@@ -520,7 +522,7 @@ def counts_an_abandoned_branch(right: Callable[..., bool], state: State, held: S
 @mistake((transitions, "_may_hold_more"), seed=10)
 def does_not_wait_for_sources(
     right: Callable[..., bool],
-    move: Move,
+    draft: DecisionDraft,
     resume_point: ResumePoint | None,
     *,
     needs_checkpoint: bool,
@@ -530,7 +532,7 @@ def does_not_wait_for_sources(
 
 
 @mistake((transitions, "_may_train_elsewhere"), seed=93)
-def does_not_wait_for_orphans(right: Callable[..., bool], move: Move) -> bool:
+def does_not_wait_for_orphans(right: Callable[..., bool], draft: DecisionDraft) -> bool:
     """No node of the last generation answers. The job takes all of them for dead."""
     return False
 
@@ -539,36 +541,38 @@ def does_not_wait_for_orphans(right: Callable[..., bool], move: Move) -> bool:
 
 
 @mistake((coordinator.TABLE[ev.NodeLeft], Phase.RESTORING), seed=205, slow=True)
-def loses_nodes_in_silence(right: Callable[..., None], move: Move, event: ev.NodeLeft) -> None:
+def loses_nodes_in_silence(
+    right: Callable[..., None], draft: DecisionDraft, event: ev.NodeLeft
+) -> None:
     """A node is lost while the other nodes restore their state, and the job does not react."""
-    move.set(nodes={node: num for node, num in move.state.nodes.items() if node != event.node})
+    draft.set(nodes={node: num for node, num in draft.state.nodes.items() if node != event.node})
 
 
-@mistake((Move, "current"), seed=406, nodes=SEVERAL, slow=True)
-def hears_any_generation(right: Callable[..., bool], move: Move, generation: int) -> bool:
+@mistake((DecisionDraft, "current"), seed=406, nodes=SEVERAL, slow=True)
+def hears_any_generation(right: Callable[..., bool], draft: DecisionDraft, generation: int) -> bool:
     """A report about an older generation counts for the current one."""
     return True
 
 
-@mistake((Move, "enter"), seed=0)
+@mistake((DecisionDraft, "enter"), seed=0)
 def waits_without_a_bound(
-    right: Callable[..., None], move: Move, phase: Phase, timeout_s: float | None = None
+    right: Callable[..., None], draft: DecisionDraft, phase: Phase, timeout_s: float | None = None
 ) -> None:
     """No phase of a recovery has a timeout."""
-    right(move, phase)
+    right(draft, phase)
 
 
 @mistake((transitions, "_enforce"), seed=4)
-def never_kills_who_stays(right: Callable[..., None], move: Move, inside: Ranks) -> None:
+def never_kills_who_stays(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
     """A rank that does not leave the train function gets more time, without an end."""
-    move.enter(Phase.STOPPING, move.state.config.kill_timeout_s)
+    draft.enter(Phase.STOPPING, draft.state.config.kill_timeout_s)
 
 
 @mistake((transitions, "_enforce"), seed=491, nodes=SEVERAL, slow=True)
-def kills_who_came_out(right: Callable[..., None], move: Move, inside: Ranks) -> None:
+def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
     """After the timeout, the job kills all ranks, and not only those that did not leave."""
-    roster = move.state.roster
-    right(move, roster.alive & ~roster.killed if inside else inside)
+    roster = draft.state.roster
+    right(draft, roster.alive & ~roster.killed if inside else inside)
 
 
 @mistake((transitions, "judge"), seed=5)
@@ -582,17 +586,19 @@ def counts_an_error_twice(right: Callable[..., FaultVerdict], state: State) -> F
 
 
 @mistake((coordinator, "_count_step"), seed=5)
-def forgets_that_a_step_was_made(right: Callable[..., None], move: Move, step: int) -> None:
+def forgets_that_a_step_was_made(
+    right: Callable[..., None], draft: DecisionDraft, step: int
+) -> None:
     """A generation that has committed steps counts as one without progress."""
 
 
 @mistake((transitions._ADVANCE, Phase.RUNNING), seed=17)
-def is_done_when_the_first_one_is(right: Callable[..., None], move: Move) -> None:
+def is_done_when_the_first_one_is(right: Callable[..., None], draft: DecisionDraft) -> None:
     """The job ends when the first rank has returned from the train function."""
-    if move.state.roster.of(Status.FINISHED):
-        transitions.close(move, Outcome.DONE, "every rank has finished")
+    if draft.state.roster.of(Status.FINISHED):
+        transitions.close(draft, Outcome.DONE, "every rank has finished")
     else:
-        right(move)
+        right(draft)
 
 
 def main(names: Sequence[str]) -> None:

@@ -203,7 +203,7 @@ def test_two_worlds_at_once_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None
     honest = run(5, num_nodes=4, faults=faults, chosen=chosen)
     assert honest.violation is None, describe(honest, 4)
     assert honest.num_generations >= 2
-    monkeypatch.setattr(transitions, "_may_train_elsewhere", lambda move: False)
+    monkeypatch.setattr(transitions, "_may_train_elsewhere", lambda draft: False)
     assert broken(run(5, num_nodes=4, faults=faults, chosen=chosen)) == "two worlds"
 
 
@@ -213,8 +213,8 @@ def test_a_job_that_hangs_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_job_that_gives_up_too_early_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def give_up(move: Any, *args: Any) -> None:
-        transitions.end(move, Outcome.UNRECOVERABLE, "no patience")
+    def give_up(draft: Any, *args: Any) -> None:
+        transitions.end(draft, Outcome.UNRECOVERABLE, "no patience")
 
     monkeypatch.setattr(transitions, "_decide", give_up)
     assert broken(run(3, num_nodes=3, faults=CRASHES, chosen=calm(3, 3))) == "legitimate end"

@@ -29,14 +29,14 @@ SHORT = replace(
     num_nodes=24,
     days=3.0,
     node_days_a_failure=3.0,
-    config=Config(min_nodes=19, max_nodes=22, quorum_timeout_s=36_000.0),
+    config=Config(min_nodes=19, max_nodes=22, min_nodes_timeout_s=36_000.0),
 )
 
 
 def test_a_month_goes_on() -> None:
     counts = run(1, SMALL)
     assert counts.num_bursts >= 1
-    assert counts.num_growths >= 1
+    assert counts.num_scale_ups >= 1
     assert counts.num_rank_faults > 100
     assert counts.num_recoveries > 0.9 * counts.num_faults
     assert counts.world_size == 195 * 8
@@ -46,7 +46,7 @@ def test_a_month_goes_on() -> None:
     # Since: a recovery is told in portions, and a node that comes back starts nine workers. Nothing
     # is told rank by rank: here that would be more than a thousand times each phase.
     since = counts.num_decisions - counts.num_decisions_to_start
-    assert since < 30 * (counts.num_faults + counts.num_growths) + 12 * counts.num_nodes_lost
+    assert since < 30 * (counts.num_faults + counts.num_scale_ups) + 12 * counts.num_nodes_lost
 
 
 def test_what_befalls_it_is_the_seeds_alone() -> None:
@@ -189,7 +189,7 @@ def test_a_rank_that_is_not_told_to_leave_is_found() -> None:
 
 
 def test_a_core_that_never_grows_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transitions, "growth_due_s", lambda state: None)
+    monkeypatch.setattr(transitions, "scale_up_due_s", lambda state: None)
     # Nobody stands by, so whoever is lost and comes back can only be taken in by growing.
     with pytest.raises(CheckFailed, match="grows"):
         run(1, replace(SHORT, config=Config(min_nodes=12, max_nodes=24)))

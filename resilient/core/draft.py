@@ -1,9 +1,9 @@
 """A mutable draft of one decision: the state so far, the effects so far, and the reasons.
 
 The state of the core is frozen, but a decision changes it several times. So the handlers and
-transitions of one step write into the same `Move`, and the coordinator returns its result. `Move`
-contains no rules. What concerns many ranks is done with sets of ranks, so that it is fast in a
-large world. A single worker is looked up by name, whether it has a rank or not.
+transitions of one step write into the same `DecisionDraft`, and the coordinator returns its result.
+`DecisionDraft` contains no rules. What concerns many ranks is done with sets of ranks, so that it
+is fast in a large world. A single worker is looked up by name, whether it has a rank or not.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from resilient.core.model import (
 from resilient.core.ranks import Ranks, bit, from_ranks, has, iterate
 
 
-class Move:
+class DecisionDraft:
     """The draft of one decision."""
 
     def __init__(self, state: State, now_s: float) -> None:
@@ -39,8 +39,8 @@ class Move:
         self.now_s = now_s
         self.effects: list[Effect] = []
         self.reasons: list[str] = []
-        # The copy of state.extras that this step may change.
-        self._extras: dict[Worker, WorkerState] | None = None
+        # The copy of state.unranked that this step may change.
+        self._unranked: dict[Worker, WorkerState] | None = None
 
     def set(self, **changes: Any) -> None:
         """Change these fields of the state."""
@@ -110,14 +110,14 @@ class Move:
     def rank(self, worker: Worker) -> int | None:
         """Return the rank of the worker in the plan. A worker whose node was lost has none any
         more."""
-        if self.state.plan is None or worker in self.state.extras:
+        if self.state.plan is None or worker in self.state.unranked:
             return None
         return self.state.plan.rank_of(worker)
 
     def worker(self, worker: Worker) -> WorkerState | None:
         """Return what is known of the worker; None if its process has ended or never existed."""
         rank = self.rank(worker)
-        return self.state.extras.get(worker) if rank is None else self.state.member_state(rank)
+        return self.state.unranked.get(worker) if rank is None else self.state.member_state(rank)
 
     def living(self, *statuses: Status) -> list[Worker]:
         """Return the workers that were not killed, ascending. Only those with one of these
@@ -126,20 +126,20 @@ class Move:
         ranks = 0
         for status in statuses or Status:
             ranks |= roster.of(status)
-        extras = [
+        unranked = [
             worker
-            for worker, known in self.state.extras.items()
+            for worker, known in self.state.unranked.items()
             if not known.killed and (not statuses or known.status in statuses)
         ]
-        return sorted([*self.workers(ranks & ~roster.killed), *extras])
+        return sorted([*self.workers(ranks & ~roster.killed), *unranked])
 
     def change(self, worker: Worker, **changes: Any) -> None:
         """Change what is known of a worker. If it has a rank, this can be its status and its
         copies."""
         rank = self.rank(worker)
         if rank is None:
-            extras = self.own_extras()
-            extras[worker] = replace(extras[worker], **changes)
+            unranked = self.own_unranked()
+            unranked[worker] = replace(unranked[worker], **changes)
         else:
             status = changes.pop("status")
             self.put(bit(rank), status, **changes)
@@ -151,27 +151,27 @@ class Move:
             rank = self.rank(worker)
             if rank is not None:
                 ranks.append(rank)
-            elif worker in self.state.extras:
-                del self.own_extras()[worker]
+            elif worker in self.state.unranked:
+                del self.own_unranked()[worker]
         if ranks:
             self.set(roster=self.state.roster.without(from_ranks(ranks)))
 
     def drop_all(self) -> None:
         """Remove all workers. The ranks on lost nodes remain known."""
-        self.set(roster=Roster(lost=self.state.roster.lost), extras={})
+        self.set(roster=Roster(lost=self.state.roster.lost), unranked={})
 
-    def own_extras(self) -> dict[Worker, WorkerState]:
+    def own_unranked(self) -> dict[Worker, WorkerState]:
         """Return the workers without a rank, as a dictionary that may be changed. It is copied once
         in a step."""
-        if self._extras is None or self._extras is not self.state.extras:
-            self._extras = dict(self.state.extras)
-            self.set(extras=self._extras)
-        return self._extras
+        if self._unranked is None or self._unranked is not self.state.unranked:
+            self._unranked = dict(self.state.unranked)
+            self.set(unranked=self._unranked)
+        return self._unranked
 
     def launch(self, slot: Slot | None, node: str) -> None:
         """Start a worker for this slot; None: start a spare."""
         worker = Worker(node, self.state.next_number)
-        self.own_extras()[worker] = WorkerState(slot=slot)
+        self.own_unranked()[worker] = WorkerState(slot=slot)
         self.set(next_number=worker.number + 1)
         self.do(ev.StartWorker(worker, slot, self.state.plan, self.state.num_restarts))
 
@@ -192,10 +192,10 @@ class Move:
         for worker in workers:
             rank = self.rank(worker)
             if rank is None:
-                extras = self.own_extras()
-                if extras[worker].killed:
+                unranked = self.own_unranked()
+                if unranked[worker].killed:
                     continue
-                extras[worker] = replace(extras[worker], killed=True)
+                unranked[worker] = replace(unranked[worker], killed=True)
             elif has(roster.killed, rank):
                 continue
             else:
@@ -216,14 +216,14 @@ class Move:
     @property
     def anyone(self) -> bool:
         """Whether any process is left."""
-        return bool(self.state.roster.alive or self.state.extras)
+        return bool(self.state.roster.alive or self.state.unranked)
 
     @property
     def anyone_living(self) -> bool:
         """Whether any process is left that was not killed."""
         roster = self.state.roster
         return bool(roster.alive & ~roster.killed) or any(
-            not known.killed for known in self.state.extras.values()
+            not known.killed for known in self.state.unranked.values()
         )
 
     # ---------------------------------------------------------------- faults and knowledge
