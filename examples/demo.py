@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 NUM_RANKS = 4
-DRILLS = ("kill:rank=2,step=400", "stop:rank=1,step=900")
+INJECTIONS = ("kill:rank=2,step=400", "stop:rank=1,step=900")
 HANG_TIMEOUT_S = 2
 TIMEOUT_S = 300
 HERE = Path(__file__).resolve().parent
@@ -51,12 +51,12 @@ def main() -> None:
     directory = Path("build", "demo")  # left there, to look at
     shutil.rmtree(directory, ignore_errors=True)
     unbroken = train("unbroken", f"{directory}/unbroken")
-    drills = [option for drill in DRILLS for option in ("--inject", drill)]
+    injections = [option for injection in INJECTIONS for option in ("--inject", injection)]
     broken = train(
         "one rank killed, another one frozen",
         f"{directory}/broken",
         f"--hang-timeout={HANG_TIMEOUT_S}",
-        *drills,
+        *injections,
     )
     print("\n== report of the second run", flush=True)
     resilient = str(Path(sys.executable).parent / "resilient")
@@ -71,11 +71,13 @@ def main() -> None:
     print("== compared")
     for title, run in (("unbroken", unbroken), ("with faults", broken)):
         print(f"{title:12s} accuracy {run.get('accuracy')}  sha256 {run.get('sha256')}")
-    if report.count("\nrecovery ") != len(DRILLS):
-        sys.exit(f"demo: {len(DRILLS)} recoveries were to be reported")
+    if report.count("\nrecovery ") != len(INJECTIONS):
+        sys.exit(f"demo: {len(INJECTIONS)} recoveries were to be reported")
     if not unbroken.get("sha256") or unbroken["sha256"] != broken.get("sha256"):
         sys.exit("demo: the final parameters differ")
-    print(f"equal: {len(DRILLS)} recoveries, and the final parameters are the same, bit for bit")
+    print(
+        f"equal: {len(INJECTIONS)} recoveries, and the final parameters are the same, bit for bit"
+    )
 
 
 if __name__ == "__main__":

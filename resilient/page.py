@@ -47,7 +47,7 @@ _NAME_OFFSET, _NAME_BYTES = 1024, 128
 
 # Indexes of the progress words.
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
-_DRILLS, _SEQUENCE, _COMMIT_NS = range(8, 11)
+_INJECTIONS, _SEQUENCE, _COMMIT_NS = range(8, 11)
 
 # Index of the first record. A record has five words: sequence number, step, area, length, checksum.
 _RECORDS, _RECORD_WORDS = 256, 5
@@ -92,8 +92,8 @@ class Reading:
         persisted_step: the newest step with a complete checkpoint that this worker knows of, or
             None.
         fault_ns: the time of the last injected fault (`--inject`), or 0.
-        drills_fired: the injected faults that have happened in this worker. Bit i stands for the
-            i-th option `--inject`.
+        injections_fired: the injected faults that have happened in this worker. Bit i stands for
+            the i-th option `--inject`.
         commit_ns: the time of the last commit, or 0.
     """
 
@@ -106,7 +106,7 @@ class Reading:
     ticks: int
     persisted_step: int | None
     fault_ns: int
-    drills_fired: int
+    injections_fired: int
     commit_ns: int
 
     @property
@@ -192,10 +192,10 @@ class Page:
     def set_persisted(self, step: int) -> None:
         self._words[_PERSISTED] = step
 
-    def mark_fault(self, drill: int) -> None:
-        """Record that an injected fault is about to happen. drill: its position among the options
-        `--inject`."""
-        self._words[_DRILLS] |= 1 << drill
+    def mark_fault(self, injection: int) -> None:
+        """Record that an injected fault is about to happen. injection: its position among the
+        options `--inject`."""
+        self._words[_INJECTIONS] |= 1 << injection
         self._words[_FAULT_NS] = time.monotonic_ns()
 
     def keep(self, step: int, data: bytes) -> bool:
@@ -274,7 +274,7 @@ class Page:
             ticks=words[_TICKS],
             persisted_step=None if persisted < 0 else persisted,
             fault_ns=words[_FAULT_NS],
-            drills_fired=words[_DRILLS],
+            injections_fired=words[_INJECTIONS],
             commit_ns=words[_COMMIT_NS],
         )
 

@@ -152,7 +152,7 @@ class Start(Message, frozen=True):
             that have it.
         first_world_size: the world size of the first generation, from which the size of a
             microbatch follows. 0: this is the first generation.
-        drills: the faults to inject that are still to happen (`--inject`).
+        injections: the faults to inject that are still to happen (`--inject`).
         mesh: the sizes of the axes (pp, dp, tp), or None if the train function needs no mesh.
         donors: for each `Donate` of this generation, in order, the rank that receives the state.
         enters_once: a process can call the train function only once. So a worker that has called it
@@ -168,7 +168,7 @@ class Start(Message, frozen=True):
     resume_point: ResumePoint
     environment: dict[str, str]
     first_world_size: int = 0
-    drills: tuple[str, ...] = ()
+    injections: tuple[str, ...] = ()
     mesh: tuple[int, int, int] | None = None
     donors: tuple[int, ...] = ()
     enters_once: bool = False

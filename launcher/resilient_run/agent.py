@@ -284,7 +284,7 @@ class Agent:
                 self.console.say(place_text(end.cause))
             self.console.say(end.reason)
         if end.outcome is Outcome.DONE and not self.options.rendezvous.has_peers:
-            for spec in self.pool.rank_pages.drills_missed(self.options.drills):
+            for spec in self.pool.rank_pages.injections_missed(self.options.injections):
                 self.console.say(f"--inject {spec} did not happen: no rank came to this place")
 
     def _on_bug(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

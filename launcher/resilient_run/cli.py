@@ -139,7 +139,7 @@ def make_parser() -> argparse.ArgumentParser:
     from torch.distributed.argparse_util import env
     from torch.distributed.run import get_args_parser
 
-    from resilient.core.drills import KINDS
+    from resilient.core.injections import KINDS
 
     parser = get_args_parser()
     parser.prog = "resilient-run"
@@ -370,7 +370,7 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
         _check_checkpoint_dir(args.checkpoint_dir)
     if args.slow_ranks == "replace" and args.replace == "no":
         raise ConfigError("--slow-ranks replace and --replace no exclude each other")
-    drills = _check_drills(args.inject, num_slots * config.max_nodes)
+    injections = _check_injections(args.inject, num_slots * config.max_nodes)
     host, interface, ports = _own_address(args, meeting)
     signals_to_handle = getattr(args, "signals_to_handle", "SIGTERM,SIGINT,SIGHUP,SIGQUIT")
     signals = _parse_signals(signals_to_handle)
@@ -399,7 +399,7 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
         interface=interface,
         rendezvous=meeting.options,
         detect_hangs=detect_hangs,
-        drills=drills,
+        injections=injections,
         checkpoint_dir=args.checkpoint_dir,
         checkpoint_every=args.checkpoint_every,
         checkpoint_keep=args.checkpoint_keep,
@@ -609,15 +609,17 @@ def _parse_signals(text: str) -> tuple[int, ...]:
     return tuple(dict.fromkeys(numbers))
 
 
-def _check_drills(specs: Sequence[str], num_slots: int) -> tuple[str, ...]:
+def _check_injections(specs: Sequence[str], num_slots: int) -> tuple[str, ...]:
     if specs:
-        from resilient.core import drills
+        from resilient.core import injections
 
-        if len(specs) > drills.MAX_DRILLS:
-            raise ConfigError(f"--inject is given {len(specs)} times: {drills.MAX_DRILLS} at most")
+        if len(specs) > injections.MAX_INJECTIONS:
+            raise ConfigError(
+                f"--inject is given {len(specs)} times: {injections.MAX_INJECTIONS} at most"
+            )
         for spec in specs:
-            drill = drills.parse(spec)
-            rank = getattr(drill, "rank", None)
+            injection = injections.parse(spec)
+            rank = getattr(injection, "rank", None)
             if rank is not None and rank >= num_slots:
                 raise ConfigError(f"--inject {spec}: there are only {num_slots} ranks (0 is first)")
     return tuple(specs)

@@ -44,7 +44,7 @@ class Options:
         interface: the network interface with this address. "": it is not known, or there is no
             other node.
         detect_hangs: False for `--hang-timeout off`.
-        drills: the faults to inject, as given with `--inject`.
+        injections: the faults to inject, as given with `--inject`.
         checkpoint_every: the number of steps between two checkpoints. 0: there is only one when the
             job has to stop.
         checkpoint_keep: the number of newest checkpoints that are kept.
@@ -79,7 +79,7 @@ class Options:
     rendezvous: RendezvousOptions = field(default_factory=RendezvousOptions)
     master_port: int = 0
     detect_hangs: bool = True
-    drills: tuple[str, ...] = ()
+    injections: tuple[str, ...] = ()
     checkpoint_dir: str = ""
     checkpoint_every: int = 0
     checkpoint_keep: int = 2

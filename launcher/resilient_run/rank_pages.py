@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from resilient.core import drills
+from resilient.core import injections
 from resilient.core.model import Plan, Worker
 from resilient.page import Page
 
@@ -30,9 +30,9 @@ class RankPages:
         self._by_rank: dict[int, list[tuple[Worker, Page]]] = {}
         self._dead: set[Worker] = set()
         self._restored: set[Worker] = set()
-        self._drills_done: Counter[int] = Counter()
+        self._injections_done: Counter[int] = Counter()
 
-    def drills_left(self, specs: Sequence[str], living: Iterable[Page]) -> tuple[str, ...]:
+    def injections_left(self, specs: Sequence[str], living: Iterable[Page]) -> tuple[str, ...]:
         """Return the injected faults that are still to happen, and "" in place of the others.
 
         An option `--inject` may ask for the same fault several times. A living worker counts its
@@ -40,18 +40,18 @@ class RankPages:
         """
         if not specs:
             return ()
-        done = Counter(self._drills_done)
+        done = Counter(self._injections_done)
         for page in living:
-            done.update(_bits(page.read().drills_fired))
+            done.update(_bits(page.read().injections_fired))
         return tuple(
-            spec if done[index] < drills.parse(spec).times else ""
+            spec if done[index] < injections.parse(spec).times else ""
             for index, spec in enumerate(specs)
         )
 
-    def drills_missed(self, specs: Sequence[str]) -> list[str]:
+    def injections_missed(self, specs: Sequence[str]) -> list[str]:
         """Return the injected faults that have not happened in any worker. Call this after all
         workers have ended."""
-        return [spec for index, spec in enumerate(specs) if not self._drills_done[index]]
+        return [spec for index, spec in enumerate(specs) if not self._injections_done[index]]
 
     def enter(self, plan: Plan, pages: dict[Worker, Page]) -> None:
         """Note which worker has which rank from now on."""
@@ -93,7 +93,7 @@ class RankPages:
     def on_exit(self, worker: Worker, page: Page) -> None:
         """Note that a worker has ended. Its page is closed when no other worker can need it any
         more."""
-        self._drills_done.update(_bits(page.read().drills_fired))
+        self._injections_done.update(_bits(page.read().injections_fired))
         self._dead.add(worker)
         self._restored.discard(worker)
         if not any(worker == w for held in self._by_rank.values() for w, _ in held):

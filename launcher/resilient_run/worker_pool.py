@@ -317,7 +317,7 @@ class WorkerPool:
         self.plan = plan
         members = self._local_members(plan)
         pages = [process.page for process in self.processes.values()]
-        drills = self.rank_pages.drills_left(self.options.drills, pages)
+        injections = self.rank_pages.injections_left(self.options.injections, pages)
         for member in members:
             page = self.rank_pages.predecessor(plan, member.rank, member.worker)
             start = wire.Start(
@@ -332,7 +332,7 @@ class WorkerPool:
                 environment=environment.of_member(
                     self.options, plan, member, self.roles, self.restart_count
                 ),
-                drills=drills,
+                injections=injections,
                 mesh=plan.mesh,
                 donors=tuple(rank for _, rank in plan.donors),
                 enters_once=self._enters_once,

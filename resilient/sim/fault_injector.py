@@ -38,7 +38,7 @@ class FaultInjector:
 
     def begin(self) -> None:
         for fault in self._faults:
-            act = self._arm if fault.when else self._strike
+            act = self._arm if fault.when else self._inject
             self._cluster.timeline.at(fault.at_s, lambda act=act, fault=fault: act(fault))  # type: ignore[misc]
 
     def _arm(self, fault: InjectedFault) -> None:
@@ -51,9 +51,9 @@ class FaultInjector:
             return
         fault = waiting.pop(0)
         delay_s = self._cluster.rng.choice([0.0, 0.001, 0.02, 0.3])
-        self._cluster.timeline.after(delay_s, lambda: self._strike(fault))
+        self._cluster.timeline.after(delay_s, lambda: self._inject(fault))
 
-    def _strike(self, fault: InjectedFault) -> None:
+    def _inject(self, fault: InjectedFault) -> None:
         cluster = self._cluster
         if cluster.is_healed or cluster.store.closed is not None:
             return

@@ -95,21 +95,19 @@ def draw(seed: int, settings: FleetSettings) -> list[FleetFault]:
     rng = Random(f"{seed} strikes")
     node_share = 1 / (1 + settings.rank_faults_a_failure)
     mean_s = settings.node_days_a_failure * DAY_S / settings.num_nodes * node_share
-    strikes = []
+    faults = []
     at_s = QUIET_S + rng.expovariate(1 / mean_s)
     while at_s < settings.days * DAY_S - QUIET_S:
         place = rng.random()
         if rng.random() >= node_share:
-            strikes.append(
-                FleetFault(at_s, "hang" if rng.random() < HANG_SHARE else "death", place)
-            )
+            faults.append(FleetFault(at_s, "hang" if rng.random() < HANG_SHARE else "death", place))
         elif rng.random() < settings.burst_share:
             num_nodes = math.ceil(rng.uniform(*BURST_OF_NODES) * settings.num_nodes)
-            strikes.append(FleetFault(at_s, "node", place, num_nodes, rng.uniform(0.5, 4) * HOUR_S))
+            faults.append(FleetFault(at_s, "node", place, num_nodes, rng.uniform(0.5, 4) * HOUR_S))
         else:
-            strikes.append(FleetFault(at_s, "node", place, 1, rng.uniform(1, 12) * HOUR_S))
+            faults.append(FleetFault(at_s, "node", place, 1, rng.uniform(1, 12) * HOUR_S))
         at_s += rng.expovariate(1 / mean_s)
-    return strikes
+    return faults
 
 
 @dataclass
@@ -187,8 +185,8 @@ class Fleet:
         for name in self._names:
             self._timeline.at(self._rng.uniform(0, 10), partial(self._boot, name))
         self._timeline.at(QUIET_S / 2, self._started)
-        for strike in draw(self._seed, self.settings):
-            self._timeline.at(strike.at_s, partial(self._strike, strike))
+        for fault in draw(self._seed, self.settings):
+            self._timeline.at(fault.at_s, partial(self._inject, fault))
         self._timeline.at(end_s, lambda: None)
         while self.now_s < end_s:
             self._timeline.run_next()
@@ -466,16 +464,16 @@ class Fleet:
 
     # ------------------------------------------------------------ faults
 
-    def _strike(self, strike: FleetFault) -> None:
+    def _inject(self, fault: FleetFault) -> None:
         self._check_goes_on()
-        if strike.kind == "node":
-            first = int(strike.place * len(self._names))
-            names = (self._names * 2)[first : first + strike.num_nodes]
+        if fault.kind == "node":
+            first = int(fault.place * len(self._names))
+            names = (self._names * 2)[first : first + fault.num_nodes]
             # Nodes that are being repaired cannot fail.
-            self._lose([name for name in names if name in self._nodes], strike.repair_s)
+            self._lose([name for name in names if name in self._nodes], fault.repair_s)
         elif self._generation is not None:
             members = self._generation.plan.members
-            self._strike_rank(members[int(strike.place * len(members))], strike.kind)
+            self._inject_into_rank(members[int(fault.place * len(members))], fault.kind)
 
     def _lose(self, names: Sequence[str], repair_s: float) -> None:
         """Stop these nodes now. The coordinator hears of it only later."""
@@ -520,7 +518,7 @@ class Fleet:
             generation.reported.append((bit(rank), step, number))
             self._tell(ev.WorkerFailed(worker, number, step, REFUSED, True, (held,)), worker)
 
-    def _strike_rank(self, member: Member, kind: str) -> None:
+    def _inject_into_rank(self, member: Member, kind: str) -> None:
         generation = self._generation
         assert generation is not None
         trains = generation.well and generation.began_s is not None

@@ -69,8 +69,8 @@ def run(
             seed.
         chosen: use this cluster and job instead of those of the seed.
     """
-    struck = tuple(faults) if faults is not None else draw(seed, num_nodes)
-    cluster = Cluster(seed, chosen or settings(seed, num_nodes), struck)
+    injected = tuple(faults) if faults is not None else draw(seed, num_nodes)
+    cluster = Cluster(seed, chosen or settings(seed, num_nodes), injected)
     violation = None
     collects = gc.isenabled()
     # Nearly all objects live until the end, so searching for garbage would only cost a tenth of the
@@ -96,7 +96,7 @@ def run(
         seed,
         cluster.outcome,
         len(cluster.checks.plans),
-        struck,
+        injected,
         cluster.timeline.now_s,
         violation,
         lines,

@@ -19,7 +19,7 @@ from resilient.state.fingerprint import Recorder
 from resilient.state.protect import Protected
 from resilient.state.rng import RandomState
 from resilient.worker.build import BuildCache
-from resilient.worker.drill import Drills
+from resilient.worker.injector import Injector
 from resilient.worker.loader import LoaderCache
 from resilient.worker.metrics import MetricsLog
 from resilient.worker.shards import ShardCache
@@ -133,7 +133,7 @@ class ProcessContext:
 
     link: Link
     protected: Protected
-    drills: Drills
+    injector: Injector
     checkpoints: CheckpointOptions | None = None
     device: torch.device | None = None
     step: int = 0

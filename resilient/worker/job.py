@@ -666,7 +666,7 @@ class Job:
         if all(isinstance(value, _WITHOUT_OPTIMIZERS) for value in objects.values()):
             hook = register_optimizer_step_pre_hook(self._check_optimizer)
             self._step_hooks.append(hook)
-        self._hook_drills()
+        self._hook_injections()
         self._record()
         self._report_restored()
         self._check()
@@ -1339,11 +1339,11 @@ class Job:
 
     def _reached(self, point: str) -> None:
         """Cause the faults that are to be injected at this point."""
-        self._context.drills.reached(point, self.step)
+        self._context.injector.reached(point, self.step)
 
-    def _hook_drills(self) -> None:
+    def _hook_injections(self) -> None:
         """Allow faults to be injected during and after `optimizer.step()`."""
-        points = self._context.drills.points
+        points = self._context.injector.points
         for optimizer in self._optimizers():
             if "optimizer" in points:
                 hook = optimizer.register_step_pre_hook(lambda *_: self._reached("optimizer"))

@@ -45,7 +45,7 @@ from resilient.worker import failure, groups, idle_rank_transfer, nccl, new_proc
 from resilient.worker.agent_client import AgentClient
 from resilient.worker.context import CheckpointOptions, Entry, NoAgent, ProcessContext
 from resilient.worker.device import free_memory, harm_of
-from resilient.worker.drill import Drills
+from resilient.worker.injector import Injector
 from resilient.worker.job import Job
 from resilient.worker.loop_variables import NotKept, globals_set_by, is_equal, refer
 from resilient.worker.metrics import MetricsLog
@@ -322,7 +322,7 @@ def _run_alone(
     context = ProcessContext(
         link,
         _state(link.page, exact, parallel),
-        Drills(None),
+        Injector(None),
         first_world_size=world_size if mesh is None else mesh[1],
         exact=exact,
         parallel=parallel,
@@ -407,7 +407,7 @@ class _Worker:
         self._context = ProcessContext(
             link,
             _state(link.page, exact, parallel, link),
-            Drills(link.page),
+            Injector(link.page),
             _checkpoints(),
             exact=exact,
             parallel=parallel,
@@ -486,7 +486,7 @@ class _Worker:
         link.release()  # there is an order, so every rank has left its generation or is dead
         link.enter(start.generation, (start.store_host, start.store_port), start.world_size)
         link.page.enter(start.generation)
-        context.drills.arm(start.drills, rank=start.rank, generation=start.generation)
+        context.injector.arm(start.injections, rank=start.rank, generation=start.generation)
         job = None
         try:
             job = self._join(start, predecessor)
@@ -505,7 +505,7 @@ class _Worker:
         finally:
             if predecessor is not None:
                 predecessor.close()
-        context.drills.reached("waiting", context.step)
+        context.injector.reached("waiting", context.step)
 
     def _join(self, start: wire.Start, predecessor: Page | None) -> Job:
         """Create the process groups of the generation, and return its `Job`."""
@@ -521,7 +521,7 @@ class _Worker:
         context.device = device
         if device.type == "cpu":
             groups.leave_lost_operations(link.is_severing)
-        context.drills.reached("joining", context.step)
+        context.injector.reached("joining", context.step)
 
         def check() -> None:
             if link.is_aborted(start.generation):
@@ -626,7 +626,7 @@ class _Worker:
         state_copies = context.protected.state_copies()
         if is_interrupted:
             state_copies = (replace(state_copies[0], source=INTERRUPTED), *state_copies[1:])
-        context.drills.reached("stopping", context.step)
+        context.injector.reached("stopping", context.step)
         if link.is_aborted(start.generation):
             report: wire.Message = wire.LeftAfterAbort(
                 start.generation, context.step, state_copies, self._persisted_step()

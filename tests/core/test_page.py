@@ -218,7 +218,7 @@ def test_what_is_written_is_read_through_another_mapping(page: Page) -> None:
         assert (seen.generation, seen.step, seen.ticks) == (4, 17, 2)
         assert (seen.activity, seen.section) == (Activity.SECTION, "evaluate")
         assert (seen.section_timeout_ns, seen.persisted_step) == (5_000, 10)
-        assert seen.drills_fired == 0b100
+        assert seen.injections_fired == 0b100
         assert before_ns <= seen.commit_ns <= seen.fault_ns <= seen.progress_ns
         page.leave_section(Activity.TRAINING)
         left = reader.read()

@@ -95,11 +95,11 @@ def test_a_device_that_is_lost_and_memory_that_runs_out(
     tmp_path: Path, warm: WarmServer, place: Place, unbroken: Unbroken, figure: Figure
 ) -> None:
     """A device-side assert leads to a fresh process, out of memory does not."""
-    drills = ["lose-device:rank=1,step=3", "out-of-memory:rank=0,step=6"]
+    injections = ["lose-device:rank=1,step=3", "out-of-memory:rank=0,step=6"]
     with Agent(tmp_path, warm) as agent:
         job = Job(agent, tmp_path, place)
         (spare,) = job.launch()
-        job.enter(drills=drills)
+        job.enter(injections=injections)
         lost = job.ranks[1]
         agent.wait(lambda: lost.of(wire.Failed, 0), "an error", 100)
         (failed,) = lost.of(wire.Failed, 0)
@@ -111,7 +111,9 @@ def test_a_device_that_is_lost_and_memory_that_runs_out(
         job.ranks = [job.ranks[0]]
         alive, told_s = job.leave()
         ranks = [alive[0], spare]
-        job.enter(ranks, job.resume_point_of(alive, ranks), {1: lost.page}, drills=["", drills[1]])
+        job.enter(
+            ranks, job.resume_point_of(alive, ranks), {1: lost.page}, injections=["", injections[1]]
+        )
         took_s = job.wait_stepped() - told_s
         agent.wait(lambda: ranks[0].of(wire.Failed, 1), "memory to run out")
         (failed,) = ranks[0].of(wire.Failed, 1)

@@ -47,7 +47,8 @@ def run(start: wire.Start, fds: list[int]) -> None:
     before = Page(fds[0]).kept(start.resume_point.step) if fds else None
     show(
         start=start.generation, rank=start.rank, pid=os.getpid(), step=start.resume_point.step,
-        drills=start.drills, before=before and before.decode(), environment=start.environment,
+        injections=start.injections, before=before and before.decode(),
+        environment=start.environment,
     )  # fmt: skip
     page.enter(start.generation)
     tell(wire.Joined(start.generation))

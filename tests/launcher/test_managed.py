@@ -116,8 +116,8 @@ def test_nobody_reads_what_the_agent_says(launch: Launcher) -> None:
     os.close(reading)
 
 
-def test_a_drill_that_has_struck_is_not_given_out_again(launch: Launcher) -> None:
-    # The fake does not obey drills: rank 0 marks the first as struck by hand, then dies.
+def test_an_injection_that_has_struck_is_not_given_out_again(launch: Launcher) -> None:
+    # The fake does not obey injections: rank 0 marks the first as struck by hand, then dies.
     text = FAKE.read_text().replace(
         "    stepped = False\n",
         "    stepped = False\n"
@@ -127,11 +127,13 @@ def test_a_drill_that_has_struck_is_not_given_out_again(launch: Launcher) -> Non
         "        os.kill(os.getpid(), 9)\n",
     )
     launch.script(text)
-    drills = ["kill:rank=0,step=1", "kill:rank=1,step=99999"]
-    run = launch("--nproc-per-node", 2, "--inject", drills[0], "--inject", drills[1], "script.py")
-    assert wait_started(run, 0, 2)[0]["drills"] == drills
+    injections = ["kill:rank=0,step=1", "kill:rank=1,step=99999"]
+    run = launch(
+        "--nproc-per-node", 2, "--inject", injections[0], "--inject", injections[1], "script.py"
+    )
+    assert wait_started(run, 0, 2)[0]["injections"] == injections
     (launch.base / "die").touch()
-    assert wait_started(run, 1, 2)[0]["drills"] == ["", drills[1]]
+    assert wait_started(run, 1, 2)[0]["injections"] == ["", injections[1]]
     (launch.base / "finish").touch()
     assert run.wait() == 0, run.stderr
     exited = [record["event"] for record in run.events("WorkerExited")]

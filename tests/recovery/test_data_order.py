@@ -117,8 +117,10 @@ def test_streams_each_item_once_an_epoch(unbroken_parts, arguments):
 
 @pytest.mark.parametrize("arguments", often(MAPS[0], STREAMS[0], of=[*MAPS, *STREAMS]), ids=ids)
 def test_four_ranks_become_three_two_and_one(launch, unbroken_parts, arguments):
-    drills = [f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 6), (2, 16), (0, 27))]
-    run = launch("--replace=no", *drills, script=SCRIPT, arguments=arguments).wait()
+    injections = [
+        f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 6), (2, 16), (0, 27))
+    ]
+    run = launch("--replace=no", *injections, script=SCRIPT, arguments=arguments).wait()
     assert run.code == 0, run.text()
     assert worlds(run) == [4, 3, 2, 1]
     assert parts_of(run.out, arguments=arguments) == unbroken_parts(*arguments)
@@ -127,7 +129,7 @@ def test_four_ranks_become_three_two_and_one(launch, unbroken_parts, arguments):
 @pytest.mark.parametrize("arguments", often(MAPS[3], of=[MAPS[3], *STREAMS]), ids=ids)
 def test_ranks_that_are_killed_frozen_or_raise_are_replaced(launch, unbroken_parts, arguments):
     """At every kind of place: first step, an epoch's first and last, in the optimizer, in pairs."""
-    drills = (
+    injections = (
         "kill:rank=3,step=0",
         "raise:rank=0,step=8",
         "kill:rank=1,step=9",
@@ -138,7 +140,11 @@ def test_ranks_that_are_killed_frozen_or_raise_are_replaced(launch, unbroken_par
         "kill:rank=1,step=34",
         "kill:rank=0,generation=7,at=restoring",
     )
-    options = ("--hang-timeout=2", "--spares=2", *(f"--inject={drill}" for drill in drills))
+    options = (
+        "--hang-timeout=2",
+        "--spares=2",
+        *(f"--inject={injection}" for injection in injections),
+    )
     run = launch(*options, script=SCRIPT, arguments=arguments).wait()
     assert run.code == 0, run.text()
     assert run.generations >= 7, run.text()

@@ -145,8 +145,8 @@ def test_random_kills(launch, unbroken, num_kills):
 def test_a_survivor_of_many_generations_does_not_grow(launch, unbroken):
     """Rank 0 is entered again and again in one process; its peer is killed each time."""
     arguments = ("--steps", "50")
-    drills = [f"--inject=kill:rank=1,step={6 + 2 * n}" for n in range(20)]
-    job = launch(*drills, arguments=(*arguments, "--gate", "47"), num_ranks=2)
+    injections = [f"--inject=kill:rank=1,step={6 + 2 * n}" for n in range(20)]
+    job = launch(*injections, arguments=(*arguments, "--gate", "47"), num_ranks=2)
     job.wait_until(lambda: (job.out / "logs").exists() and job.journal(), "a journal")
 
     def trains_in(generation: int) -> bool:

@@ -28,8 +28,10 @@ NETS = ["transformer", slow("convolutional")]
 @pytest.mark.parametrize("net", NETS)
 def test_four_ranks_become_three_two_and_one(launch, exact_unbroken, net):
     arguments = ("--net", net)
-    drills = [f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 9), (2, 17), (0, 25))]
-    run = launched(launch, "--replace=no", *drills, arguments=arguments)
+    injections = [
+        f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 9), (2, 17), (0, 25))
+    ]
+    run = launched(launch, "--replace=no", *injections, arguments=arguments)
     assert [len(e["plan"]["members"]) for e in run.effects("PublishPlan")] == [4, 3, 2, 1]
     assert_same(run, exact_unbroken(*arguments))
 
@@ -45,8 +47,8 @@ def test_launched_on_another_number_of_ranks(launch, exact_unbroken, num_ranks, 
 
 def test_data_workers_and_replaced_ranks(launch, exact_unbroken):
     """What data workers draw is what the rank itself would draw: their number does not matter."""
-    drills = ("--inject=kill:rank=3,step=9", "--inject=kill:rank=0,step=22")
-    run = launched(launch, *drills, arguments=("--num-workers", "2"))
+    injections = ("--inject=kill:rank=3,step=9", "--inject=kill:rank=0,step=22")
+    run = launched(launch, *injections, arguments=("--num-workers", "2"))
     assert run.generations == 3
     assert_same(run, exact_unbroken())
 
@@ -74,8 +76,10 @@ what another order of the same sums makes of them. (docs/exactness.md states it.
 def test_without_exact_the_batches_are_the_same_and_the_sums_in_another_order(launch):
     arguments = ("--net", "transformer", "--steps", "40", "--inexact", "--plain")
     unbroken = launched(launch, arguments=arguments)
-    drills = [f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 9), (2, 17), (0, 25))]
-    run = launched(launch, "--replace=no", *drills, arguments=arguments)
+    injections = [
+        f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 9), (2, 17), (0, 25))
+    ]
+    run = launched(launch, "--replace=no", *injections, arguments=arguments)
     assert run.generations == 4
     samples = [
         {step: [part.split(" ", 1)[1] for part in parts] for step, parts in parts_of(out).items()}

@@ -56,12 +56,12 @@ KINDS = (
 @pytest.mark.parametrize(("first_rank", "kinds"), [(0, KINDS[:-1]), slow(2, KINDS)])
 def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
     """Each fault hits the next rank, two steps after the last one."""
-    drills = []
+    injections = []
     for number, fault in enumerate(kinds):
         kind, _, extra = fault.partition(":")
         where = f"rank={(first_rank + number) % 4},step={2 + 2 * number}"
-        drills.append(f"--inject={kind}:{where}" + (f",{extra}" if extra else ""))
-    run = recovered(launch, unbroken, HANG, *drills, generations=1 + len(kinds))
+        injections.append(f"--inject={kind}:{where}" + (f",{extra}" if extra else ""))
+    run = recovered(launch, unbroken, HANG, *injections, generations=1 + len(kinds))
     for fault, abort in zip(kinds, run.effects("AbortGeneration"), strict=True):
         # A rank that hangs is asked to leave the generation before it is killed.
         num_asked = 4 if fault.startswith("hang") else 3
@@ -77,23 +77,25 @@ def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
 
 @pytest.mark.parametrize("kinds", [("kill", "raise"), slow(("raise", "kill"))], ids=" ".join)
 def test_faults_in_the_first_step_and_in_the_last(launch, unbroken, kinds):
-    drills = [f"--inject={kind}:rank=1,step={s}" for kind, s in zip(kinds, (0, 19), strict=True)]
-    recovered(launch, unbroken, *drills, generations=3)
+    injections = [
+        f"--inject={kind}:rank=1,step={s}" for kind, s in zip(kinds, (0, 19), strict=True)
+    ]
+    recovered(launch, unbroken, *injections, generations=3)
 
 
 def test_killed_inside_and_after_the_optimizer_step(launch, unbroken):
     places = ((0, "optimizer"), (3, "after-step"), (3, "optimizer"), (0, "after-step"))
-    drills = [
+    injections = [
         f"--inject=kill:rank={rank},step={4 + 4 * number},at={at}"
         for number, (rank, at) in enumerate(places)
     ]
-    recovered(launch, unbroken, *drills, generations=5)
+    recovered(launch, unbroken, *injections, generations=5)
 
 
 def test_killed_in_a_logged_loss_after_the_optimizer_step(launch, unbroken):
     """Every survivor is past the step and before the commit: only the undo copy has the step."""
-    drills = [f"--inject=kill:rank=2,step={step},at=after-step" for step in (0, 1, 10)]
-    recovered(launch, unbroken, *drills, arguments=("--logged-loss",), generations=4)
+    injections = [f"--inject=kill:rank=2,step={step},at=after-step" for step in (0, 1, 10)]
+    recovered(launch, unbroken, *injections, arguments=("--logged-loss",), generations=4)
 
 
 def test_sections_commit_before_their_collectives(launch, unbroken):
@@ -181,11 +183,11 @@ BEGINNING = ("joining", "building", "restoring")
 )
 def test_second_faults_while_the_next_generation_begins(launch, unbroken, rank, kind, places):
     """Rank 1 is killed once for each place; the second fault hits the generation that follows."""
-    drills = []
+    injections = []
     for number, at in enumerate(places):
-        drills.append(f"--inject=kill:rank=1,step={4 + 4 * number}")
-        drills.append(f"--inject={kind}:rank={rank},generation={1 + 2 * number},at={at}")
-    options = ("--spares=2", HANG, ENTER, *drills)
+        injections.append(f"--inject=kill:rank=1,step={4 + 4 * number}")
+        injections.append(f"--inject={kind}:rank={rank},generation={1 + 2 * number},at={at}")
+    options = ("--spares=2", HANG, ENTER, *injections)
     recovered(launch, unbroken, *options, generations=1 + 2 * len(places))
 
 

@@ -34,8 +34,8 @@ def test_it_goes_on_as_if_nothing_had_happened(launch, habit, exact):
     # evaluated step 7, and neither evaluates it again.
     kill = KILL.replace("step=8", "step=9") if habit == "evaluated" else KILL
     runs = [
-        launch(*drills, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
-        for drills in ((), (kill,))
+        launch(*injections, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
+        for injections in ((), (kill,))
     ]
     for run, num_generations in zip(runs, (1, 2), strict=True):
         assert run.code == 0 and run.generations == num_generations, run.text()

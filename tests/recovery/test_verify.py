@@ -50,8 +50,8 @@ def test_without_the_option_nothing_is_recorded_and_with_it_nothing_else_changes
 
 def test_with_exact_worlds_of_other_sizes_are_equal_at_each_step(launch, capsys):
     arguments = ("--steps", "24")
-    drills = ("--inject=kill:rank=1,step=5", "--inject=kill:rank=0,step=15", "--replace=no")
-    shrunk = recorded(launch, *drills, script=EXACT_SCRIPT, arguments=arguments, num_ranks=4)
+    injections = ("--inject=kill:rank=1,step=5", "--inject=kill:rank=0,step=15", "--replace=no")
+    shrunk = recorded(launch, *injections, script=EXACT_SCRIPT, arguments=arguments, num_ranks=4)
     other = recorded(launch, script=EXACT_SCRIPT, arguments=arguments, num_ranks=1)
     assert (shrunk.world_sizes, other.world_sizes) == ([4, 3, 2], [1])
     assert main(["verify", shrunk.path, other.path]) == 0

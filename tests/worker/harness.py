@@ -120,7 +120,7 @@ class Agent:
         generation: int,
         ranks: Sequence[Worker],
         resume_point: ResumePoint = BEGINNING,
-        drills: Sequence[str] = (),
+        injections: Sequence[str] = (),
         predecessors: dict[int, Page] | None = None,
         mesh: tuple[int, int, int] | None = None,
         donors: Sequence[tuple[Worker, int]] = (),
@@ -160,7 +160,7 @@ class Agent:
                 resume_point,
                 environment,
                 first_world_size=mesh[1] if mesh else 0,
-                drills=tuple(drills),
+                injections=tuple(injections),
                 mesh=mesh,
                 donors=tuple(rank for _, rank in donors),
             )

@@ -199,7 +199,7 @@ def be_late(state: Any) -> None:
 MISTAKES = {"swap": swap, "forget": forget, "late": be_late}
 
 
-def strike_while_restoring(job: resilient.Job) -> None:
+def inject_while_restoring(job: resilient.Job) -> None:
     """Around what protect() does with the other ranks."""
     state = job._context.protected
     for name in ("_gather_states", "_share_small", "_certify", "_begin_copies"):
@@ -226,7 +226,7 @@ def main(job: resilient.Job) -> None:
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.8)
     batches = job.batches(DATA, BATCH, num_parts=NUM_PARTS, epochs=None, max_steps=STEPS)
     if job.generation:
-        strike_while_restoring(job)
+        inject_while_restoring(job)
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, batches=batches)
     tell("entries", f"{os.getpid()} {job.generation} {job.rank} {sizes} {job.step}")
     fault(job, "entered")

@@ -126,7 +126,7 @@ def test_a_process_that_lost_its_device_is_replaced(tmp_path, warm: WarmServer, 
     with Agent(tmp_path, warm) as agent:
         workers = agent.launch(TOY, 5, OUT=str(tmp_path))
         ranks, spare = workers[:4], workers[4]
-        agent.start(0, ranks, drills=["lose-device:rank=1,step=5"])
+        agent.start(0, ranks, injections=["lose-device:rank=1,step=5"])
         (failed,) = agent.wait_all(wire.Failed, 0, [ranks[1]])
         assert failed.error.harm is Harm.CONTEXT and failed.error.ends_process
         assert failed.state_copies == () and not failed.in_collective
@@ -148,7 +148,7 @@ def test_out_of_memory_is_told_and_the_same_process_goes_on(
 ) -> None:
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path))
-        agent.start(0, ranks, drills=["out-of-memory:rank=1,step=5"])
+        agent.start(0, ranks, injections=["out-of-memory:rank=1,step=5"])
         (failed,) = agent.wait_all(wire.Failed, 0, [ranks[1]])
         assert failed.error.harm is Harm.MEMORY and not failed.error.ends_process
         assert failed.error.type_name == "torch.OutOfMemoryError" and failed.step == 5

@@ -192,9 +192,9 @@ def test_a_second_fault_during_recovery(
         reports = answers(agent, 0, survivors)
         new = [ranks[0], workers[4], ranks[2], ranks[3]]
         resume_point = resume_point_of(reports, survivors, new)
-        drill = f"stop:rank=1,generation=1,at={at}"
-        agent.start(1, new, resume_point, drills=[drill], predecessors={1: ranks[1].page})
-        agent.wait(lambda: workers[4].page.read().fault_ns, "the drill to strike")
+        injection = f"stop:rank=1,generation=1,at={at}"
+        agent.start(1, new, resume_point, injections=[injection], predecessors={1: ranks[1].page})
+        agent.wait(lambda: workers[4].page.read().fault_ns, "the injection to strike")
         agent.abort(1, *survivors)
         again = answers(agent, 1, survivors)
         assert all(isinstance(report, wire.LeftAfterAbort) for report in again), again

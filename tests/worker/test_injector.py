@@ -1,4 +1,4 @@
-"""Fire drills: every text is understood or refused, and each kind strikes as it says."""
+"""Fault injection: every text is understood or refused, and each kind strikes as it says."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from pathlib import Path
 
 import pytest
 
-from resilient.core.drills import KINDS, POINTS, RAISING, Drill, parse
+from resilient.core.injections import KINDS, POINTS, RAISING, Injection, parse
 from resilient.errors import ConfigError
 from resilient.page import Page
-from resilient.worker.drill import DrillError, Drills
+from resilient.worker.injector import InjectedError, Injector
 from tests.waiting import wait_until
 
 
-def test_texts_that_are_drills() -> None:
-    assert parse("kill:rank=2,step=40") == Drill("kill", rank=2, step=40)
-    assert parse("exit:code=0,at=after-step,times=inf") == Drill(
+def test_texts_that_are_injections() -> None:
+    assert parse("kill:rank=2,step=40") == Injection("kill", rank=2, step=40)
+    assert parse("exit:code=0,at=after-step,times=inf") == Injection(
         "exit", at="after-step", code=0, times=math.inf
     )
     assert parse("slow:seconds=0.5,generation=1").seconds == 0.5
-    assert parse("stop") == Drill("stop")
+    assert parse("stop") == Injection("stop")
     for kind in KINDS:
         for at in POINTS:
             if kind not in RAISING or at not in ("joining", "stopping", "waiting"):
@@ -58,38 +58,38 @@ def test_texts_that_are_refused(text: str) -> None:
     assert "\n" not in str(refused.value) and "--inject" in str(refused.value)
 
 
-def test_a_drill_strikes_where_it_says_and_so_often() -> None:
+def test_an_injection_strikes_where_it_says_and_so_often() -> None:
     page = Page.create()
-    drills = Drills(page)
-    drills.arm(("", "raise:rank=1,step=3,times=2"), rank=1, generation=0)
-    drills.reached("batch", 2)
-    drills.reached("after-step", 3)
-    assert page.read().drills_fired == 0
+    injector = Injector(page)
+    injector.arm(("", "raise:rank=1,step=3,times=2"), rank=1, generation=0)
+    injector.reached("batch", 2)
+    injector.reached("after-step", 3)
+    assert page.read().injections_fired == 0
     for _ in range(2):
-        with pytest.raises(DrillError):
-            drills.reached("batch", 3)
-    drills.reached("batch", 3)
-    assert page.read().drills_fired == 0b10 and page.read().fault_ns > 0
-    drills.arm(("", "raise:rank=1,step=3,times=2"), rank=1, generation=1)
-    drills.reached("batch", 3)  # the count is the process's
+        with pytest.raises(InjectedError):
+            injector.reached("batch", 3)
+    injector.reached("batch", 3)
+    assert page.read().injections_fired == 0b10 and page.read().fault_ns > 0
+    injector.arm(("", "raise:rank=1,step=3,times=2"), rank=1, generation=1)
+    injector.reached("batch", 3)  # the count is the process's
     page.close()
 
 
 def test_a_slow_process_stays_slow() -> None:
     page = Page.create()
-    drills = Drills(page)
-    drills.arm(("slow:rank=1,step=3,seconds=0.02",), rank=1, generation=0)
+    injector = Injector(page)
+    injector.arm(("slow:rank=1,step=3,seconds=0.02",), rank=1, generation=0)
 
     def took_s(point: str, step: int) -> float:
         began_s = time.monotonic()
-        drills.reached(point, step)
+        injector.reached(point, step)
         return time.monotonic() - began_s
 
-    drills.reached("batch", 2)
-    assert page.read().drills_fired == 0
+    injector.reached("batch", 2)
+    assert page.read().injections_fired == 0
     assert took_s("batch", 4) >= 0.02 and took_s("batch", 5) >= 0.02
-    assert page.read().drills_fired == 1
-    drills.arm(("",), rank=0, generation=1)  # as after the loss of another rank
+    assert page.read().injections_fired == 1
+    injector.arm(("",), rank=0, generation=1)  # as after the loss of another rank
     assert took_s("batch", 5) >= 0.02
     page.close()
 
@@ -141,15 +141,15 @@ def times_in(ticks: Path) -> list[float]:
 
 
 def start(text: str, ticks: str = "") -> subprocess.Popen[bytes]:
-    """Start a process that meets the drill and, if it survives, exits with 7.
+    """Start a process that meets the injection and, if it survives, exits with 7.
 
     ticks: a file to which a thread writes the time again and again, and the main thread before and
-        after the drill.
+        after the injection.
     """
     code = f"""
         import sys, threading, time
         sys.path.insert(0, {str(Path(__file__).parents[2])!r})
-        from resilient.worker.drill import Drills
+        from resilient.worker.injector import Injector
         def tick():
             if {ticks!r}:
                 with open({ticks!r}, "a") as file:
@@ -158,11 +158,11 @@ def start(text: str, ticks: str = "") -> subprocess.Popen[bytes]:
             while True:
                 tick()
                 time.sleep(0.01)
-        drills = Drills(None)
-        drills.arm(({text!r},), rank=0, generation=0)
+        injector = Injector(None)
+        injector.arm(({text!r},), rank=0, generation=0)
         threading.Thread(target=tick_on, daemon=True).start()
         tick()
-        drills.reached("batch", 0)
+        injector.reached("batch", 0)
         tick()
         sys.exit(7)
     """

@@ -1,8 +1,8 @@
 """Fault injection: a worker causes the faults of the option `--inject` in its own process.
 
-A *drill* is one such fault, see `core.drills`. Just before the worker causes it, it records this in
-its progress page. So the agent knows that the fault has happened, and does not request it again.
-The report knows when the fault began.
+An *injection* is one such fault, see `core.injections`. Just before the worker causes it, it
+records this in its progress page. So the agent knows that the fault has happened, and does not
+request it again. The report knows when the fault began.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import signal
 import time
 from typing import NoReturn
 
-from resilient.core import drills
+from resilient.core import injections
 from resilient.page import Page
 
 _SLOW_S = 0.2
@@ -21,22 +21,25 @@ DEVICE_SIDE_ASSERT = 710
 """The number of this CUDA error."""
 
 
-class DrillError(Exception):
+class InjectedError(Exception):
     """The exception that the fault `raise` raises in the train function."""
 
 
-class Drills:
+class Injector:
     """The faults that this process may still cause.
 
     Attributes:
-        points: the points of the program (see `core.drills.POINTS`) at which there may be a fault.
+        points: the points of the program (see `core.injections.POINTS`) at which there may be a
+            fault.
     """
 
     def __init__(self, page: Page | None) -> None:
         self._page = page
-        self._armed: list[tuple[int, drills.Drill]] = []
+        self._armed: list[tuple[int, injections.Injection]] = []
         self._num_caused: dict[int, int] = {}
-        self._slow: list[drills.Drill] = []  # these make each further step of this process slow
+        self._slow: list[
+            injections.Injection
+        ] = []  # these make each further step of this process slow
         self._rank = self._generation = 0
         self.points: frozenset[str] = frozenset()
 
@@ -44,13 +47,13 @@ class Drills:
         """Set the faults for a new generation.
 
         Args:
-            specs: `Start.drills`. The index of a fault is its bit in the page. An empty text stands
-                for a fault that has already happened.
+            specs: `Start.injections`. The index of a fault is its bit in the page. An empty text
+                stands for a fault that has already happened.
         """
         self._rank, self._generation = rank, generation
-        self._armed = [(index, drills.parse(spec)) for index, spec in enumerate(specs) if spec]
-        self.points = frozenset(drill.at for _, drill in self._armed)
-        self.points |= {drill.at for drill in self._slow}
+        self._armed = [(index, injections.parse(spec)) for index, spec in enumerate(specs) if spec]
+        self.points = frozenset(injection.at for _, injection in self._armed)
+        self.points |= {injection.at for injection in self._slow}
 
     def reached(self, point: str, step: int) -> None:
         """Cause the faults that are due at this point.
@@ -59,47 +62,49 @@ class Drills:
             step: number of committed steps.
 
         Raises:
-            DrillError: the fault is `raise`.
+            InjectedError: the fault is `raise`.
         """
         if point not in self.points:
             return
-        for index, drill in self._armed:
-            if not drill.matches(point, rank=self._rank, step=step, generation=self._generation):
+        for index, injection in self._armed:
+            if not injection.matches(
+                point, rank=self._rank, step=step, generation=self._generation
+            ):
                 continue
-            if self._num_caused.get(index, 0) >= drill.times:
+            if self._num_caused.get(index, 0) >= injection.times:
                 continue
             self._num_caused[index] = self._num_caused.get(index, 0) + 1
             if self._page is not None:
                 self._page.mark_fault(index)
-            if drill.kind == "slow":
-                self._slow.append(drill)
+            if injection.kind == "slow":
+                self._slow.append(injection)
             else:
-                _cause(drill, step)
-        for drill in self._slow:
-            if drill.at == point:
-                time.sleep(_SLOW_S if drill.seconds is None else drill.seconds)
+                _cause(injection, step)
+        for injection in self._slow:
+            if injection.at == point:
+                time.sleep(_SLOW_S if injection.seconds is None else injection.seconds)
 
 
-def _cause(drill: drills.Drill, step: int) -> None:
+def _cause(injection: injections.Injection, step: int) -> None:
     """Cause the fault now."""
-    if drill.kind == "kill":
+    if injection.kind == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
-    elif drill.kind == "stop":
+    elif injection.kind == "stop":
         os.kill(os.getpid(), signal.SIGSTOP)
-    elif drill.kind == "exit":
-        os._exit(drill.code)
-    elif drill.kind == "segv":
+    elif injection.kind == "exit":
+        os._exit(injection.code)
+    elif injection.kind == "segv":
         ctypes.string_at(0)
-    elif drill.kind == "raise":
-        raise DrillError(f"injected fault at step {step}")
-    elif drill.kind == "lose-device":
+    elif injection.kind == "raise":
+        raise InjectedError(f"injected fault at step {step}")
+    elif injection.kind == "lose-device":
         _lose_device()
-    elif drill.kind == "out-of-memory":
+    elif injection.kind == "out-of-memory":
         _exhaust_memory()
-    elif drill.kind == "hang-in-python":
-        _spin(drill.seconds)
+    elif injection.kind == "hang-in-python":
+        _spin(injection.seconds)
     else:
-        _hold_gil(drill.seconds)
+        _hold_gil(injection.seconds)
 
 
 def _lose_device() -> NoReturn:

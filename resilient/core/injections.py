@@ -2,7 +2,7 @@
 
 One text describes one fault, such as ``kill:rank=2,step=40``. The launcher parses it first, to
 refuse a wrong text before anything starts. Then the worker parses the same text and causes the
-fault itself (`resilient.worker.drill`), because only the worker knows when it is at step 40 or
+fault itself (`resilient.worker.injector`), because only the worker knows when it is at step 40 or
 inside `optimizer.step()`.
 """
 
@@ -41,12 +41,12 @@ RAISING = ("raise", "lose-device", "out-of-memory")
 # No train function runs at these points, so none can raise.
 _OUTSIDE = ("joining", "stopping", "waiting")
 _KEYS = ("rank", "step", "generation", "at", "code", "seconds", "times")
-MAX_DRILLS = 62
+MAX_INJECTIONS = 62
 """The shared-memory page of a worker has one 64-bit word for the faults that have happened."""
 
 
 @dataclass(frozen=True)
-class Drill:
+class Injection:
     """One fault to inject.
 
     Attributes:
@@ -83,7 +83,7 @@ class Drill:
         )
 
 
-def parse(spec: str) -> Drill:
+def parse(spec: str) -> Injection:
     """Return the fault that a text like ``stop:rank=0,step=7,at=after-step`` describes.
 
     Raises:
@@ -108,7 +108,7 @@ def parse(spec: str) -> Drill:
         raise ConfigError(f"--inject {spec!r}: at={at}, no train function runs that could raise")
     seconds = _number(spec, values, "seconds")
     times = _number(spec, values, "times")
-    drill = Drill(
+    injection = Injection(
         kind=kind,
         rank=_whole(spec, values, "rank"),
         step=_whole(spec, values, "step"),
@@ -118,11 +118,11 @@ def parse(spec: str) -> Drill:
         seconds=seconds,
         times=1 if times is None else times,
     )
-    if drill.code > 255 or drill.times < 1 or (seconds is not None and math.isinf(seconds)):
+    if injection.code > 255 or injection.times < 1 or (seconds is not None and math.isinf(seconds)):
         raise ConfigError(
             f"--inject {spec!r}: code must be at most 255, times at least 1, and seconds finite"
         )
-    return drill
+    return injection
 
 
 _KEYS_TEXT = ", ".join(_KEYS)
