@@ -52,7 +52,7 @@ def rank_main(rank: int, num_ranks: int, num_steps: int, width: int, votes: bool
     copy_s: list[float] = []
     step_s: list[float] = []
     timed(Job, "_hold_vote", vote_s)
-    timed(RollbackState, "_take_undo", copy_s)
+    timed(RollbackState, "_take_rollback", copy_s)
 
     @resilient.train
     def main(job: resilient.Job) -> None:

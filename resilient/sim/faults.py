@@ -137,7 +137,7 @@ class Settings:
             after everything was repaired.
         step_s: usual step time.
         spread: how often the ranks commit a step at different times.
-        keeps_undo: workers keep a rollback copy of their state before each step.
+        keeps_rollback: workers keep a rollback copy of their state before each step.
         late_collective: the script calls a collective between the optimizer and the commit, so it
             can be interrupted there.
         sloppy: workers sometimes take long to leave the generation.
@@ -150,7 +150,7 @@ class Settings:
     length: int | None
     step_s: float
     spread: float
-    keeps_undo: bool
+    keeps_rollback: bool
     late_collective: bool
     sloppy: bool
     checkpoint_steps: int
@@ -192,7 +192,7 @@ def settings(seed: int, num_nodes: int) -> Settings:
         length=rng.choice([None, None, None, 40, 150]),
         step_s=rng.choice([0.3, 1.0, 1.0, 2.0]),
         spread=rng.choice([0.0, 0.2, 0.6]),
-        keeps_undo=rng.random() < 0.5,
+        keeps_rollback=rng.random() < 0.5,
         late_collective=rng.random() < 0.5,
         sloppy=rng.random() < 0.5,
         checkpoint_steps=rng.choice([7, 20]) if checkpoints else 0,

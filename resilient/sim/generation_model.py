@@ -152,7 +152,7 @@ class GenerationModel:
         if not self.cluster.network.can_reach(source.worker.node, process.worker.node):
             return
         self._waiting.remove(process)
-        process.live = process.undo = None  # the received state overwrites them
+        process.live = process.rollback = None  # the received state overwrites them
         self._given[self.rank_of(process)] = self._given[source_rank]
 
         def received(receiver: Process) -> None:

@@ -29,7 +29,7 @@ class Process:
 
     Attributes:
         stage: starting, ready, entered, joined, training, finished or gone.
-        live, undo: the current state and the rollback copy; None if there is no complete one.
+        live, rollback: the current state and the rollback copy; None if there is no complete one.
         dirty: the optimizer has begun, but the step is not committed.
         stuck: the process does nothing by itself any more.
         stopped: the kernel has stopped the process.
@@ -48,7 +48,7 @@ class Process:
         self.requested_generation = -1
         self.model: GenerationModel | None = None
         self.live: Copy | None = None
-        self.undo: Copy | None = None
+        self.rollback: Copy | None = None
         self.dirty = False
         self.leaving = False
         self.aborted = -1
@@ -161,7 +161,7 @@ class Process:
         self.progress_s = self.cluster.timeline.now_s
 
     def restored(self, content: int) -> None:
-        self.live, self.undo, self.dirty = (content, self.generation), None, False
+        self.live, self.rollback, self.dirty = (content, self.generation), None, False
         self.step = self.cluster.lineage.steps[content]
         self.stage = "training"
         self.progress()
@@ -169,8 +169,8 @@ class Process:
 
     def begin_step(self) -> None:
         """Note that the optimizer begins to change the parameters."""
-        if self.cluster.settings.keeps_undo:
-            self.undo = self.live
+        if self.cluster.settings.keeps_rollback:
+            self.rollback = self.live
         self.dirty = True
 
     def commit(self) -> None:
@@ -205,14 +205,14 @@ class Process:
         found = []
         if self.live is not None and not self.dirty:
             found.append(StateCopy(steps[self.live[0]], "live", self.live[1]))
-        if self.undo is not None and not (found and found[0].step == steps[self.undo[0]]):
-            found.append(StateCopy(steps[self.undo[0]], "undo", self.undo[1]))
+        if self.rollback is not None and not (found and found[0].step == steps[self.rollback[0]]):
+            found.append(StateCopy(steps[self.rollback[0]], "rollback", self.rollback[1]))
         return tuple(found)
 
     def copies(self) -> list[Copy]:
         """Return the complete copies that the process really has."""
         live = [self.live] if self.live is not None and not self.dirty else []
-        return live + ([self.undo] if self.undo is not None else [])
+        return live + ([self.rollback] if self.rollback is not None else [])
 
     def copy_at(self, step: int) -> int | None:
         """Return its copy of this step, or None."""

@@ -24,9 +24,9 @@ def show(value: object) -> str:
         case Enum():
             return str(value.value)
         case StateCopy():
-            undo = "u" if value.source == "undo" else ""
+            rollback = "u" if value.source == "rollback" else ""
             part = f"/{value.shard}" if value.num_shards > 1 else ""
-            return f"{value.step}{undo}{part}{'+' * value.ready}@{value.generation}"
+            return f"{value.step}{rollback}{part}{'+' * value.ready}@{value.generation}"
         case Plan():
             ranks = " ".join(f"{show(m.worker)}:{m.slot.local_rank}" for m in value.members)
             resume_point = value.resume_point
@@ -82,7 +82,7 @@ def settings_lines(chosen: Settings) -> list[str]:
         f"with ranks {config.min_nodes} to {config.max_nodes} nodes, "
         f"ranks at least {config.min_world_size}, spares of each {config.num_spares}, "
         f"replace {'yes' if config.replace else 'no'}, checkpoints {on_disk}, "
-        f"undo {'yes' if chosen.keeps_undo else 'no'}, "
+        f"undo {'yes' if chosen.keeps_rollback else 'no'}, "
         f"steps {chosen.length or 'until some after the heal'}, of {chosen.step_s:g} s",
         f"lease {chosen.ttl_s:g} s, renewed every {chosen.renew_s:g} s; timeouts in s: "
         f"interrupt {config.interrupt_timeout_s:g}, kill {config.kill_timeout_s:g}, "

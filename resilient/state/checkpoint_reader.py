@@ -39,9 +39,9 @@ from resilient.state.checkpoint_files import (
 )
 from resilient.state.encoding import decode
 from resilient.state.sharding import dtype_of
-from resilient.state.snapshot import LYING, StateSnapshot, Tensors
+from resilient.state.snapshot import PLACEMENT_KEY, StateSnapshot, Tensors
 
-SMALL_KEY = "resilient.small"
+METADATA_KEY = "resilient.metadata"
 """The name of the tensor with all values of the state that are not tensors."""
 
 Shape = Annotated[tuple[Number, ...], msgspec.Meta(max_length=1000)]
@@ -154,7 +154,7 @@ def check(path: Path, *, thorough: bool = True, of: str = "") -> Manifest:
         part = shard_dir(path, shard, manifest.num_shards)
         index = read_index(part)
         if thorough and not of:
-            _image_of(part, manifest.step, {**index, **read_tensors(part, [SMALL_KEY])})
+            _snapshot_of(part, manifest.step, {**index, **read_tensors(part, [METADATA_KEY])})
     return manifest
 
 
@@ -205,7 +205,7 @@ def read_tensors(path: Path, only: Container[str] | None = None) -> Tensors:
     return tensors
 
 
-def _image_of(path: Path, step: int, tensors: Mapping[str, Any]) -> StateSnapshot:
+def _snapshot_of(path: Path, step: int, tensors: Mapping[str, Any]) -> StateSnapshot:
     """Return the snapshot of a shard.
 
     Args:
@@ -214,13 +214,13 @@ def _image_of(path: Path, step: int, tensors: Mapping[str, Any]) -> StateSnapsho
         CheckpointCorrupt: the metadata cannot be decoded, or belongs to another step.
     """
     with reading(f"the state in {path}"):
-        saved_step, tree, sections = decode(bytes(tensors[SMALL_KEY].numpy()))
-        image = StateSnapshot(saved_step, dict(tree))
+        saved_step, tree, sections = decode(bytes(tensors[METADATA_KEY].numpy()))
+        snapshot = StateSnapshot(saved_step, dict(tree))
         for key, section in sections.items():
-            image.section(section)[key] = tensors[key]
+            snapshot.section(section)[key] = tensors[key]
     if saved_step != step:
         raise CheckpointCorrupt(f"{path} has the state of step {saved_step}")
-    return image
+    return snapshot
 
 
 def load(
@@ -247,10 +247,10 @@ def load(
             f"(job.shard): start the job with {found} shards"
         )
     part = shard_dir(path, shard, num_shards)
-    return _image_of(part, step, read_tensors(part)), rng_of(directory, step, rank)
+    return _snapshot_of(part, step, read_tensors(part)), rng_of(directory, step, rank)
 
 
-def load_lying(directory: str | os.PathLike[str], step: int) -> tuple[Any, int]:
+def load_placement(directory: str | os.PathLike[str], step: int) -> tuple[Any, int]:
     """Return how the state of a checkpoint was sharded, and its number of shards.
 
     The first value is None if each rank had the whole state. Raises the same errors as `load`.
@@ -259,7 +259,7 @@ def load_lying(directory: str | os.PathLike[str], step: int) -> tuple[Any, int]:
     if not path.is_dir():
         raise CheckpointMissing(f"there is no checkpoint {path}", step=step)
     num_shards = check(path, thorough=False).num_shards
-    return read_tree(shard_dir(path, 0, num_shards)).get(LYING), num_shards
+    return read_tree(shard_dir(path, 0, num_shards)).get(PLACEMENT_KEY), num_shards
 
 
 def saved_batch_size(
@@ -291,7 +291,7 @@ def read_tree(path: Path) -> dict[str, Any]:
         CheckpointCorrupt: the metadata cannot be read.
     """
     with reading(f"the state in {path}"):
-        _, tree, _ = decode(bytes(read_tensors(path, [SMALL_KEY])[SMALL_KEY].numpy()))
+        _, tree, _ = decode(bytes(read_tensors(path, [METADATA_KEY])[METADATA_KEY].numpy()))
         return dict(tree)
 
 

@@ -53,12 +53,12 @@ from resilient.state.checkpoint_files import (
     step_dir,
 )
 from resilient.state.checkpoint_reader import (
-    SMALL_KEY,
+    METADATA_KEY,
     Place,
     complete_steps,
     is_superseded,
     load,
-    load_lying,
+    load_placement,
     mark_replaced,
     newest_complete,
     problem_of,
@@ -69,7 +69,7 @@ from resilient.state.snapshot import SECTIONS, StateSnapshot, Tensors
 from resilient.torch_private.tensors import offset_in_file
 
 # The worker imports this module only if the job has a checkpoint directory, and reads through it.
-__all__ = ["is_superseded", "load", "load_lying", "newest_complete", "rng_of"]
+__all__ = ["is_superseded", "load", "load_placement", "newest_complete", "rng_of"]
 
 # DCP warns because only one rank takes part in writing, which is intended.
 warnings.filterwarnings("ignore", message="torch.distributed is disabled, unavailable")
@@ -129,7 +129,7 @@ def forget_rng(directory: str | os.PathLike[str], rank: int, after_step: int) ->
 
 
 def leave_shard(
-    directory: str | os.PathLike[str], image: StateSnapshot, shard: int, attempt: str
+    directory: str | os.PathLike[str], snapshot: StateSnapshot, shard: int, attempt: str
 ) -> None:
     """Write the snapshot of a shard to a hidden directory for the publishing rank.
 
@@ -137,11 +137,11 @@ def leave_shard(
         attempt: the generation. The publishing rank only takes shards with the same value, because
             a repeated step can differ.
     """
-    target = _left_shard(directory, image.step, shard, attempt)
+    target = _left_shard(directory, snapshot.step, shard, attempt)
     unfinished = target.with_name(f"{target.name}-{secrets.token_hex(4)}")
     unfinished.mkdir(parents=True)
     try:
-        _write_image(unfinished, image)
+        _write_snapshot(unfinished, snapshot)
         _sync(unfinished)
         shutil.rmtree(target, ignore_errors=True)
         os.rename(unfinished, target)
@@ -210,7 +210,7 @@ class _Writer(dcp.FileSystemWriter):
 
 def save(
     directory: str | os.PathLike[str],
-    image: StateSnapshot,
+    snapshot: StateSnapshot,
     world_size: int,
     *,
     ranks_timeout_s: float = RANKS_TIMEOUT_S,
@@ -223,8 +223,8 @@ def save(
     """Write the checkpoint of a step, and publish it when the files of all ranks are there.
 
     Args:
-        image: the snapshot, on the CPU. Nothing may change it during the call. If there are several
-            shards, it is that of shard 0. The other shards must come from `leave_shard`.
+        snapshot: the snapshot, on the CPU. Nothing may change it during the call. If there are
+            several shards, it is that of shard 0. The other shards must come from `leave_shard`.
         is_stale: returns True after the end of the generation, when waiting is of little use.
         needs_all_ranks: False to publish the checkpoint also without the random number generators
             of some ranks.
@@ -234,13 +234,13 @@ def save(
         CheckpointMissing: the file of a rank did not come in time. Nothing is published.
         CheckpointError, OSError: the files cannot be written.
     """
-    step = image.step
+    step = snapshot.step
     pending = Path(directory) / f".pending-step-{step:08d}-{secrets.token_hex(4)}"
     pending.mkdir(parents=True)
     try:
         own = shard_dir(pending, 0, num_shards)
         own.mkdir(exist_ok=True)
-        _write_image(own, image)
+        _write_snapshot(own, snapshot)
         for shard in range(1, num_shards):
             left = _left_shard(directory, step, shard, attempt)
             target = shard_dir(pending, shard, num_shards)
@@ -269,21 +269,21 @@ def _files(path: Path) -> list[str]:
     return sorted(str(file.relative_to(path)) for file in path.rglob("*") if file.is_file())
 
 
-def _write_image(pending: Path, image: StateSnapshot) -> None:
+def _write_snapshot(pending: Path, snapshot: StateSnapshot) -> None:
     tensors: Tensors = {}
     sections: dict[str, str] = {}
     for section in SECTIONS:
-        for key, tensor in image.section(section).items():
+        for key, tensor in snapshot.section(section).items():
             tensors[key] = tensor.resolve_conj().resolve_neg().contiguous()
             sections[key] = section
-    small = bytearray(encode([image.step, image.tree, sections]))
-    tensors[SMALL_KEY] = torch.frombuffer(small, dtype=torch.uint8)
+    metadata = bytearray(encode([snapshot.step, snapshot.tree, sections]))
+    tensors[METADATA_KEY] = torch.frombuffer(metadata, dtype=torch.uint8)
     writer = _Writer(pending, sync_files=True)
     try:
         dcp.save(tensors, storage_writer=writer, no_dist=True)
     except CheckpointException as error:  # a BaseException, which no caller would catch
         causes = [cause for cause, _ in error.failures.values()]
-        raise CheckpointError(str(causes[0] if causes else error), step=image.step) from None
+        raise CheckpointError(str(causes[0] if causes else error), step=snapshot.step) from None
     _write_index(pending, tensors, writer.results)
 
 
@@ -433,7 +433,7 @@ class _Job:
     rank: int
     world_size: int
     rng: bytes
-    image: Callable[[], StateSnapshot] | None
+    snapshot: Callable[[], StateSnapshot] | None
     entry: int
     part: ShardLabel
 
@@ -487,20 +487,20 @@ class Checkpoints:
         rank: int,
         world_size: int,
         rng: bytes,
-        image: Callable[[], StateSnapshot] | None,
+        snapshot: Callable[[], StateSnapshot] | None,
         part: ShardLabel = ALL,
     ) -> None:
         """Begin to write a checkpoint in the background.
 
         Args:
             rng: the random number generators of this rank.
-            image: on the first rank of each shard, a function that returns a snapshot in the memory
-                of the CPU. Nothing may change the snapshot until `written` is called. None on other
-                ranks. The rank with shard 0 publishes the checkpoint.
+            snapshot: on the first rank of each shard, a function that returns a snapshot in the
+                memory of the CPU. Nothing may change the snapshot until `written` is called. None
+                on other ranks. The rank with shard 0 publishes the checkpoint.
         """
         with self._idle:
             self._num_waiting += 1
-        self._jobs.put(_Job(step, rank, world_size, rng, image, self._entry, part))
+        self._jobs.put(_Job(step, rank, world_size, rng, snapshot, self._entry, part))
         if self._thread is None:
             self._thread = threading.Thread(
                 target=self._run, name="resilient-checkpoint", daemon=True
@@ -512,42 +512,44 @@ class Checkpoints:
             job = self._jobs.get()
             try:
                 write_rng(self.directory, job.step, job.rank, job.rng)
-                if job.image is not None:
-                    self._write(job.image(), job.world_size, job.entry, job.part)
+                if job.snapshot is not None:
+                    self._write(job.snapshot(), job.world_size, job.entry, job.part)
             except Exception as error:
                 # The training continues, because the previous checkpoint still exists.
                 if not is_superseded(self.directory, job.step):
                     self._note(f"checkpoint of step {job.step} was not written: {error}")
-                if job.image is not None and job.part.shard == 0 and job.entry == self._entry:
+                if job.snapshot is not None and job.part.shard == 0 and job.entry == self._entry:
                     # Otherwise the files of the ranks would accumulate on a full disk.
                     with contextlib.suppress(OSError):
                         _clear(self.directory, job.step - NUM_HELD_STEPS - 1)
-            if job.image is not None:
+            if job.snapshot is not None:
                 self._written()
             del job  # frees the memory of the snapshot
             with self._idle:
                 self._num_waiting -= 1
                 self._idle.notify_all()
 
-    def _write(self, image: StateSnapshot, world_size: int, entry: int, part: ShardLabel) -> None:
+    def _write(
+        self, snapshot: StateSnapshot, world_size: int, entry: int, part: ShardLabel
+    ) -> None:
         if part.shard > 0:
-            leave_shard(self.directory, image, part.shard, part.attempt)
+            leave_shard(self.directory, snapshot, part.shard, part.attempt)
             return
         save(
             self.directory,
-            image,
+            snapshot,
             world_size,
             is_stale=lambda: self._entry != entry,
             num_shards=part.num_shards,
             attempt=part.attempt,
         )
-        self._published(image.step)
+        self._published(snapshot.step)
         prune(self.directory, *self._keep)
         self._has_published = True
 
     def finish(
         self,
-        image: StateSnapshot,
+        snapshot: StateSnapshot,
         world_size: int,
         part: ShardLabel = ALL,
         *,
@@ -559,12 +561,12 @@ class Checkpoints:
             replace: also replace an intact checkpoint of this step.
         """
         if part.shard > 0:
-            leave_shard(self.directory, image, part.shard, part.attempt)
+            leave_shard(self.directory, snapshot, part.shard, part.attempt)
             return
         try:
             save(
                 self.directory,
-                image,
+                snapshot,
                 world_size,
                 ranks_timeout_s=STALE_TIMEOUT_S,
                 needs_all_ranks=False,
@@ -573,9 +575,9 @@ class Checkpoints:
                 replace=replace,
             )
         except (OSError, CheckpointError):
-            if replace or not is_superseded(self.directory, image.step):
+            if replace or not is_superseded(self.directory, snapshot.step):
                 raise
-        self._published(image.step)
+        self._published(snapshot.step)
         prune(self.directory, *self._keep)
 
     def _close(self) -> None:

@@ -20,9 +20,9 @@ from resilient.core.reshard import Span
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from resilient.state.checkpoint_files import STEP_DIR, shard_dir, step_dir
 from resilient.state.checkpoint_reader import check, newest_complete, read_tensors, read_tree
-from resilient.state.shard_image import read_lying, size_of
+from resilient.state.shard_snapshot import read_placement, size_of
 from resilient.state.sharding import classes_of, dtype_of, layouts_of
-from resilient.state.snapshot import LYING, NAMES, Tensors
+from resilient.state.snapshot import NAMES, PLACEMENT_KEY, Tensors
 from resilient.stderr import say
 
 
@@ -77,7 +77,7 @@ def read_module(path: Path, name: str = "") -> tuple[str, Tensors]:
     num_shards = check(path, thorough=False).num_shards
     shards = [shard_dir(path, shard, num_shards) for shard in range(num_shards)]
     trees = [read_tree(shard) for shard in shards]
-    if num_shards > 1 and LYING not in trees[0]:
+    if num_shards > 1 and PLACEMENT_KEY not in trees[0]:
         raise ConfigError(f"{path} has shards of job.shard(), which only your script can combine")
     modules: dict[str, dict[str, str]] = {}
     for tree in trees:  # a pipeline stage has a part of the module's names
@@ -90,8 +90,8 @@ def read_module(path: Path, name: str = "") -> tuple[str, Tensors]:
         raise ConfigError(f"choose a module of {path} with --object. Its modules: {known}")
     name = name or next(iter(modules))
     wanted = set(modules[name].values())
-    if LYING in trees[0]:
-        tensors = _join(shards, trees[0][LYING], wanted)
+    if PLACEMENT_KEY in trees[0]:
+        tensors = _join(shards, trees[0][PLACEMENT_KEY], wanted)
     else:
         tensors = read_tensors(path, wanted)
     if missing := sorted(wanted - tensors.keys()):
@@ -107,7 +107,7 @@ def _join(shards: list[Path], metadata: Any, wanted: set[str]) -> Tensors:
         metadata: the sharding metadata in the checkpoint.
         wanted: the names of the tensors.
     """
-    placement = read_lying(metadata, 0)
+    placement = read_placement(metadata, 0)
     layouts = layouts_of(placement.tables)
     shard_of = classes_of(layouts, size_of(placement.mesh))
     tensors: Tensors = {}

@@ -40,7 +40,7 @@ def of_tensor(tensor: Tensor) -> str:
     return digest.hexdigest()
 
 
-def of_image(snapshot: StateSnapshot) -> dict[str, str]:
+def of_snapshot(snapshot: StateSnapshot) -> dict[str, str]:
     """Return the fingerprint of each tensor, and one of everything else in each protected object.
 
     The local variables of the training loop are left out, because each rank has its own.
@@ -97,7 +97,7 @@ class Recorder:
         Args:
             prefix: is put before each name, to distinguish the shards of a state.
         """
-        values = {f"{prefix}{name}": value for name, value in of_image(snapshot).items()}
+        values = {f"{prefix}{name}": value for name, value in of_snapshot(snapshot).items()}
         heading = {
             "version": VERSION,
             "rank": rank,

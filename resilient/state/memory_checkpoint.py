@@ -2,8 +2,8 @@
 
 Every few steps, the first rank of each node copies the committed state into memory that the agent
 holds (see resilient/node_memory.py). A thread makes the copy while the next forward and backward
-passes run. `fence` waits for the end of the copy before anything changes the state. Checkpoints on
-disk are written from such a copy, too, so that they do not stop the training.
+passes run. `wait_for_copies` waits for the end of the copy before anything changes the state.
+Checkpoints on disk are written from such a copy, too, so that they do not stop the training.
 
 All ranks agree on the steps of these checkpoints, because each rank must keep its own random number
 generators and local variables of exactly these steps. For this, they exchange a few numbers at each
@@ -235,7 +235,7 @@ class MemoryCheckpoints:
         """Start to copy a state into the memory of the node.
 
         Args:
-            tensors: the tensors of the state. They must not change before `fence`.
+            tensors: the tensors of the state. They must not change before `wait_for_copies`.
             for_disk: keep the checkpoint until `release`.
 
         Returns:
@@ -245,8 +245,8 @@ class MemoryCheckpoints:
             self._copy.join()
         sources = {name: local_of(tensor) for name, tensor in tensors.items()}
         specs, end = lay_out(sources)
-        small = encode([metadata, [list(spec) for spec in specs]])
-        tail = small + len(small).to_bytes(_LENGTH_BYTES, "little")
+        encoded = encode([metadata, [list(spec) for spec in specs]])
+        tail = encoded + len(encoded).to_bytes(_LENGTH_BYTES, "little")
         if end + len(tail) > self._slots[0].numel():
             self._num_bytes_refused = end + len(tail)
             return None
@@ -274,17 +274,17 @@ class MemoryCheckpoints:
             return metadata, views
 
         if self.must_wait:
-            self.fence()
+            self.wait_for_copies()
         return wait
 
     def release(self) -> None:
         """Allow the checkpoint from which one on disk was written to be written over."""
         self._slot_for_disk = None
 
-    def fence(self) -> None:
+    def wait_for_copies(self) -> None:
         """Wait until the state may change."""
         if self._copy is not None:
-            self._copy.fence(self._is_aborted)
+            self._copy.wait_for_copies(self._is_aborted)
             self.must_wait |= self._copy.is_torn
 
     def stop(self) -> None:
@@ -312,8 +312,8 @@ class MemoryCheckpoints:
             return None
         flat = torch.frombuffer(self._memory.read(found), dtype=torch.uint8)
         length = int.from_bytes(bytes(flat[-_LENGTH_BYTES:].numpy()), "little")
-        small = bytes(flat[-_LENGTH_BYTES - length : -_LENGTH_BYTES].numpy())
-        metadata, specs = decode(small)
+        encoded = bytes(flat[-_LENGTH_BYTES - length : -_LENGTH_BYTES].numpy())
+        metadata, specs = decode(encoded)
         return metadata, views_of(
             flat, [Spec(name, dtype, tuple(shape), start) for name, dtype, shape, start in specs]
         )
@@ -340,7 +340,7 @@ class _Copy:
         self._sources = list(sources.values())
         self._versions = versions_of(self._sources)
         self._lock = threading.Lock()
-        self._may_change = False  # the tensors, since `fence` was called
+        self._may_change = False  # the tensors, since `wait_for_copies` was called
         self._is_stopped = False
         self._error: Exception | None = None
         self._is_read = threading.Event()  # what is on the CPU
@@ -381,7 +381,7 @@ class _Copy:
             if not self._may_change:
                 self.is_torn |= versions_of(self._sources) != self._versions
 
-    def fence(self, is_aborted: Callable[[], bool]) -> None:
+    def wait_for_copies(self, is_aborted: Callable[[], bool]) -> None:
         if self._may_change:
             return
         began_s = time.monotonic()
@@ -390,7 +390,7 @@ class _Copy:
         self._look_for_changes()
         with self._lock:
             self._may_change = True
-        self._to_host.fence()
+        self._to_host.wait_for_copies()
         self.cost_s += time.monotonic() - began_s
 
     def join(self) -> None:

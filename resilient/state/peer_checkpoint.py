@@ -109,20 +109,20 @@ class Copy:
     """A copy of one rank's part of the state.
 
     Attributes:
-        lying: the sharding of the state, and the rank that the part belongs to.
+        placement: the sharding of the state, and the rank that the part belongs to.
         stored: the tensors.
-        small: everything else, encoded by `small_of`.
+        metadata: everything else, encoded by `encode_metadata`.
     """
 
-    lying: ShardPlacement
+    placement: ShardPlacement
     step: int
     generation: int
     stored: Stored
-    small: bytes = b""
+    metadata: bytes = b""
 
     def part(self) -> Part:
         """Return the part itself. It uses the memory of the copy."""
-        tree, others, states, rng = decode(self.small)
+        tree, others, states, rng = decode(self.metadata)
         found = {
             key: torch.frombuffer(bytearray(content), dtype=dtype_of(dtype)).view(shape)
             if content
@@ -133,7 +133,7 @@ class Copy:
         return Part(self.stored.tensors(), described, tree, found, rng or None)
 
 
-def small_of(part: Part) -> bytes:
+def encode_metadata(part: Part) -> bytes:
     """Encode everything in a part except its tensors."""
     others = [
         [
@@ -157,50 +157,50 @@ def send_copy(copy: Copy, put: Callable[[Tensor], object]) -> None:
     copy.stored.copying.wait()
     specs = encode([list(spec) for spec in copy.stored.specs])
     flat = copy.stored.flat
-    checksum = _checksum(flat, copy.small)
-    put(torch.tensor([copy.step, len(copy.small), len(specs), flat.numel(), checksum]))
-    put(torch.frombuffer(bytearray(copy.small + specs), dtype=torch.uint8))
+    checksum = _checksum(flat, copy.metadata)
+    put(torch.tensor([copy.step, len(copy.metadata), len(specs), flat.numel(), checksum]))
+    put(torch.frombuffer(bytearray(copy.metadata + specs), dtype=torch.uint8))
     for chunk in flat.split(CHUNK_BYTES) if flat.numel() else ():
         put(chunk)
 
 
 def receive_copy(
-    get: Callable[[Tensor], object], lying: ShardPlacement, generation: int, stored: Stored
+    get: Callable[[Tensor], object], placement: ShardPlacement, generation: int, stored: Stored
 ) -> Copy:
     """Receive a copy that another process sends with `send_copy`.
 
     Args:
         get: receives into a tensor.
-        lying: the sharding of the state, and the rank that the part belongs to.
+        placement: the sharding of the state, and the rank that the part belongs to.
         stored: memory for the copy.
     Raises:
         CheckpointCorrupt: the checksum is wrong.
     """
     head = torch.zeros(5, dtype=torch.int64)
     get(head)
-    step, num_small, num_specs, num_flat, checksum = head.tolist()
-    small = torch.empty(num_small + num_specs, dtype=torch.uint8)
-    get(small)
-    data = bytes(small.numpy())
+    step, num_metadata, num_specs, num_flat, checksum = head.tolist()
+    metadata = torch.empty(num_metadata + num_specs, dtype=torch.uint8)
+    get(metadata)
+    data = bytes(metadata.numpy())
     stored.specs = [
         Spec(name, dtype, tuple(shape), start)
-        for name, dtype, shape, start in decode(data[num_small:])
+        for name, dtype, shape, start in decode(data[num_metadata:])
     ]
     if stored.flat.numel() != num_flat:
         stored.flat = torch.empty(num_flat, dtype=torch.uint8)
     for chunk in stored.flat.split(CHUNK_BYTES) if num_flat else ():
         get(chunk)
-    if _checksum(stored.flat, data[:num_small]) != checksum:
+    if _checksum(stored.flat, data[:num_metadata]) != checksum:
         raise CheckpointCorrupt(
-            f"the copy of rank {lying.rank}'s state at step {step} was damaged on its way",
+            f"the copy of rank {placement.rank}'s state at step {step} was damaged on its way",
             step=step,
         )
-    return Copy(lying, step, generation, stored, data[:num_small])
+    return Copy(placement, step, generation, stored, data[:num_metadata])
 
 
-def _checksum(flat: Tensor, small: bytes) -> int:
+def _checksum(flat: Tensor, metadata: bytes) -> int:
     data: Any = flat.numpy()
-    return zlib.crc32(small, zlib.crc32(data))
+    return zlib.crc32(metadata, zlib.crc32(data))
 
 
 class _Ring(NamedTuple):
@@ -290,14 +290,16 @@ class PeerCopies:
         """Begin a round. If the last one is still in progress, wait for it, and raise its error if
         it has failed.
 
-        Copies from a device may still be in progress when this returns; see `fence`.
+        Copies from a device may still be in progress when this returns; see `wait_for_copies`.
         """
         began_s = time.monotonic()
         self.wait()
         self._due = step + self._interval
         stored = self._memory(self._rank)
         stored.take(part.tensors)
-        own = Copy(self._placements[self._rank], step, self._generation, stored, small_of(part))
+        own = Copy(
+            self._placements[self._rank], step, self._generation, stored, encode_metadata(part)
+        )
         with self._lock:
             self._fresh = [own]
         self._foreground_s = time.monotonic() - began_s
@@ -306,11 +308,11 @@ class PeerCopies:
         )
         self._round.start()
 
-    def fence(self) -> None:
+    def wait_for_copies(self) -> None:
         """Make each device wait for the copies that are in progress, so that the state may be
         modified."""
         for copy in self._fresh:
-            copy.stored.copying.fence()
+            copy.stored.copying.wait_for_copies()
 
     def wait(self) -> None:
         """Wait for the round in progress, and raise its error if it has failed."""
@@ -361,7 +363,7 @@ class PeerCopies:
                 return
             old, self._whole, self._fresh = self._whole, self._fresh, []
             for copy in old:
-                self._free.setdefault(copy.lying.rank, []).append(copy.stored)
+                self._free.setdefault(copy.placement.rank, []).append(copy.stored)
 
     def _put(self, target: int, data: Tensor) -> None:
         dist.send(data, group=self._group, group_dst=target)

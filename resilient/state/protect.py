@@ -32,10 +32,10 @@ from resilient.state.generators import Generators
 from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness, WaitForCopy
 from resilient.state.registry import VARIABLES, ProtectedObjects
 from resilient.state.rng import variables_in
-from resilient.state.rollback import STEPS_WITH_UNDO, RollbackState, TensorState
+from resilient.state.rollback import STEPS_WITH_ROLLBACK, RollbackState, TensorState
 from resilient.state.snapshot import (
-    LYING,
     NAMES,
+    PLACEMENT_KEY,
     SECTIONS,
     AlternatingCopies,
     StateSnapshot,
@@ -127,15 +127,15 @@ class Protected:
         self._checkpoints: Any = None  # checkpoint_writer.Checkpoints, after the first `persist`
         self._note = note or (lambda line: None)
         self._generators = Generators(page, self._note, are_derived=derived_random)
-        self._inventory: ProtectedObjects | None = None
+        self._registry: ProtectedObjects | None = None
         # A weak reference, because the process group must not outlive its generation.
         self._group: Callable[[], Any] = _no_group
         self._rank = 0
         self._world_size = 1
         self._hooks: list[Any] = []
         # The state, which is kept between two entries.
-        self._big = RollbackState()  # the tensor state
-        self._small: dict[int, _Metadata] = {}  # the metadata, by step
+        self._tensor_state = RollbackState()  # the tensor state
+        self._metadata: dict[int, _Metadata] = {}  # the metadata, by step
         self._generation = -1  # the generation that has restored the state
         self._shard = Shard()  # the shard of this state
         self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
@@ -147,8 +147,8 @@ class Protected:
         self._writes = False  # this rank writes its shard of each checkpoint
         self._publishes = False  # this rank publishes the complete checkpoints
         self._may_roll = False  # ranks can replay a step
-        self._big_cache: tuple[Tensors, Tensors, list[Tensor]] | None = None
-        self._big_sources: list[Tensors] = []
+        self._tensor_cache: tuple[Tensors, Tensors, list[Tensor]] | None = None
+        self._tensor_sources: list[Tensors] = []
         self._buffer_copies = AlternatingCopies()
         self._sections: dict[int, _Sections] = {}  # by step
         self._section_copies = AlternatingCopies()
@@ -188,20 +188,20 @@ class Protected:
             CheckpointMissing, CheckpointCorrupt: the state of the resume point is missing or
                 damaged.
         """
-        inventory = ProtectedObjects(objects)
+        registry = ProtectedObjects(objects)
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.stop()  # the tensors are about to be overwritten
         self.release()
         self._final = None
         self._rank, self._world_size = rank, world_size
         self._follow(group)
-        for param in inventory.parameters.values():
+        for param in registry.parameters.values():
             param.grad = None
         if shard.num_shards == 1:
             self._agree_on_options(resume_point.step, predecessor)
         if self._checkpoints is not None:
             self._checkpoints.enter()
-        wanted, transfers = self._agree(inventory, resume_point, shard, shared, group)
+        wanted, transfers = self._agree(registry, resume_point, shard, shared, group)
         replay_source, course = transfers.rests.get(rank), []
         source = transfers.states.get(rank)
         has_own_variables = resume_point.kind is ResumeKind.MEMORY and source is None
@@ -210,22 +210,22 @@ class Protected:
         first = [wanted.index(index) for index in range(shard.num_shards)]
         self._writes, self._publishes = rank == first[shard.index], rank == first[0]
         if resume_point.kind is ResumeKind.INITIAL:
-            self._begin(inventory, group, wanted)
+            self._begin(registry, group, wanted)
         elif resume_point.kind is ResumeKind.DISK:
-            self._load(inventory, resume_point.step)
+            self._load(registry, resume_point.step)
         elif source is not None:
-            course = self._receive(inventory, source, group)
+            course = self._receive(registry, source, group)
         else:
             if self._held(resume_point.step - (replay_source is not None)) is None:
                 has_own_variables = not self._read_memory_checkpoint(resume_point.step)
-            self._keep_own(inventory, resume_point.step - (replay_source is not None))
+            self._keep_own(registry, resume_point.step - (replay_source is not None))
         if resume_point.kind is ResumeKind.MEMORY:
             step = resume_point.step - (replay_source is not None)
             self._generators.restore(step, rank, predecessor, self._rng_on_disk)
             self._generators.follow(step, course)
             if self.checkpoint_directory is not None:
                 disk_module().forget_rng(self.checkpoint_directory, rank, resume_point.step)
-        variables = inventory.objects.get(VARIABLES)
+        variables = registry.objects.get(VARIABLES)
         if (
             variables is not None
             and not has_own_variables
@@ -235,30 +235,30 @@ class Protected:
             # which the page has kept.
             variables.adopt(variables_in(self._generators.by_step.get(resume_point.step, b"")))
         self._generation, self._shard = generation, shard
-        self._big.needs_peers = shard.num_shards > 1
+        self._tensor_state.needs_peers = shard.num_shards > 1
         if replay_source is None:
             self._voted = None
-            self._adopt(inventory, resume_point.step)
+            self._adopt(registry, resume_point.step)
         else:
-            self._adopt(inventory, resume_point.step - 1)
-            self._roll(inventory, resume_point.step, replay_source, group)
+            self._adopt(registry, resume_point.step - 1)
+            self._roll(registry, resume_point.step, replay_source, group)
         replaying = [other for other, sender in transfers.rests.items() if sender == rank]
         if replaying:
             transfer.send(self._rest(resume_point.step), replaying, group, self._progress)
         receivers = [other for other, sender in transfers.states.items() if sender == rank]
         if receivers:
-            snapshot = self._image(resume_point.step)
+            snapshot = self._snapshot(resume_point.step)
             snapshot.tree = {
                 **snapshot.tree,
                 _COURSE: self._generators.course(resume_point.step),
-                _IS_SPLIT: self._big.is_split,  # the new process runs the same script
+                _IS_SPLIT: self._tensor_state.is_split,  # the new process runs the same script
             }
             transfer.send(snapshot, receivers, group, self._progress)
         return resume_point.step
 
     def _agree(
         self,
-        inventory: ProtectedObjects,
+        registry: ProtectedObjects,
         resume_point: ResumePoint,
         shard: Shard,
         shared: frozenset[str],
@@ -278,7 +278,7 @@ class Protected:
         """
         rank, world_size = self._rank, self._world_size
         in_memory = resume_point.kind is ResumeKind.MEMORY
-        self._big.votes = self._may_roll = False
+        self._tensor_state.votes = self._may_roll = False
         if shard.num_shards == 1:
             if in_memory and self._shard.num_shards > 1 and self.holds_anything:
                 raise ConfigError(
@@ -294,18 +294,18 @@ class Protected:
         if in_memory and (rank in resume_point.source_ranks or rank in resume_point.replay_ranks):
             # -2: this rank has a copy, but with another number of shards.
             own_copy = self._shard.index if self._shard.num_shards == shard.num_shards else -2
-        can_replay = not step_replay.what_cannot_be_derived(inventory, shared)
-        tree, _ = inventory.read_small()
-        for entry in inventory.optimizers:
+        can_replay = not step_replay.what_cannot_be_derived(registry, shared)
+        tree, _ = registry.read_metadata()
+        for entry in registry.optimizers:
             tree[entry.name] = entry.read()
         for name in shared:
             tree.pop(name, None)
-        digest = step_replay.digest_of(tree, {}, inventory) if can_replay else 0
+        digest = step_replay.digest_of(tree, {}, registry) if can_replay else 0
         words = [
             shard.index,
             shard.num_shards,
             own_copy,
-            len(inventory.hooked),
+            len(registry.hooked),
             int(can_replay),
             digest,
         ]
@@ -314,7 +314,7 @@ class Protected:
             if num_shards != shard.num_shards or num_hooked != reports[0][3] or other_copy == -2:
                 raise ConfigError(
                     f"rank {other} has {num_shards} shards and {num_hooked} protected optimizers, "
-                    f"but rank {rank} has {shard.num_shards} and {len(inventory.hooked)}: every "
+                    f"but rank {rank} has {shard.num_shards} and {len(registry.hooked)}: every "
                     "rank must declare the same number of shards, also after a fault, and protect "
                     "the same number of optimizers"
                 )
@@ -326,17 +326,21 @@ class Protected:
                 f"{shard.num_shards - 1} must be passed to job.shard() by one of the {world_size} "
                 "ranks"
             )
-        self._big.votes = min(wanted.count(index) for index in range(shard.num_shards)) < 2
+        self._tensor_state.votes = min(wanted.count(index) for index in range(shard.num_shards)) < 2
         self._may_roll = can_replay and len({tuple(words[4:]) for words in reports}) == 1
         transfers = (
             sources(resume_point, wanted, [words[2] for words in reports])
             if in_memory
             else Sources({}, {})
         )
-        if self._big.votes and not self._big.is_split and rank == wanted.index(shard.index):
+        if (
+            self._tensor_state.votes
+            and not self._tensor_state.is_split
+            and rank == wanted.index(shard.index)
+        ):
             self._note(
                 "some shards belong to only one rank, so the ranks vote before each step, and copy "
-                f"their state before it: {self._num_big_bytes(inventory) / 2**20:.1f} MiB for "
+                f"their state before it: {self._num_tensor_bytes(registry) / 2**20:.1f} MiB for "
                 f"shard {shard.index} of {shard.num_shards}"
             )
         return wanted, transfers
@@ -347,12 +351,12 @@ class Protected:
     @property
     def holds_anything(self) -> bool:
         """Whether this process has a copy of the tensor state."""
-        return self._big.live is not None or self._big.undo is not None
+        return self._tensor_state.live is not None or self._tensor_state.rollback is not None
 
     @property
     def votes(self) -> bool:
         """Whether the ranks vote before each step, because some shard has no replica."""
-        return self._big.votes
+        return self._tensor_state.votes
 
     @property
     def shard_name(self) -> str:
@@ -369,14 +373,14 @@ class Protected:
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
-        self._inventory = None
+        self._registry = None
         self._group = _no_group
-        self._big_cache = None
+        self._tensor_cache = None
 
-    def _begin(self, inventory: ProtectedObjects, group: Any, wanted: list[int]) -> None:
+    def _begin(self, registry: ProtectedObjects, group: Any, wanted: list[int]) -> None:
         """Begin at step 0. All replicas of a shard take the parameters and buffers of the first
         one, because each may have initialised them with another seed."""
-        self._big.drop()
+        self._tensor_state.drop()
         # Keep the generators before anything is sent. If the generation ends during the transfer,
         # some ranks have the state of step 0. This rank then gets their state, but no other rank
         # has its generators.
@@ -386,33 +390,33 @@ class Protected:
             return
         first, *others = [r for r, index in enumerate(wanted) if index == wanted[self._rank]]
         if self._rank == first:
-            buffers = inventory.read_buffers()
-            orders: dict[str, Node] = {entry.name: entry.order for entry in inventory.optimizers}
-            snapshot = StateSnapshot(0, orders, inventory.parameters, buffers)
+            buffers = registry.read_buffers()
+            orders: dict[str, Node] = {entry.name: entry.order for entry in registry.optimizers}
+            snapshot = StateSnapshot(0, orders, registry.parameters, buffers)
             transfer.send(snapshot, others, group, self._progress)
         else:
-            snapshot = transfer.receive(first, inventory.memory_for, group, self._progress)
-            inventory.restore(snapshot, modules_only=True)
-            for entry in inventory.optimizers:
+            snapshot = transfer.receive(first, registry.memory_for, group, self._progress)
+            registry.restore(snapshot, modules_only=True)
+            for entry in registry.optimizers:
                 entry.check_order(snapshot.tree.get(entry.name, entry.order))
 
-    def _load(self, inventory: ProtectedObjects, step: int) -> None:
+    def _load(self, registry: ProtectedObjects, step: int) -> None:
         """Restore the objects from a checkpoint on disk."""
         if self.checkpoint_directory is None:
             raise CheckpointMissing("resuming from disk needs a checkpoint directory", step=step)
-        self._big.drop()
+        self._tensor_state.drop()
         checkpoint_writer = disk_module()
         shard = self._shard
         snapshot, rng = checkpoint_writer.load(
             self.checkpoint_directory, step, self._rank, shard.index, shard.num_shards
         )
-        if LYING in snapshot.tree:
+        if PLACEMENT_KEY in snapshot.tree:
             raise ConfigError(
                 f"the checkpoint of step {step} was written by a job with parallel=: pass "
                 "parallel= to @resilient.train again, or choose another --checkpoint-dir"
             )
         snapshot.tree.pop(NAMES, None)
-        inventory.restore(snapshot)
+        registry.restore(snapshot)
         self._clear_pending()
         self._generators.adopt(step, self._rank, rng)
 
@@ -436,10 +440,10 @@ class Protected:
             self._checkpoints.wait_idle(disk_module().RANKS_TIMEOUT_S)
         disk_module().clear_pending(self.checkpoint_directory)
 
-    def _keep_own(self, inventory: ProtectedObjects, step: int) -> None:
+    def _keep_own(self, registry: ProtectedObjects, step: int) -> None:
         """Restore the objects from the copy that this process has."""
-        big = self._held(step)
-        if big is None:
+        tensor_state = self._held(step)
+        if tensor_state is None:
             raise CheckpointMissing(
                 f"this process had the state of step {step}, but the train function has changed it "
                 "before job.protect(): create modules with job.build(), and initialise them in its "
@@ -447,11 +451,12 @@ class Protected:
                 rank=self._rank,
                 step=step,
             )
-        inventory.restore(self._image(step))
-        if big is self._big.undo:
-            self._big.drop_undo()  # the optimizers use its tensors now, so it is no copy any more
+        registry.restore(self._snapshot(step))
+        if tensor_state is self._tensor_state.rollback:
+            # The optimizers use its tensors now, so it is no copy any more.
+            self._tensor_state.drop_rollback()
 
-    def _receive(self, inventory: ProtectedObjects, source: int, group: Any) -> list[bytes]:
+    def _receive(self, registry: ProtectedObjects, source: int, group: Any) -> list[bytes]:
         """Restore the objects with the state that another rank sends.
 
         Returns:
@@ -461,13 +466,13 @@ class Protected:
 
         def memory(section: str, key: str, dtype: torch.dtype, shape: Any, kind: str) -> Tensor:
             # Forget the old state before the first byte arrives, because it may be overwritten.
-            self._big.live = None
-            return inventory.memory_for(section, key, dtype, shape, kind)
+            self._tensor_state.live = None
+            return registry.memory_for(section, key, dtype, shape, kind)
 
         snapshot = transfer.receive(source, memory, group, self._progress)
         course: list[bytes] = snapshot.tree.pop(_COURSE, [])
-        self._big.is_split |= snapshot.tree.pop(_IS_SPLIT, False)
-        inventory.restore(snapshot)
+        self._tensor_state.is_split |= snapshot.tree.pop(_IS_SPLIT, False)
+        registry.restore(snapshot)
         return course
 
     # ------------------------------------------------------------ continuing in a new process
@@ -476,7 +481,9 @@ class Protected:
         """Return the state of a step, for `put_in` in another process. If this process does not
         have this step, return the newest state that it has."""
         held = [
-            big.step for big in (self._big.live, self._big.undo) if big and self._held(big.step)
+            tensor_state.step
+            for tensor_state in (self._tensor_state.live, self._tensor_state.rollback)
+            if tensor_state and self._held(tensor_state.step)
         ]
         if not held:
             return None, {}
@@ -485,9 +492,16 @@ class Protected:
 
     def _take(self, step: int, *, with_rng: bool) -> tuple[Node, Tensors]:
         """Return the state of a step, with the tensors themselves instead of copies."""
-        snapshot, big = self._image(step), self._big
+        snapshot, tensor_state = self._snapshot(step), self._tensor_state
         rng = self._generators.by_step.get(step) if with_rng else None
-        node = [step, self._generation, snapshot.tree, rng, big.is_split, big.is_moved_early]
+        node = [
+            step,
+            self._generation,
+            snapshot.tree,
+            rng,
+            tensor_state.is_split,
+            tensor_state.is_moved_early,
+        ]
         tensors = {
             f"{name} {key}": tensor
             for name in SECTIONS
@@ -502,12 +516,14 @@ class Protected:
         step, self._generation, tree, rng, is_split, is_moved_early = node
         sections = _sections_of(tensors)
         parameters, states = sections["parameters"], sections["states"]
-        big = [*parameters.values(), *states.values()]
-        held = TensorState(step, self._generation, parameters, states, big, versions_of(big))
-        self._big.live = held
-        self._big.undo = held if is_moved_early else None
-        self._big.is_split, self._big.is_moved_early = is_split, is_moved_early
-        self._small[step] = _Metadata(tree, sections["buffers"], sections["others"])
+        tensor_state = [*parameters.values(), *states.values()]
+        held = TensorState(
+            step, self._generation, parameters, states, tensor_state, versions_of(tensor_state)
+        )
+        self._tensor_state.live = held
+        self._tensor_state.rollback = held if is_moved_early else None
+        self._tensor_state.is_split, self._tensor_state.is_moved_early = is_split, is_moved_early
+        self._metadata[step] = _Metadata(tree, sections["buffers"], sections["others"])
         if rng is not None:
             self._generators.by_step[step] = rng
 
@@ -522,32 +538,32 @@ class Protected:
             unsound: the gradients may be incomplete after all, or `optimizer.step()` has arguments.
                 Then the step cannot be replayed.
         """
-        live, inventory = self._big.live, self._inventory
-        if live is None or inventory is None:
+        live, registry = self._tensor_state.live, self._registry
+        if live is None or registry is None:
             return
         step = live.step + 1
         self.tentative(step)
         if self._voted is None or self._voted.step != step:
-            self._small.pop(step - 2, None)  # the memory of its buffers is used again
-            buffers = inventory.read_buffers()
+            self._metadata.pop(step - 2, None)  # the memory of its buffers is used again
+            buffers = registry.read_buffers()
             copies = self._buffer_copies.take(
-                step, buffers, inventory.always, compare=self._big.is_early
+                step, buffers, registry.always, compare=self._tensor_state.is_early
             )
             rng = self._generators.by_step[step]
             self._voted = step_replay.Voted(step, copies, rng)
         if optimizer is not None:
-            self._voted.add(inventory.name_of(optimizer), optimizer, unsound)
+            self._voted.add(registry.name_of(optimizer), optimizer, unsound)
 
     def _is_ready(self, step: int) -> bool:
         """Return whether this process, which has the state of a step, can replay the next step."""
         voted = self._voted
         return self._may_roll and voted is not None and voted.step == step + 1 and voted.is_intact()
 
-    def _roll(self, inventory: ProtectedObjects, step: int, source: int, group: Any) -> None:
+    def _roll(self, registry: ProtectedObjects, step: int, source: int, group: Any) -> None:
         """Replay a step.
 
         Args:
-            inventory: the objects, which have the state of the step before.
+            registry: the objects, which have the state of the step before.
             step: the step to which the replay leads.
             source: a rank that has committed this step. It sends the values that all shards share.
         """
@@ -564,8 +580,8 @@ class Protected:
                 rank=self._rank,
                 step=step,
             )
-        before = self._small[step - 1]
-        digest = step_replay.digest_of(before.tree, before.others, inventory)
+        before = self._metadata[step - 1]
+        digest = step_replay.digest_of(before.tree, before.others, registry)
         if shared.tree[".digest"] not in (digest, None):
             raise ConfigError(
                 f"rank {self._rank} and rank {source} had different learning rates, schedulers or "
@@ -574,18 +590,18 @@ class Protected:
             )
         if voted.rng:
             self._generators.write(voted.rng)
-        voted.apply(inventory)  # the hooks of the optimizers also make the rollback copy
-        step_replay.adopt_rest(inventory, shared, voted)
+        voted.apply(registry)  # the hooks of the optimizers also make the rollback copy
+        step_replay.adopt_rest(registry, shared, voted)
         self._record(step)
-        self._big.num_commits = 0
+        self._tensor_state.num_commits = 0
 
     def _rest(self, step: int) -> StateSnapshot:
         """Return the values that a rank with another shard needs to replay this step."""
-        assert self._inventory is not None
-        metadata, before = self._small[step], self._small.get(step - 1)
+        assert self._registry is not None
+        metadata, before = self._metadata[step], self._metadata.get(step - 1)
         digest = None
         if before is not None:
-            digest = step_replay.digest_of(before.tree, before.others, self._inventory)
+            digest = step_replay.digest_of(before.tree, before.others, self._registry)
         snapshot = StateSnapshot(step, metadata.tree, others=metadata.others)
         return step_replay.rest_of(snapshot, digest)
 
@@ -596,46 +612,46 @@ class Protected:
         After a fault, the train function may draw random numbers again before its loop. A run
         without a fault would not do this, so it must not change the training.
         """
-        if self._big.live is not None and self._big.num_commits == 0:
-            self._generators.rewind(self._big.live.step)
+        if self._tensor_state.live is not None and self._tensor_state.num_commits == 0:
+            self._generators.rewind(self._tensor_state.live.step)
 
-    def rewind_small(self) -> None:
+    def rewind_metadata(self) -> None:
         """Restore schedulers, hyperparameters and other small objects to the committed step.
         Modules and the state of optimizers stay as they are."""
-        live, inventory = self._big.live, self._inventory
-        if live is not None and inventory is not None and self._big.num_commits == 0:
-            inventory.restore_others(self._image(live.step))
-            self._scalers_seen = _scaler_marks(inventory)  # this was no step of the scalers
+        live, registry = self._tensor_state.live, self._registry
+        if live is not None and registry is not None and self._tensor_state.num_commits == 0:
+            registry.restore_others(self._snapshot(live.step))
+            self._scalers_seen = _scaler_marks(registry)  # this was no step of the scalers
 
-    def _adopt(self, inventory: ProtectedObjects, step: int) -> None:
+    def _adopt(self, registry: ProtectedObjects, step: int) -> None:
         """Begin to watch the objects, which now have the state of this step."""
-        self._inventory = inventory
+        self._registry = registry
         self._keep_names()
-        inventory.begin_scales()
-        for optimizer in inventory.hooked:
+        registry.begin_scales()
+        for optimizer in registry.hooked:
             self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
             self._hooks.append(optimizer.register_step_post_hook(self._after_step))
-        if len(inventory.hooked) > 1 and not self._big.is_copied_each_step:
-            self._big.is_split = True
+        if len(registry.hooked) > 1 and not self._tensor_state.is_copied_each_step:
+            self._tensor_state.is_split = True
             self._note(
                 "several optimizers are protected, so the state is copied before each step "
-                f"({self._num_big_bytes(inventory) / 2**20:.1f} MiB)"
+                f"({self._num_tensor_bytes(registry) / 2**20:.1f} MiB)"
             )
-        for old in [other for other in self._small if not step - 1 <= other <= step]:
-            del self._small[old]
+        for old in [other for other in self._metadata if not step - 1 <= other <= step]:
+            del self._metadata[old]
         self._generators.forget(step - 1, step)
-        if inventory.parameters and not inventory.hooked and not self._big.is_moved_early:
+        if registry.parameters and not registry.hooked and not self._tensor_state.is_moved_early:
             self._move_early("no torch optimizer is protected")
-        self._big.num_commits = 0
+        self._tensor_state.num_commits = 0
         self._record(step)
 
     @staticmethod
-    def _num_big_bytes(inventory: ProtectedObjects) -> int:
+    def _num_tensor_bytes(registry: ProtectedObjects) -> int:
         """Return the size of the tensor state."""
-        for entry in inventory.optimizers:
+        for entry in registry.optimizers:
             entry.read()
-        states = [t for entry in inventory.optimizers for t in entry.tensors]
-        return sum(t.nbytes for t in [*inventory.parameters.values(), *states])
+        states = [t for entry in registry.optimizers for t in entry.tensors]
+        return sum(t.nbytes for t in [*registry.parameters.values(), *states])
 
     # ------------------------------------------------------------ stepping
 
@@ -645,31 +661,31 @@ class Protected:
         its step."""
         return self._num_stepped > 0 or self._scalers_moved()
 
-    def fence(self) -> None:
+    def wait_for_copies(self) -> None:
         """Wait for copies that are still being made, because the state is about to change."""
         if self._memory_checkpoints is not None:
-            self._memory_checkpoints.fence()
+            self._memory_checkpoints.wait_for_copies()
 
     def is_untouched(self) -> bool:
         """Return whether the trained parameters and the optimizer state still have the committed
         values. A write that has not changed a value does not count, if there is a copy to compare
         with."""
-        return self._big.is_untouched()
+        return self._tensor_state.is_untouched()
 
     @property
     def may_write_early(self) -> bool:
         """Whether the script may change parameters before an optimizer steps."""
-        return self._big.may_be_moved_early
+        return self._tensor_state.may_be_moved_early
 
     def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """Make the rollback copy before the first optimizer step since the commit, if it is
         needed."""
-        self.fence()
-        assert self._inventory is not None  # `release` also removes this hook
-        if self._big.is_dirty:
+        self.wait_for_copies()
+        assert self._registry is not None  # `release` also removes this hook
+        if self._tensor_state.is_dirty:
             return
         has_closure = any(arg is not None for arg in args[1:]) or bool(kwargs.get("closure"))
-        if not self._big.before_step(self._inventory, has_closure=has_closure):
+        if not self._tensor_state.before_step(self._registry, has_closure=has_closure):
             self._move_early("parameters are changed before optimizer.step()")
 
     def _after_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
@@ -684,11 +700,11 @@ class Protected:
         Args:
             why: the reason, for the user.
         """
-        self._big.is_moved_early = True
-        assert self._inventory is not None
+        self._tensor_state.is_moved_early = True
+        assert self._registry is not None
         self._note(
             f"{why}, so the state is copied at each commit "
-            f"({self._num_big_bytes(self._inventory) / 2**20:.1f} MiB)"
+            f"({self._num_tensor_bytes(self._registry) / 2**20:.1f} MiB)"
         )
 
     def _collectives(self) -> int | None:
@@ -703,8 +719,8 @@ class Protected:
         replacement needs the generators of this moment.
         """
         variables = None
-        if self._inventory is not None:
-            variables = self._inventory.objects.get(VARIABLES)
+        if self._registry is not None:
+            variables = self._registry.objects.get(VARIABLES)
         if getattr(variables, "are_known_early", False):  # before the optimizer steps
             state = pack(variables.state_dict(), VARIABLES, lambda key, tensor: key)  # type: ignore[union-attr]
             self._generators.variables = encode([[step, 0], state])
@@ -716,17 +732,18 @@ class Protected:
         Raises:
             ConfigError: a value in the metadata cannot be kept. The message names it.
         """
-        if self._inventory is None:
+        if self._registry is None:
             raise ConfigError("nothing is protected: call job.protect() before the first step")
-        self.fence()  # if a GradScaler skips the optimizer step, `_before_step` is not called
+        # If a GradScaler skips the optimizer step, `_before_step` is not called.
+        self.wait_for_copies()
         if self._sequence is not None and self._collectives() != self._sequence:
             self.copy_each_step("a collective")
-        if self._big.is_early or any(
-            entry.has_new_groups() for entry in self._inventory.optimizers
+        if self._tensor_state.is_early or any(
+            entry.has_new_groups() for entry in self._registry.optimizers
         ):
             self._look_again()
-        self._big.watch_static(self._inventory.static)
-        self._big.num_commits += 1
+        self._tensor_state.watch_static(self._registry.static)
+        self._tensor_state.num_commits += 1
         self._record(step)
 
     def copy_each_step(self, cause: str) -> None:
@@ -737,13 +754,13 @@ class Protected:
         Args:
             cause: the operation that was found there, for the user.
         """
-        if self._big.is_copied_each_step or self._inventory is None:
+        if self._tensor_state.is_copied_each_step or self._registry is None:
             return
-        self._big.is_split = True
+        self._tensor_state.is_split = True
         if self._rank == 0:  # the other ranks run the same script
             self._note(
                 f"{cause} ran between optimizer.step() and the next batch. From now on, the state "
-                f"is copied before each step ({self._num_big_bytes(self._inventory) / 2**20:.1f} "
+                f"is copied before each step ({self._num_tensor_bytes(self._registry) / 2**20:.1f} "
                 "MiB), so that a fault there can repeat the step. To avoid these copies, put the "
                 'code into a section: `with job.section("validation"):`'
             )
@@ -754,47 +771,47 @@ class Protected:
 
     def _look_again(self) -> None:
         """Also protect parameters and buffers that were created after `protect()`."""
-        assert self._inventory is not None
-        old = self._inventory
+        assert self._registry is not None
+        old = self._registry
         fresh = ProtectedObjects(old.objects, sharded=old.is_sharded)
         if (
             any(entry.has_new_groups() for entry in old.optimizers)
             or fresh.parameters.keys() != old.parameters.keys()
             or fresh.read_buffers().keys() != old.read_buffers().keys()
         ):
-            self._inventory = fresh
-            self._big_cache = None
+            self._registry = fresh
+            self._tensor_cache = None
             self._keep_names()
 
     def _keep_names(self) -> None:
         """Keep the names that a checkpoint contains; see NAMES."""
-        if self.checkpoint_directory is not None and self._inventory is not None:
-            self._names = dict(self._inventory.state_dict_names())
+        if self.checkpoint_directory is not None and self._registry is not None:
+            self._names = dict(self._registry.state_dict_names())
 
     def _record(self, step: int) -> None:
         """Record the current state as that of a step."""
-        inventory = self._inventory
-        assert inventory is not None
-        tree, others = inventory.read_small()
-        parameters, states, tensors = self._read_big(inventory, tree)
-        buffers = inventory.read_buffers()
-        is_early = self._big.num_commits <= STEPS_WITH_UNDO
+        registry = self._registry
+        assert registry is not None
+        tree, others = registry.read_metadata()
+        parameters, states, tensors = self._read_tensor_state(registry, tree)
+        buffers = registry.read_buffers()
+        is_early = self._tensor_state.num_commits <= STEPS_WITH_ROLLBACK
         copies: Tensors = {}
         if buffers:
-            copies = self._buffer_copies.take(step, buffers, inventory.always, compare=is_early)
+            copies = self._buffer_copies.take(step, buffers, registry.always, compare=is_early)
         self._keep_rank(step, tree)
         self._generators.forget(step - 1, step)
-        self._small[step] = _Metadata(tree, copies, others)
-        self._small.pop(step - 2, None)
+        self._metadata[step] = _Metadata(tree, copies, others)
+        self._metadata.pop(step - 2, None)
         self._sections = {old: ended for old, ended in self._sections.items() if old == step - 1}
         versions = versions_of(tensors)
         live = TensorState(step, self._generation, parameters, states, tensors, versions)
-        self._big.record(live, inventory)
+        self._tensor_state.record(live, registry)
         if self._voted is not None and self._voted.step <= step:
             self._voted = None
         self._num_stepped = 0
         self._sequence = None
-        self._scalers_seen = _scaler_marks(inventory)
+        self._scalers_seen = _scaler_marks(registry)
 
     def _keep_rank(self, step: int, tree: dict[str, Node], num_sections: int = 0) -> None:
         """Keep the state that only this rank has: its random number generators and local variables.
@@ -807,28 +824,28 @@ class Protected:
 
     def begin_section(self) -> None:
         """Prepare for code after a commit that may change the state, such as an evaluation."""
-        self.fence()
-        if self._inventory is not None:
-            self._big.begin_section(self._inventory)
+        self.wait_for_copies()
+        if self._registry is not None:
+            self._tensor_state.begin_section(self._registry)
 
     def end_section(self) -> None:
         """Add the changes of the section, such as a new learning rate, to the newest step.
         `drop_sections` removes them again, if another rank has not ended the section."""
-        live, inventory = self._big.live, self._inventory
-        if live is None or inventory is None or self._big.is_dirty:
+        live, registry = self._tensor_state.live, self._registry
+        if live is None or registry is None or self._tensor_state.is_dirty:
             return
-        self._big.end_section(inventory)
+        self._tensor_state.end_section(registry)
         step = live.step
-        known = self._sections.get(step, _Sections(0, self._small[step]))
-        tree, others = inventory.read_small()
-        for entry in inventory.optimizers:
+        known = self._sections.get(step, _Sections(0, self._metadata[step]))
+        tree, others = registry.read_metadata()
+        for entry in registry.optimizers:
             tree[entry.name] = entry.read()
-        buffers = inventory.read_buffers()
+        buffers = registry.read_buffers()
         copies: Tensors = {}
         if buffers:
-            copies = self._section_copies.take(step, buffers, inventory.always, compare=True)
+            copies = self._section_copies.take(step, buffers, registry.always, compare=True)
         self._keep_rank(step, tree, known.number + 1)
-        self._small[step] = _Metadata(tree, copies, others)
+        self._metadata[step] = _Metadata(tree, copies, others)
         self._sections[step] = known._replace(number=known.number + 1)
         self._copy_section_to_memory(step)
 
@@ -839,12 +856,12 @@ class Protected:
     def drop_sections(self, step: int) -> None:
         """Remove the changes of all sections after this step, because some rank has not ended
         them."""
-        self._big.drop_sections()
+        self._tensor_state.drop_sections()
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.erase(step)  # it may include the sections
         known = self._sections.pop(step, None)
         if known is not None:
-            self._small[step] = known.before
+            self._metadata[step] = known.before
 
     def end_function(self) -> None:
         """Handle the end of the train function.
@@ -852,22 +869,24 @@ class Protected:
         The function may have changed the model after the last step, for example loaded the best
         weights. Such changes go into the final checkpoint, but not into a further generation.
         """
-        self.fence()
-        live, inventory = self._big.live, self._inventory
-        if live is None or inventory is None or self._big.is_dirty or live.is_unchanged():
+        self.wait_for_copies()
+        live, registry = self._tensor_state.live, self._registry
+        if live is None or registry is None or self._tensor_state.is_dirty or live.is_unchanged():
             return
         if self._held(live.step) is None:  # there is no rollback copy
-            self._big.accept_changes(inventory)
-        buffers = {key: tensor.clone() for key, tensor in inventory.read_buffers().items()}
-        self._final = replace(self._image(live.step), parameters=live.parameters, buffers=buffers)
+            self._tensor_state.accept_changes(registry)
+        buffers = {key: tensor.clone() for key, tensor in registry.read_buffers().items()}
+        self._final = replace(
+            self._snapshot(live.step), parameters=live.parameters, buffers=buffers
+        )
         if self._checkpoints is not None and self._publishes and self.page is not None:
             # The newest checkpoint may already be of this step, but with the parameters from before
             # the change. Report that there is none, so that the agent requests another one.
             self._checkpoints.wait_idle(disk_module().RANKS_TIMEOUT_S)
             self.page.set_persisted(-1)
 
-    def _read_big(
-        self, inventory: ProtectedObjects, tree: dict[str, Node]
+    def _read_tensor_state(
+        self, registry: ProtectedObjects, tree: dict[str, Node]
     ) -> tuple[Tensors, Tensors, list[Tensor]]:
         """Read the tensor state, and add the metadata of the optimizers to the tree.
 
@@ -875,24 +894,24 @@ class Protected:
             The parameters, the optimizer state, and a list of both. These are the same objects as
             in the last call, if no tensor was replaced.
         """
-        for entry in inventory.optimizers:
+        for entry in registry.optimizers:
             tree[entry.name] = entry.read()
         # `read` replaces the dictionary `states` if it has changed. Compare with the dictionaries
         # of the last call, because other callers may have used `read` in between.
-        sources = [entry.states for entry in inventory.optimizers]
-        if self._big_cache is None or not all(map(is_, sources, self._big_sources)):
+        sources = [entry.states for entry in registry.optimizers]
+        if self._tensor_cache is None or not all(map(is_, sources, self._tensor_sources)):
             states = {key: t for source in sources for key, t in source.items()}
-            tensors = [*inventory.parameters.values(), *states.values()]
-            self._big_cache = (inventory.parameters, states, tensors)
-            self._big_sources = sources
-        return self._big_cache
+            tensors = [*registry.parameters.values(), *states.values()]
+            self._tensor_cache = (registry.parameters, states, tensors)
+            self._tensor_sources = sources
+        return self._tensor_cache
 
     def _scalers_moved(self) -> bool:
         """Return whether a gradient scaler was updated since the last commit."""
-        inventory = self._inventory
-        if inventory is None or not inventory.scalers:
+        registry = self._registry
+        if registry is None or not registry.scalers:
             return False
-        marks = _scaler_marks(inventory)
+        marks = _scaler_marks(registry)
         return any(
             now != seen and (seen is not None or now[1] > 0)
             for now, seen in zip(marks, self._scalers_seen, strict=True)
@@ -903,7 +922,7 @@ class Protected:
     def _held(self, step: int) -> TensorState | None:
         """Return the tensor state of a step, if this process has the complete state of this
         step."""
-        return self._big.held(step) if step in self._small else None
+        return self._tensor_state.held(step) if step in self._metadata else None
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, newest first. This ends the entry.
@@ -912,7 +931,7 @@ class Protected:
         open.
         """
         found = []
-        live, undo = self._big.live, self._big.undo
+        live, rollback = self._tensor_state.live, self._tensor_state.rollback
         if (
             live is not None
             and self._has_gradients()
@@ -924,8 +943,12 @@ class Protected:
         if live is not None and self._held(live.step) is live:
             found.append(self._state_copy(live, "live"))
         steps = [state_copy.step for state_copy in found]
-        if undo is not None and undo.step not in steps and self._held(undo.step) is undo:
-            found.append(self._state_copy(undo, "undo"))
+        if (
+            rollback is not None
+            and rollback.step not in steps
+            and self._held(rollback.step) is rollback
+        ):
+            found.append(self._state_copy(rollback, "rollback"))
         if self.checkpoint_directory is not None and found:
             self._generators.leave(disk_module(), self.checkpoint_directory, self._rank)
         self.release()
@@ -933,37 +956,47 @@ class Protected:
 
     def _has_gradients(self) -> bool:
         """Return whether a parameter of an optimizer has a gradient."""
-        optimizers = self._inventory.optimizers if self._inventory is not None else ()
+        optimizers = self._registry.optimizers if self._registry is not None else ()
         return any(param.grad is not None for entry in optimizers for param in entry.params)
 
-    def _state_copy(self, big: TensorState, source: str) -> StateCopy:
-        ready = self._is_ready(big.step)
+    def _state_copy(self, tensor_state: TensorState, source: str) -> StateCopy:
+        ready = self._is_ready(tensor_state.step)
         return StateCopy(
-            big.step, source, big.generation, self._shard.index, self._shard.num_shards, ready
+            tensor_state.step,
+            source,
+            tensor_state.generation,
+            self._shard.index,
+            self._shard.num_shards,
+            ready,
         )
 
-    def image(self) -> StateSnapshot | None:
+    def snapshot(self) -> StateSnapshot | None:
         """Return the state of the last committed step by reference, or None if it was changed
         since."""
-        live = self._big.live
+        live = self._tensor_state.live
         if live is None or self._held(live.step) is None:
             return None
-        return self._image(live.step)
+        return self._snapshot(live.step)
 
-    def _image(self, step: int) -> StateSnapshot:
+    def _snapshot(self, step: int) -> StateSnapshot:
         """Return the state of a step by reference.
 
         Raises:
             CheckpointMissing: this process does not have it.
         """
-        big = self._held(step)
-        if big is None:
+        tensor_state = self._held(step)
+        if tensor_state is None:
             raise CheckpointMissing(
                 f"rank {self._rank} does not have the state of step {step}", step=step
             )
-        metadata = self._small[step]
+        metadata = self._metadata[step]
         return StateSnapshot(
-            step, metadata.tree, big.parameters, metadata.buffers, big.states, metadata.others
+            step,
+            metadata.tree,
+            tensor_state.parameters,
+            metadata.buffers,
+            tensor_state.states,
+            metadata.others,
         )
 
     # ------------------------------------------------------------ the memory of the node
@@ -991,11 +1024,11 @@ class Protected:
 
     def checkpoint_in_memory(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""
-        checkpoints, live = self._memory_checkpoints, self._big.live
+        checkpoints, live = self._memory_checkpoints, self._tensor_state.live
         if checkpoints is None or live is None or not checkpoints.is_due(live.step):
             return
         began_s = time.thread_time()
-        metadata = self._small[live.step]
+        metadata = self._metadata[live.step]
         tensors = [*live.tensors, *metadata.buffers.values(), *metadata.others.values()]
         words = checkpoints.report(live.step, sum(tensor.nbytes for tensor in tensors))
         reports = _all_gather(list(words), self._group(), self._world_size)
@@ -1027,7 +1060,7 @@ class Protected:
         node, tensors = self._take(step, with_rng=False)
         copied = checkpoints.begin(step, self._generation, node, tensors, for_disk=for_disk)
         if self.may_write_early:
-            self.fence()
+            self.wait_for_copies()
         return copied
 
     def _copy_section_to_memory(self, step: int) -> None:
@@ -1103,19 +1136,19 @@ class Protected:
                 written=self._release_memory,
             )
         if not wait:
-            image = None
+            snapshot = None
             if self._writes and not self._checkpoints.is_busy():
-                image = self._image_for_disk(step)
+                snapshot = self._snapshot_for_disk(step)
             else:
                 self._copy_to_memory(step)
-            if self._writes and image is None:
+            if self._writes and snapshot is None:
                 self._note(
                     f"checkpoint of step {step} is skipped: the one before is still being written"
                 )
                 return
             rng = self._generators.by_step[step]
             part = self._part(str(self._generation))
-            self._checkpoints.start(step, self._rank, self._world_size, rng, image, part)
+            self._checkpoints.start(step, self._rank, self._world_size, rng, snapshot, part)
             return
         self._checkpoints.enter()
         self._checkpoints.wait_idle()
@@ -1126,9 +1159,9 @@ class Protected:
                 )
             self._finish(self._checkpoints, step, sharding_id, shards)
 
-    def _image_for_disk(self, step: int) -> Callable[[], StateSnapshot]:
+    def _snapshot_for_disk(self, step: int) -> Callable[[], StateSnapshot]:
         """Start to copy the state, and return a function that returns the copy."""
-        original = self._image_to_write(step)
+        original = self._snapshot_to_write(step)
         copied = self._copy_to_memory(step, for_disk=True)
         if copied is None:
             snapshot = original.on_cpu()
@@ -1140,9 +1173,9 @@ class Protected:
 
         return wait
 
-    def _image_to_write(self, step: int) -> StateSnapshot:
+    def _snapshot_to_write(self, step: int) -> StateSnapshot:
         """Return the snapshot that the first rank of a shard writes."""
-        snapshot = self._final if self._final is not None else self._image(step)
+        snapshot = self._final if self._final is not None else self._snapshot(step)
         return replace(snapshot, tree={**snapshot.tree, NAMES: self._names})
 
     def _part(self, attempt: str) -> Any:
@@ -1157,7 +1190,7 @@ class Protected:
     def _finish(self, checkpoints: Any, step: int, sharding_id: int, shards: Sequence[int]) -> None:
         """Write a checkpoint, or a shard of it, in this thread."""
         has_changed = self._final is not None
-        snapshot, part = self._image_to_write(step), self._part("end")
+        snapshot, part = self._snapshot_to_write(step), self._part("end")
         checkpoints.finish(snapshot, self._world_size, part, replace=has_changed)
 
     def _progress(self) -> None:
@@ -1175,10 +1208,10 @@ def _sections_of(tensors: Tensors) -> dict[str, Tensors]:
     return sections
 
 
-def _scaler_marks(inventory: ProtectedObjects) -> list[Any]:
+def _scaler_marks(registry: ProtectedObjects) -> list[Any]:
     """Return the identity and the version of each scale, which `scaler.update()` changes. None: the
     scaler has no scale yet."""
-    scales = [scale_of(scaler) for scaler in inventory.scalers]
+    scales = [scale_of(scaler) for scaler in registry.scalers]
     return [None if scale is None else (id(scale), version_of(scale)) for scale in scales]
 
 

@@ -215,7 +215,7 @@ class ProtectedObjects:
 
     # ------------------------------------------------------------ reading
 
-    def read_small(self) -> tuple[dict[str, Node], Tensors]:
+    def read_metadata(self) -> tuple[dict[str, Node], Tensors]:
         """Read the state of everything except modules and plain optimizers.
 
         Return a node for each name, and copies of the tensors.
@@ -290,18 +290,18 @@ class ProtectedObjects:
         for scaler in self.scalers:
             init_scale(scaler)
 
-    def check(self, image: StateSnapshot, modules_only: bool = False) -> None:
+    def check(self, snapshot: StateSnapshot, modules_only: bool = False) -> None:
         """Raises ConfigError when the image is not of these objects; names what differs."""
-        for key, tensor in image.parameters.items():
+        for key, tensor in snapshot.parameters.items():
             self.check_parameter(key, tensor.dtype, tensor.shape)
         for key in self.parameters:
-            if key not in image.parameters:
+            if key not in snapshot.parameters:
                 raise ConfigError(
                     f"{key} is not in the state to be restored: build the same model at each entry"
                 )
         if modules_only:
             return
-        names = set(image.tree)
+        names = set(snapshot.tree)
         mine = {name for name, _ in self._others} | {entry.name for entry in self.optimizers}
         mine |= {f"{name}.{path}._extra_state" for name, path, _ in self._extra}
         if names != mine:
@@ -311,7 +311,7 @@ class ProtectedObjects:
                 "the same objects at each entry"
             )
         for entry in self.optimizers:
-            entry.check(image.tree[entry.name])
+            entry.check(snapshot.tree[entry.name])
 
     def check_parameter(self, key: str, dtype: torch.dtype, shape: Any) -> Tensor:
         param = self.parameters.get(key)
@@ -347,58 +347,58 @@ class ProtectedObjects:
                     return entry.place(key, None, dtype, shape, kind)
         return torch.empty(shape, dtype=dtype)
 
-    def restore(self, image: StateSnapshot, modules_only: bool = False) -> None:
+    def restore(self, snapshot: StateSnapshot, modules_only: bool = False) -> None:
         """Makes the objects what the image says; what is already in place is not copied.
 
         Raises:
             ConfigError: the image is of other objects; nothing was written.
         """
-        self.check(image, modules_only)
-        slots = self._slots_for(image.buffers)
+        self.check(snapshot, modules_only)
+        slots = self._slots_for(snapshot.buffers)
         with torch.no_grad():
             for key, param in self.parameters.items():
-                saved = image.parameters[key]
+                saved = snapshot.parameters[key]
                 if saved.data_ptr() != param.data_ptr() or saved.device != param.device:
                     param.copy_(saved)
             for key, slot in slots.items():
-                _write_buffer(slot, image.buffers[key])
+                _write_buffer(slot, snapshot.buffers[key])
         if modules_only:
             return
         for name, path, owner in self._extra:
-            owner.set_extra_state(self._unpack(image, f"{name}.{path}._extra_state"))
+            owner.set_extra_state(self._unpack(snapshot, f"{name}.{path}._extra_state"))
         for entry in self.optimizers:
-            node = image.tree[entry.name]
+            node = snapshot.tree[entry.name]
             entry.write_groups(node)
-            entry.write_state(node, image.states)
-        self.restore_others(image)
+            entry.write_state(node, snapshot.states)
+        self.restore_others(snapshot)
 
-    def restore_rest(self, image: StateSnapshot) -> None:
+    def restore_rest(self, snapshot: StateSnapshot) -> None:
         """Buffers, schedulers and the like, and hyperparameters, of an image whose parameters and
         optimizer state are in place already."""
-        slots = self._slots_for(image.buffers)
+        slots = self._slots_for(snapshot.buffers)
         with torch.no_grad():
             for key, slot in slots.items():
-                _write_buffer(slot, image.buffers[key])
-        self.restore_others(image)
+                _write_buffer(slot, snapshot.buffers[key])
+        self.restore_others(snapshot)
 
-    def restore_others(self, image: StateSnapshot) -> None:
+    def restore_others(self, snapshot: StateSnapshot) -> None:
         """Schedulers and the like, and hyperparameters."""
         for name, value in self._others:
-            state = self._unpack(image, name)
+            state = self._unpack(snapshot, name)
             if isinstance(value, torch.amp.GradScaler):
                 state = {k: v.item() if isinstance(v, Tensor) else v for k, v in state.items()}
             value.load_state_dict(state)
         for entry in self.optimizers:
-            entry.write_groups(image.tree[entry.name])
+            entry.write_groups(snapshot.tree[entry.name])
 
-    def _unpack(self, image: StateSnapshot, name: str) -> Any:
+    def _unpack(self, snapshot: StateSnapshot, name: str) -> Any:
         def get(key: str, kind: str) -> Tensor:
-            tensor = image.others[key].clone()  # the object may keep it and write to it
+            tensor = snapshot.others[key].clone()  # the object may keep it and write to it
             if kind == "cpu" or not torch.accelerator.is_available():
                 return tensor
             return tensor.to(torch.accelerator.current_accelerator())
 
-        return unpack(image.tree[name], get)
+        return unpack(snapshot.tree[name], get)
 
     def _slots_for(self, saved: Tensors) -> dict[str, _Buffer]:
         slots = {buffer.key: buffer for buffer in self._buffers}

@@ -33,7 +33,7 @@ from resilient.state.registry import ProtectedObjects
 from resilient.state.snapshot import Copies, Tensors, checksum, same_bits, versions_of
 from resilient.torch_private.tensors import version_of
 
-STEPS_WITH_UNDO = 2
+STEPS_WITH_ROLLBACK = 2
 """The number of steps after each entry in which a rollback copy is always taken. After these steps,
 it is known whether the script runs collectives between its optimizer step and the commit, and
 whether it changes parameters before the optimizer step."""
@@ -74,7 +74,7 @@ class RollbackState:
 
     Attributes:
         live: the state of the last commit, by reference.
-        undo: the rollback copy, of the same step or of the one before.
+        rollback: the rollback copy, of the same step or of the one before.
         is_dirty: an optimizer has begun to step since the commit.
         num_commits: the number of commits in this entry.
         votes: the ranks vote before each step, because some shard has no replica.
@@ -88,7 +88,7 @@ class RollbackState:
 
     def __init__(self) -> None:
         self.live: TensorState | None = None
-        self.undo: TensorState | None = None
+        self.rollback: TensorState | None = None
         self.is_dirty = False
         self.num_commits = 0
         self.votes = False
@@ -106,7 +106,7 @@ class RollbackState:
     @property
     def is_early(self) -> bool:
         """Whether the entry has just begun, so that it is not known yet what the script does."""
-        return self.num_commits < STEPS_WITH_UNDO
+        return self.num_commits < STEPS_WITH_ROLLBACK
 
     @property
     def is_copied_each_step(self) -> bool:
@@ -118,7 +118,7 @@ class RollbackState:
         """Whether the script may change parameters before an optimizer steps."""
         return self.is_early or self.is_moved_early or self.is_static_moved
 
-    def before_step(self, inventory: ProtectedObjects, *, has_closure: bool) -> bool:
+    def before_step(self, registry: ProtectedObjects, *, has_closure: bool) -> bool:
         """Handle the first optimizer step after a commit, and take a rollback copy if one is
         needed.
 
@@ -137,27 +137,27 @@ class RollbackState:
             )
         is_wanted = self.is_copied_each_step or has_closure or self.is_early
         if is_clean and is_wanted and not self._has_copy_of(live):
-            self._take_undo(inventory)
+            self._take_rollback(registry)
         self.is_dirty = True
         return is_clean
 
-    def record(self, live: TensorState, inventory: ProtectedObjects) -> None:
+    def record(self, live: TensorState, registry: ProtectedObjects) -> None:
         """Record the state of a step that was committed, or restored (then num_commits is 0)."""
         self.live = live
         self.is_dirty = False
         self._before_sections = None
         if self.is_early:
-            static = [] if self.is_static_moved else inventory.static
+            static = [] if self.is_static_moved else registry.static
             self._checksums = {key: checksum(live.parameters[key]) for key in static}
         # If the ranks vote, or the state is sharded, other ranks may not have committed this step.
         # Then the copy of the step before may still be needed, and must not be replaced now.
-        is_early = self.num_commits < (1 if self.needs_peers else STEPS_WITH_UNDO)
+        is_early = self.num_commits < (1 if self.needs_peers else STEPS_WITH_ROLLBACK)
         if self.is_moved_early or (is_early and not self.votes):
-            self._take_undo(inventory)
-        if self.undo is not None and self.undo.step < live.step - 1:
-            self.drop_undo()
+            self._take_rollback(registry)
+        if self.rollback is not None and self.rollback.step < live.step - 1:
+            self.drop_rollback()
 
-    def _take_undo(self, inventory: ProtectedObjects, static: Set[str] | None = None) -> None:
+    def _take_rollback(self, registry: ProtectedObjects, static: Set[str] | None = None) -> None:
         """Take a rollback copy of the live state, unless this state was already changed.
 
         Args:
@@ -165,12 +165,12 @@ class RollbackState:
                 that nothing trains.
         """
         live = self.live
-        self.undo = None  # the new copy uses its memory
+        self.rollback = None  # the new copy uses its memory
         if live is None or not live.is_unchanged():
             return
-        has_new = any(entry.has_new_groups() for entry in inventory.optimizers)
+        has_new = any(entry.has_new_groups() for entry in registry.optimizers)
         if static is None:
-            static = inventory.static
+            static = registry.static
         if has_new or self.is_static_moved:
             static = frozenset()
         copied = {key: t for key, t in live.parameters.items() if key not in static}
@@ -181,18 +181,18 @@ class RollbackState:
         watched = list(uncopied.values())
         kept = {**parameters, **uncopied}
         versions = versions_of(watched)
-        self.undo = TensorState(live.step, live.generation, kept, states, watched, versions)
+        self.rollback = TensorState(live.step, live.generation, kept, states, watched, versions)
 
     # ------------------------------------------------------------ sections
 
-    def begin_section(self, inventory: ProtectedObjects) -> None:
+    def begin_section(self, registry: ProtectedObjects) -> None:
         """Copy the state, because the section may change parameters and then be interrupted."""
         live = self.live
         if self.votes or self.needs_peers:
             return  # the copy of the step before may still be needed
         if live is None or self.is_dirty or self._has_copy_of(live) or not live.is_unchanged():
             return
-        static: Set[str] = inventory.static
+        static: Set[str] = registry.static
         num_bytes = sum(live.parameters[key].nbytes for key in static)
         # A frozen module that is as small as the trained one may be an average or a target network,
         # which the section updates. A larger one is a pretrained model, and a copy would cost too
@@ -200,9 +200,9 @@ class RollbackState:
         if self.is_static_moved or 2 * num_bytes <= sum(p.nbytes for p in live.parameters.values()):
             static = frozenset()
         self._checksums = {key: checksum(live.parameters[key]) for key in static}
-        self._take_undo(inventory, static)
+        self._take_rollback(registry, static)
 
-    def end_section(self, inventory: ProtectedObjects) -> None:
+    def end_section(self, registry: ProtectedObjects) -> None:
         """Add the changes of the section to the step.
 
         `drop_sections` removes them again, if another rank has not ended the section.
@@ -211,46 +211,46 @@ class RollbackState:
         if live is None or self.is_dirty or not self._has_copy_of(live) or self._is_clean(live):
             return
         if self._before_sections is None:  # else an earlier section has changed them, too
-            self._before_sections = self.undo
-        self.undo, self._memory = None, Copies()
+            self._before_sections = self.rollback
+        self.rollback, self._memory = None, Copies()
         self.live = live._replace(versions=versions_of(live.tensors))
         checksums = {key: checksum(live.parameters[key]) for key in self._checksums}
         self.is_static_moved |= checksums != self._checksums
         self._checksums = checksums
         if self.is_moved_early:
-            self._take_undo(inventory)
+            self._take_rollback(registry)
 
     def drop_sections(self) -> None:
         """Return to the state before the first section since the last step."""
         if self._before_sections is not None:
-            self.live, self.undo, self._before_sections = None, self._before_sections, None
+            self.live, self.rollback, self._before_sections = None, self._before_sections, None
 
-    def accept_changes(self, inventory: ProtectedObjects) -> None:
+    def accept_changes(self, registry: ProtectedObjects) -> None:
         """Add all changes of the parameters since the commit to the step, wherever they come
         from."""
         live = self.live
         if live is not None and not self.is_dirty:
             if self._has_copy_of(live):
-                self.drop_undo()
+                self.drop_rollback()
             self.live = live._replace(versions=versions_of(live.tensors))
             self._checksums = {}
             if self.is_moved_early:
-                self._take_undo(inventory)
+                self._take_rollback(registry)
 
     # ------------------------------------------------------------ using the state
 
     def held(self, step: int) -> TensorState | None:
         """Return the state of a step, by reference or as a copy. Return None if there is none, or
         if it was changed."""
-        live, undo = self.live, self.undo
+        live, rollback = self.live, self.rollback
         is_live = live is not None and live.step == step and not self.is_dirty
         if live is not None and is_live and not self.is_moved_early and self._is_clean(live):
             return live
-        if undo is None or undo.step != step or not self._is_static_still(undo):
+        if rollback is None or rollback.step != step or not self._is_static_still(rollback):
             return None
         # Loading the best weights also writes to frozen parameters, but with the same values. So if
         # there are checksums, they decide, and not the version counters.
-        return undo if undo.is_unchanged() or self._checksums else None
+        return rollback if rollback.is_unchanged() or self._checksums else None
 
     def is_untouched(self) -> bool:
         """Return whether the trained parameters and the optimizer state still have the committed
@@ -265,20 +265,20 @@ class RollbackState:
             return live is None or live.is_unchanged()
         return self._has_copied_bits(live)
 
-    def drop_undo(self) -> None:
+    def drop_rollback(self) -> None:
         """Forget the rollback copy, and free its memory."""
-        self.undo, self._memory = None, Copies()
+        self.rollback, self._memory = None, Copies()
 
     def drop(self) -> None:
         """Forget the state and the rollback copy."""
-        self.live = self.undo = None
+        self.live = self.rollback = None
 
     def _has_copy_of(self, live: TensorState | None) -> bool:
         """Return whether the rollback copy is a copy of this state."""
-        undo = self.undo
-        if undo is None or live is None:
+        rollback = self.rollback
+        if rollback is None or live is None:
             return False
-        return undo.step == live.step and undo.generation == live.generation
+        return rollback.step == live.step and rollback.generation == live.generation
 
     def _is_clean(self, live: TensorState) -> bool:
         """Return whether nobody has changed the state. If there is a copy of it, compare the
@@ -291,9 +291,9 @@ class RollbackState:
 
     def _has_copied_bits(self, live: TensorState) -> bool:
         """Return whether the state is equal to the rollback copy, bit by bit."""
-        assert self.undo is not None
-        pairs = [(live.parameters[key], copy) for key, copy in self.undo.parameters.items()]
-        pairs += [(live.states[key], copy) for key, copy in self.undo.states.items()]
+        assert self.rollback is not None
+        pairs = [(live.parameters[key], copy) for key, copy in self.rollback.parameters.items()]
+        pairs += [(live.states[key], copy) for key, copy in self.rollback.states.items()]
         return all(mine is copy or same_bits(mine, copy) for mine, copy in pairs)
 
     # ------------------------------------------------------------ parameters that nothing trains
@@ -322,5 +322,5 @@ class RollbackState:
             )
             if moved or not self._is_static_still(live):
                 self.is_static_moved = True
-                self.undo = None  # it has these parameters by reference
+                self.rollback = None  # it has these parameters by reference
         self._checksums = {}

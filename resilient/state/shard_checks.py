@@ -29,52 +29,52 @@ Values: TypeAlias = dict[str, dict[str, Node]]
 """Optimizer state that is not a tensor: parameter name -> slot -> encoded value."""
 
 
-def state_of(inventory: ProtectedObjects, *, with_optimizers: bool = False) -> dict[str, Tensor]:
+def state_of(registry: ProtectedObjects, *, with_optimizers: bool = False) -> dict[str, Tensor]:
     """Return the tensors of the protected objects by name. Tied parameters have all of their names.
 
     Args:
         with_optimizers: also return the optimizer state, with names of the form "parameter/slot".
     """
-    found = {**inventory.parameters, **inventory.read_buffers()}
-    found.update((alias, found[name]) for alias, name in inventory.aliases.items())
+    found = {**registry.parameters, **registry.read_buffers()}
+    found.update((alias, found[name]) for alias, name in registry.aliases.items())
     if with_optimizers:
-        for name, slot, tensor in slots_of(inventory):
+        for name, slot, tensor in slots_of(registry):
             found[f"{name}/{slot}"] = tensor
     return found
 
 
-def slots_of(inventory: ProtectedObjects) -> Iterator[tuple[str, str, Tensor]]:
+def slots_of(registry: ProtectedObjects) -> Iterator[tuple[str, str, Tensor]]:
     """Yield the parameter name, the slot and the tensor of each tensor in the optimizer state."""
-    for entry in inventory.optimizers:
-        for name, param in zip(inventory.param_names(entry), entry.params, strict=True):
+    for entry in registry.optimizers:
+        for name, param in zip(registry.param_names(entry), entry.params, strict=True):
             for slot, value in entry.optimizer.state.get(param, {}).items():
                 if isinstance(value, Tensor):
                     yield name, str(slot), value
 
 
-def check_protectable(inventory: ProtectedObjects) -> None:
+def check_protectable(registry: ProtectedObjects) -> None:
     """Raise ConfigError if an object cannot be resharded."""
-    if inventory.has_extra_state:
+    if registry.has_extra_state:
         raise ConfigError(
             "a module with get_extra_state() cannot be resharded: keep that state in buffers"
         )
-    known = {id(entry.optimizer) for entry in inventory.optimizers}
-    for optimizer in inventory.hooked:
+    known = {id(entry.optimizer) for entry in registry.optimizers}
+    for optimizer in registry.hooked:
         if id(optimizer) not in known or isinstance(optimizer, torch.optim.LBFGS):
             raise ConfigError(
                 f"a {type(optimizer).__name__} cannot be resharded, because its state does not "
                 "consist of tensors for each parameter: use another optimizer, or leave parallel= "
                 "out"
             )
-    for key, param in inventory.parameters.items():
+    for key, param in registry.parameters.items():
         name = key.partition(".")[0]
-        if not isinstance(inventory.objects[name], torch.nn.Module):
+        if not isinstance(registry.objects[name], torch.nn.Module):
             raise ConfigError(
                 f"{name} trains a parameter of shape {tuple(param.shape)} that no protected module "
                 "has: without a name it cannot be found again on another mesh; give its module to "
                 "job.protect() too"
             )
-    _, others = inventory.read_small()
+    _, others = registry.read_metadata()
     check_others(others)
 
 
@@ -97,13 +97,13 @@ Groups: TypeAlias = dict[str, list[dict[str, str]]]
 """For each optimizer, the hyperparameters of its parameter groups as text."""
 
 
-def check_groups(inventory: ProtectedObjects, group: Any) -> None:
+def check_groups(registry: ProtectedObjects, group: Any) -> None:
     """Raise ConfigError if the ranks have different hyperparameters. Collective.
 
     They must be equal, because after a fault, all ranks get the hyperparameters of one rank.
     """
     mine: Groups = {}
-    for entry in inventory.optimizers:
+    for entry in registry.optimizers:
         groups = [unpack(node, no_tensor) for node in groups_of(entry.read())]
         mine[entry.name] = [{str(key): repr(values[key]) for key in values} for values in groups]
     (all_groups,) = gather_distinct([encode(mine)], group)
@@ -137,7 +137,7 @@ def difference_of(first: Groups, other: Groups) -> str:
     return ""
 
 
-def check_stages(inventory: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> None:
+def check_stages(registry: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> None:
     """Raise ConfigError if several pipeline stages have a parameter with the same name.
 
     Parameters with the same name count as replicas of each other (see sharding.py). So if each
@@ -146,7 +146,7 @@ def check_stages(inventory: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> N
     """
     _, dp, tp = mesh
     stages_of: dict[int, list[int]] = {}  # by the id of `holders`
-    for name in inventory.parameters:
+    for name in registry.parameters:
         listed = layouts.find(name)
         assert listed is not None
         holders = layouts.tensors[listed].grid.holders
@@ -222,7 +222,7 @@ def slots_in(layouts: Layouts) -> dict[str, tuple[str, ...]]:
 
 
 def table_of(
-    inventory: ProtectedObjects,
+    registry: ProtectedObjects,
     layouts: Layouts,
     had: Mapping[str, tuple[str, ...]],
     rank: int,
@@ -255,17 +255,17 @@ def table_of(
             boxes.append(consistency.Box(offsets, sizes, fingerprint))
         return consistency.Tensor(grid.shape, layout.dtype, tuple(boxes), step)
 
-    tensors = {name: tensor_of(name, tensor, True) for name, tensor in inventory.parameters.items()}
+    tensors = {name: tensor_of(name, tensor, True) for name, tensor in registry.parameters.items()}
     tensors.update(
-        (name, tensor_of(name, tensor, False)) for name, tensor in inventory.read_buffers().items()
+        (name, tensor_of(name, tensor, False)) for name, tensor in registry.read_buffers().items()
     )
     slots: dict[str, dict[str, consistency.Tensor]] = {}
-    for name, slot, tensor in slots_of(inventory):
+    for name, slot, tensor in slots_of(registry):
         slots.setdefault(name, {})[slot] = tensor_of(f"{name}/{slot}", tensor, True)
     named = {
         name: had[name if name in had else layouts.aliases.get(name, name)]
-        for entry in inventory.optimizers
-        for name in inventory.param_names(entry)
+        for entry in registry.optimizers
+        for name in registry.param_names(entry)
         if name in had or layouts.aliases.get(name) in had
     }
     return consistency.Table(tensors, named, slots)

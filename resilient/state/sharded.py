@@ -41,15 +41,15 @@ from resilient.state.peer_checkpoint import (
     Copy,
     PeerCopies,
     Stored,
+    encode_metadata,
     receive_copy,
     send_copy,
-    small_of,
 )
 from resilient.state.protect import WHOLE, Protected, Shard, disk_module
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import Held, reshard
-from resilient.state.rollback import STEPS_WITH_UNDO
-from resilient.state.shard_image import part_of, read_lying, size_of, to_image
+from resilient.state.rollback import STEPS_WITH_ROLLBACK
+from resilient.state.shard_snapshot import part_of, read_placement, size_of, to_snapshot
 from resilient.state.sharding import (
     Layouts,
     Mesh,
@@ -75,10 +75,10 @@ class _HeldPart(NamedTuple):
     checkpoint, or was read from disk.
 
     Attributes:
-        lying: the sharding of the state, and the rank that the part belongs to.
+        placement: the sharding of the state, and the rank that the part belongs to.
     """
 
-    lying: ShardPlacement
+    placement: ShardPlacement
     step: int
     generation: int
     part: Part
@@ -151,56 +151,56 @@ class ShardedState(Protected):
             CheckpointMissing: no rank has some element of a tensor.
             CheckpointCorrupt: the restored state is not complete, or differs between replicas.
         """
-        inventory = ProtectedObjects(objects, sharded=True)
+        registry = ProtectedObjects(objects, sharded=True)
         self.release()
         self._rank, self._world_size = rank, world_size
         self._follow(group)
-        for param in inventory.parameters.values():
+        for param in registry.parameters.values():
             param.grad = None
-        checks.check_protectable(inventory)
+        checks.check_protectable(registry)
         older = None
         if resume_point.kind is ResumeKind.INITIAL:
-            tables = self._begin_sharded(inventory, group)
+            tables = self._begin_sharded(registry, group)
         elif resume_point.kind is ResumeKind.MEMORY:
             parts = self._parts_of(resume_point)
             older = parts.get(self._old_rank(parts))
-            tables = self._reshard(inventory, resume_point, parts, predecessor, group)
+            tables = self._reshard(registry, resume_point, parts, predecessor, group)
         else:
-            tables = self._load_sharded(inventory, resume_point, group)
-        self._generation, self._big.votes = generation, False
+            tables = self._load_sharded(registry, resume_point, group)
+        self._generation, self._tensor_state.votes = generation, False
         self._placement = placement = ShardPlacement.of(tables, self._mesh, rank, world_size)
         self._enter_disk(resume_point, classes_of(layouts_of(tables), world_size))
-        self._big.needs_peers = placement.num_shards > 1
-        self._big.drop_undo()
+        self._tensor_state.needs_peers = placement.num_shards > 1
+        self._tensor_state.drop_rollback()
         self._older = older
-        self._param_names = {e.name: inventory.param_names(e) for e in inventory.optimizers}
-        self._aliases = dict(inventory.aliases)
-        self._adopt(inventory, resume_point.step)
+        self._param_names = {e.name: registry.param_names(e) for e in registry.optimizers}
+        self._aliases = dict(registry.aliases)
+        self._adopt(registry, resume_point.step)
         self._begin_copies(generation, group)
-        self._say_what_is_copied(inventory)
+        self._say_what_is_copied(registry)
         return resume_point.step
 
-    def _begin_sharded(self, inventory: ProtectedObjects, group: Any) -> bytes:
+    def _begin_sharded(self, registry: ProtectedObjects, group: Any) -> bytes:
         """Begin at step 0. All replicas take the values of the first one. Return the new sharding
         metadata."""
-        self._big.drop()
+        self._tensor_state.drop()
         self._older = None
         self._kept = []
         self._generators.keep(0)
-        checks.check_groups(inventory, group)
-        state = checks.state_of(inventory)
+        checks.check_groups(registry, group)
+        state = checks.state_of(registry)
         tables = exchange(state, group)
         layouts = layouts_of(tables)
         classes = classes_of(layouts, self._world_size)
         is_first = classes.index(classes[self._rank]) == self._rank
         held = Held(self._rank, state) if is_first else None
         reshard(layouts, held, state, group, node=self._node, progress=self._progress)
-        self._certify(inventory, layouts, {}, 0, group)
+        self._check_consistency(registry, layouts, {}, 0, group)
         return tables
 
     def _reshard(
         self,
-        inventory: ProtectedObjects,
+        registry: ProtectedObjects,
         resume_point: ResumePoint,
         parts: Mapping[int, _HeldPart],
         predecessor: Page | None,
@@ -214,7 +214,7 @@ class ShardedState(Protected):
             The new sharding metadata.
         """
         any_part = next(iter(parts.values()), None)
-        old = layouts_of(share(None if any_part is None else any_part.lying.tables, group))
+        old = layouts_of(share(None if any_part is None else any_part.placement.tables, group))
         states, values = self._gather_states(parts, group)
         old = with_states(old, states)
         old_rank = self._old_rank(parts)
@@ -230,9 +230,9 @@ class ShardedState(Protected):
             if old_rank < 0 and kept:
                 rngs.setdefault(self._rank, kept)
             reports = self._tell(old_rank, parts, rngs, group)
-        for entry in inventory.optimizers:
+        for entry in registry.optimizers:
             entry.optimizer.state.clear()
-            named = list(zip(inventory.param_names(entry), entry.params, strict=True))
+            named = list(zip(registry.param_names(entry), entry.params, strict=True))
             make_states(named, entry.optimizer, old)
             for name, param in named:
                 known = name if name in values else old.aliases.get(name, name)
@@ -241,11 +241,11 @@ class ShardedState(Protected):
             entry.forget()
         copies = {rank: held_part.part.tensors for rank, held_part in parts.items()}
         held = Held(old_rank, copies.pop(old_rank, {}), copies) if parts else None
-        state = checks.state_of(inventory, with_optimizers=True)
+        state = checks.state_of(registry, with_optimizers=True)
         moved = reshard(old, held, state, group, node=self._node, progress=self._progress)
-        self._share_small(inventory, any_part, reports, group)
-        self._certify(
-            inventory, layouts_of(moved.tables), checks.slots_in(old), resume_point.step, group
+        self._share_metadata(registry, any_part, reports, group)
+        self._check_consistency(
+            registry, layouts_of(moved.tables), checks.slots_in(old), resume_point.step, group
         )
         self._take_rng(resume_point.step, reports)
         return moved.tables
@@ -254,7 +254,7 @@ class ShardedState(Protected):
         self, old_rank: int, parts: Mapping[int, _HeldPart], rngs: dict[int, bytes], group: Any
     ) -> list[_RankReport]:
         """Return the reports of all ranks, in their order. Collective."""
-        mesh = next((held_part.lying.mesh for held_part in parts.values()), None)
+        mesh = next((held_part.placement.mesh for held_part in parts.values()), None)
         report = _RankReport(old_rank, bool(parts), mesh, rngs)
         reports = gather(msgspec.msgpack.encode(report), group)
         return [msgspec.msgpack.decode(data, type=_RankReport) for data in reports]
@@ -264,37 +264,50 @@ class ShardedState(Protected):
         to."""
         found: dict[int, _HeldPart] = {}
         for copy in self._kept:
-            if (copy.lying.name, copy.step) == (resume_point.sharding_id, resume_point.step):
+            if (copy.placement.name, copy.step) == (resume_point.sharding_id, resume_point.step):
                 part = copy.part()
-                found[copy.lying.rank] = _HeldPart(copy.lying, copy.step, copy.generation, part)
+                found[copy.placement.rank] = _HeldPart(
+                    copy.placement, copy.step, copy.generation, part
+                )
         older = self._older
-        if older is not None and (older.lying.name, older.step) == (
+        if older is not None and (older.placement.name, older.step) == (
             resume_point.sharding_id,
             resume_point.step,
         ):
-            found[older.lying.rank] = older
-        placement, big = self._placement, self._held(resume_point.step)
-        if placement is not None and placement.name == resume_point.sharding_id and big is not None:
+            found[older.placement.rank] = older
+        placement, tensor_state = self._placement, self._held(resume_point.step)
+        if (
+            placement is not None
+            and placement.name == resume_point.sharding_id
+            and tensor_state is not None
+        ):
             part = self._share_of(resume_point.step)
-            found[placement.rank] = _HeldPart(placement, resume_point.step, big.generation, part)
+            found[placement.rank] = _HeldPart(
+                placement, resume_point.step, tensor_state.generation, part
+            )
         return found
 
     def _old_rank(self, parts: Mapping[int, _HeldPart]) -> int:
         """Return the rank that this process had when it got its own part. -1: all parts belong to
         others."""
-        for placement in (self._placement, self._older.lying if self._older is not None else None):
+        for placement in (
+            self._placement,
+            self._older.placement if self._older is not None else None,
+        ):
             mine = None if placement is None else parts.get(placement.rank)
-            if placement is not None and mine is not None and mine.lying.name == placement.name:
+            if placement is not None and mine is not None and mine.placement.name == placement.name:
                 return placement.rank
         return -1
 
     def _share_of(self, step: int) -> Part:
         """Return this rank's own part of the state at a step."""
-        snapshot = self._image(step)
+        snapshot = self._snapshot(step)
         tensors = {**snapshot.parameters, **snapshot.buffers}
         tensors.update((alias, tensors[name]) for alias, name in self._aliases.items())
         tensors.update((self._label(key), tensor) for key, tensor in snapshot.states.items())
-        live = self._big.live  # a rollback copy has local tensors, but the whole shapes are needed
+        live = (
+            self._tensor_state.live
+        )  # a rollback copy has local tensors, but the whole shapes are needed
         assert live is not None
         states = tuple(
             StateTensor(self._label(key), _name_of(whole.dtype), tuple(whole.shape))
@@ -344,9 +357,9 @@ class ShardedState(Protected):
                         )
         return list(found.values()), values
 
-    def _share_small(
+    def _share_metadata(
         self,
-        inventory: ProtectedObjects,
+        registry: ProtectedObjects,
         any_part: _HeldPart | None,
         reports: list[_RankReport],
         group: Any,
@@ -381,14 +394,14 @@ class ShardedState(Protected):
             for key, dtype, shape, content in tensors
         }
         snapshot = StateSnapshot(0, tree, others=others)
-        names = {name for name, _ in inventory.others} | {e.name for e in inventory.optimizers}
+        names = {name for name, _ in registry.others} | {e.name for e in registry.optimizers}
         if names != set(tree):
             raise ConfigError(
                 f"job.protect() was given {', '.join(sorted(names))} beside modules, the state to "
                 f"be restored holds {', '.join(sorted(tree))}: protect the same objects at each "
                 "entry"
             )
-        for entry in inventory.optimizers:
+        for entry in registry.optimizers:
             num_groups = len(entry.optimizer.param_groups)
             num_saved = len(groups_of(tree[entry.name]))
             if num_saved != num_groups:
@@ -397,7 +410,7 @@ class ShardedState(Protected):
                     f"{num_saved}: create the same groups on every rank. If a pipeline stage has "
                     "no parameters for a group, leave the group empty"
                 )
-        inventory.restore_others(snapshot)
+        registry.restore_others(snapshot)
 
     def _take_rng(self, step: int, reports: list[_RankReport]) -> None:
         """Set the random number generators of this rank.
@@ -415,9 +428,9 @@ class ShardedState(Protected):
         self._generators.by_step.pop(step, None)
         self._generators.adopt(step, first, rng)
 
-    def _certify(
+    def _check_consistency(
         self,
-        inventory: ProtectedObjects,
+        registry: ProtectedObjects,
         layouts: Layouts,
         slots: Mapping[str, tuple[str, ...]],
         step: int,
@@ -431,8 +444,8 @@ class ShardedState(Protected):
             CheckpointCorrupt: an element is missing, replicas differ, or optimizer state is
                 incomplete.
         """
-        checks.check_stages(inventory, layouts, self._mesh)
-        table = checks.table_of(inventory, layouts, slots, self._rank, step)
+        checks.check_stages(registry, layouts, self._mesh)
+        table = checks.table_of(registry, layouts, slots, self._rank, step)
         tables = [
             msgspec.msgpack.decode(data, type=consistency.Table)
             for data in gather(msgspec.msgpack.encode(table), group)
@@ -447,15 +460,15 @@ class ShardedState(Protected):
                 rank=self._rank,
             )
 
-    def _say_what_is_copied(self, inventory: ProtectedObjects) -> None:
+    def _say_what_is_copied(self, registry: ProtectedObjects) -> None:
         """Tell the user once how much each rank copies before each step."""
         assert self._placement is not None
-        num_bytes = sum(local_of(t).nbytes for t in inventory.parameters.values())
+        num_bytes = sum(local_of(t).nbytes for t in registry.parameters.values())
         if self._placement.num_shards > 1 and self._rank == 0 and num_bytes != self._copied_bytes:
             self._copied_bytes = num_bytes
             self._note(
                 f"the state has {self._placement.num_shards} shards, and each rank copies its own "
-                f"before each step ({self._num_big_bytes(inventory) / 2**20:.1f} MiB on rank 0)"
+                f"before each step ({self._num_tensor_bytes(registry) / 2**20:.1f} MiB on rank 0)"
             )
 
     # ------------------------------------------------------------ copies of the state
@@ -464,9 +477,11 @@ class ShardedState(Protected):
         """Record the current state, and begin to copy it to another rank if a peer checkpoint is
         due."""
         super().commit(step)
-        metadata = self._small[step]
+        metadata = self._metadata[step]
         checks.check_others(metadata.others)
-        if self._big.num_commits <= STEPS_WITH_UNDO:  # optimizers create state in the first steps
+        if (
+            self._tensor_state.num_commits <= STEPS_WITH_ROLLBACK
+        ):  # optimizers create state in the first steps
             checks.values_of(metadata.tree, self._param_names)
         self._older = None  # a step was completed, so every rank has its new part
         copies = self._copies
@@ -477,27 +492,27 @@ class ShardedState(Protected):
             if copies.is_due(step):
                 copies.begin(step, self._share_of(step))
                 if self.may_write_early:
-                    copies.fence()
+                    copies.wait_for_copies()
 
-    def fence(self) -> None:
+    def wait_for_copies(self) -> None:
         """Wait until peer checkpoints are copied from the state, because it is about to change."""
         if self._copies is not None:
-            self._copies.fence()
+            self._copies.wait_for_copies()
 
     def begin_section(self) -> None:
         """Prepare for code that may change the state. Unlike in `Protected`, no rollback copy is
         made."""
-        self.fence()
+        self.wait_for_copies()
 
     def end_function(self) -> None:
         """Add the changes that the train function has made after the last step to this step."""
-        live, inventory = self._big.live, self._inventory
-        if live is not None and inventory is not None and self._held(live.step) is None:
-            self._big.accept_changes(inventory)
+        live, registry = self._tensor_state.live, self._registry
+        if live is not None and registry is not None and self._held(live.step) is None:
+            self._tensor_state.accept_changes(registry)
 
     def _begin_copies(self, generation: int, group: Any) -> None:
         """Begin with peer checkpoints, if some shard needs them. Collective."""
-        placement, live = self._placement, self._big.live
+        placement, live = self._placement, self._tensor_state.live
         assert placement is not None and live is not None
         if self._copy_every == 0 or placement.num_shards == 1:
             return
@@ -516,7 +531,8 @@ class ShardedState(Protected):
         if copies.is_needed:
             self._copies = copies
             copies.begin(live.step, self._share_of(live.step))
-            copies.fence()  # the script may change parameters before the first optimizer step
+            # The script may change parameters before the first optimizer step.
+            copies.wait_for_copies()
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, including those that belong to other ranks.
@@ -526,7 +542,7 @@ class ShardedState(Protected):
             self._interval = self._copies.interval
             self._kept = [*self._copies.held(), *self._kept]
         if self._older is not None:
-            found.append(_state_copy_of(self._older, "undo"))
+            found.append(_state_copy_of(self._older, "rollback"))
         found += [_state_copy_of(copy, "copy") for copy in self._kept]
         return tuple(dict.fromkeys(found))
 
@@ -551,7 +567,7 @@ class ShardedState(Protected):
             self._clear_pending()
 
     def _load_sharded(
-        self, inventory: ProtectedObjects, resume_point: ResumePoint, group: Any
+        self, registry: ProtectedObjects, resume_point: ResumePoint, group: Any
     ) -> bytes:
         """Restore the resume point from disk. The ranks divide the shards of the checkpoint among
         each other, and each rank reads some of them.
@@ -562,16 +578,16 @@ class ShardedState(Protected):
         disk, directory = disk_module(), self.checkpoint_directory
         if directory is None:
             raise CheckpointMissing("there is no checkpoint directory", step=resume_point.step)
-        self._big.drop()
+        self._tensor_state.drop()
         self._older = self._placement = None
         self._kept = []
-        node, num_shards = disk.load_lying(directory, resume_point.step)
+        node, num_shards = disk.load_placement(directory, resume_point.step)
         if node is None:
             raise ConfigError(
                 f"the checkpoint of step {resume_point.step} was written by a job without "
                 "parallel=: leave parallel= out, or choose another --checkpoint-dir"
             )
-        old = read_lying(node, resume_point.step)
+        old = read_placement(node, resume_point.step)
         try:
             classes = classes_of(layouts_of(old.tables), size_of(old.mesh))
         except (msgspec.MsgspecError, LookupError) as error:
@@ -587,11 +603,11 @@ class ShardedState(Protected):
                     replace(old, rank=rank, shard=shard), resume_point.step, -1, part_of(snapshot)
                 )
                 self._progress()
-        return self._reshard(inventory, resume_point, parts, None, group)
+        return self._reshard(registry, resume_point, parts, None, group)
 
-    def _image_to_write(self, step: int) -> StateSnapshot:
+    def _snapshot_to_write(self, step: int) -> StateSnapshot:
         assert self._placement is not None
-        return to_image(self._placement, step, self._share_of(step))
+        return to_snapshot(self._placement, step, self._share_of(step))
 
     def _part(self, attempt: str) -> Any:
         assert self._placement is not None
@@ -601,7 +617,7 @@ class ShardedState(Protected):
         """Write shards that this process has, also those of other ranks. Shard 0 comes last,
         because whoever writes it waits for all others."""
         found = self._parts_of(ResumePoint(ResumeKind.MEMORY, step, sharding_id=sharding_id))
-        by_shard = {held_part.lying.shard: held_part for held_part in found.values()}
+        by_shard = {held_part.placement.shard: held_part for held_part in found.values()}
         for shard in sorted(shards, reverse=True):
             if shard not in by_shard:
                 raise CheckpointMissing(
@@ -610,7 +626,7 @@ class ShardedState(Protected):
             placement, _, _, part = by_shard[shard]
             if part.rng:
                 disk_module().write_rng(self.checkpoint_directory, step, placement.rank, part.rng)
-            snapshot = to_image(placement, step, part)
+            snapshot = to_snapshot(placement, step, part)
             where = disk_module().ShardLabel(shard, placement.num_shards, "end")
             checkpoints.finish(snapshot, size_of(placement.mesh), where)
 
@@ -625,14 +641,20 @@ class ShardedState(Protected):
         parts = self._parts_of(resume_point)
         put(torch.tensor([len(parts)]))
         for held in parts.values():
-            placement, stored = held.lying, Stored()
+            placement, stored = held.placement, Stored()
             stored.take(held.part.tensors)
             place = [list(placement.mesh), placement.rank, placement.shard, placement.num_shards]
             head = encode([placement.tables, placement.name, *place, held.generation])
             put(torch.tensor([len(head)]))
             put(torch.frombuffer(bytearray(head), dtype=torch.uint8))
             send_copy(
-                Copy(placement, resume_point.step, held.generation, stored, small_of(held.part)),
+                Copy(
+                    placement,
+                    resume_point.step,
+                    held.generation,
+                    stored,
+                    encode_metadata(held.part),
+                ),
                 put,
             )
 
@@ -667,13 +689,13 @@ class ShardedState(Protected):
             self._copies.leave()
             self._copies = None
 
-    def _state_copy(self, big: Any, source: str) -> StateCopy:
+    def _state_copy(self, tensor_state: Any, source: str) -> StateCopy:
         placement = self._placement
         assert placement is not None
         return StateCopy(
-            big.step,
+            tensor_state.step,
             source,
-            big.generation,
+            tensor_state.generation,
             placement.shard,
             placement.num_shards,
             sharding_id=placement.name,
@@ -681,7 +703,7 @@ class ShardedState(Protected):
 
 
 def _state_copy_of(held: _HeldPart | Copy, source: str) -> StateCopy:
-    placement = held.lying
+    placement = held.placement
     return StateCopy(
         held.step,
         source,

@@ -20,9 +20,9 @@ from resilient.state.encoding import Node
 from resilient.torch_private.tensors import local_tensor, version_of
 
 SECTIONS = ("parameters", "buffers", "states", "others")
-LYING = ".lying"
+PLACEMENT_KEY = ".placement"
 """Key in the tree of a snapshot whose state is sharded over a mesh. The value is the sharding
-metadata; see shard_image.py."""
+metadata; see shard_snapshot.py."""
 NAMES = ".names"
 """Key in the tree of a snapshot that is written to disk. For each protected module, the value has
 the keys of its `state_dict()`, and the names of these tensors in the snapshot."""
@@ -79,8 +79,8 @@ class ToHost:
     """Copies tensors from devices to host memory.
 
     Each device copies on a separate stream, while it continues to compute. Copies to pinned memory
-    take no CPU time. The other streams of a device must not write to a source before `fence`.
-    Nobody may read a copy before `wait`.
+    take no CPU time. The other streams of a device must not write to a source before
+    `wait_for_copies`. Nobody may read a copy before `wait`.
     """
 
     def __init__(self) -> None:
@@ -111,7 +111,7 @@ class ToHost:
                 sources = [source for _, source in some]
                 self._pending.append((stream.record_event(), sources))
 
-    def fence(self) -> None:
+    def wait_for_copies(self) -> None:
         """Make the current stream of each device wait for the pending copies, so that the sources
         may be modified. This does not block the CPU thread."""
         for event, sources in self._pending:

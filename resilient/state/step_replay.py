@@ -67,13 +67,13 @@ class Voted:
             versions_of(grads.values()) == versions for _, grads, versions in self._steps
         )
 
-    def apply(self, inventory: ProtectedObjects) -> None:
+    def apply(self, registry: ProtectedObjects) -> None:
         """Replay the steps.
 
         Args:
-            inventory: the objects, which have the state from before the step.
+            registry: the objects, which have the state from before the step.
         """
-        by_name = {entry.name: entry for entry in inventory.optimizers}
+        by_name = {entry.name: entry for entry in registry.optimizers}
         for name, grads, _ in self._steps:
             entry = by_name[name]
             for index, grad in grads.items():
@@ -83,19 +83,19 @@ class Voted:
                 param.grad = None
 
 
-def what_cannot_be_derived(inventory: ProtectedObjects, shared: frozenset[str]) -> str:
+def what_cannot_be_derived(registry: ProtectedObjects, shared: frozenset[str]) -> str:
     """Return the first protected object that a rank cannot compute when it replays a step, or "".
 
     Args:
         shared: names of objects that are equal on all ranks, such as the batches.
     """
-    trained = {id(param) for entry in inventory.optimizers for param in entry.params}
-    for key, param in inventory.parameters.items():
-        if id(param) not in trained and key not in inventory.static:
+    trained = {id(param) for entry in registry.optimizers for param in entry.params}
+    for key, param in registry.parameters.items():
+        if id(param) not in trained and key not in registry.static:
             return key
-    if inventory.has_extra_state:
+    if registry.has_extra_state:
         return "a module's extra state"
-    for name, value in inventory.others:
+    for name, value in registry.others:
         if name not in shared and not _is_shared(value):
             return name
     return ""
@@ -106,10 +106,10 @@ def _is_shared(value: Any) -> bool:
     return isinstance(value, (LRScheduler, torch.amp.GradScaler))
 
 
-def digest_of(tree: Mapping[str, Node], others: Tensors, inventory: ProtectedObjects) -> int:
+def digest_of(tree: Mapping[str, Node], others: Tensors, registry: ProtectedObjects) -> int:
     """Return a checksum of the values that all shards must share: hyperparameters, schedulers,
     gradient scalers and the position in the data."""
-    shared = [[key, _shared_node(node, key, inventory)] for key, node in sorted(tree.items())]
+    shared = [[key, _shared_node(node, key, registry)] for key, node in sorted(tree.items())]
     values = [[key, tensor.tolist()] for key, tensor in sorted(others.items())]
     return zlib.crc32(encode([shared, values]))
 
@@ -126,28 +126,28 @@ def rest_of(snapshot: StateSnapshot, digest: int | None) -> StateSnapshot:
     )
 
 
-def adopt_rest(inventory: ProtectedObjects, rest: StateSnapshot, voted: Voted) -> None:
+def adopt_rest(registry: ProtectedObjects, rest: StateSnapshot, voted: Voted) -> None:
     """Complete the replay of a step with the values that the rank cannot compute.
 
     Schedulers, gradient scalers, learning rates and the position in the data come from another
     rank. The buffers come from the time of the vote.
 
     Args:
-        inventory: the objects, whose optimizers have already stepped.
+        registry: the objects, whose optimizers have already stepped.
         rest: the result of `rest_of` on the other rank.
     """
     snapshot = StateSnapshot(
         rest.step,
         {key: node for key, node in rest.tree.items() if key != ".digest"},
-        parameters=inventory.parameters,
+        parameters=registry.parameters,
         buffers=voted.buffers,
         others=rest.others,
     )
-    inventory.restore_rest(snapshot)
+    registry.restore_rest(snapshot)
 
 
-def _shared_node(node: Node, key: str, inventory: ProtectedObjects) -> Node:
+def _shared_node(node: Node, key: str, registry: ProtectedObjects) -> Node:
     """Return the part of an object's metadata that all shards share. For an optimizer, these are
     only the hyperparameters."""
-    is_optimizer = any(entry.name == key for entry in inventory.optimizers)
+    is_optimizer = any(entry.name == key for entry in registry.optimizers)
     return groups_of(node) if is_optimizer else node

@@ -931,7 +931,7 @@ class Job:
         The restored state has these changes already.
         """
         self._context.protected.rewind_rng()
-        self._context.protected.rewind_small()
+        self._context.protected.rewind_metadata()
 
     def _check_protected(self) -> None:
         """Check whether the script may read batches that are not protected.
@@ -1070,16 +1070,21 @@ class Job:
             ConfigError: they differ by more than rounding errors.
         """
         is_replicated = self._shard is WHOLE and self._sizes is None
-        image = self._context.protected.image()
-        if image is None or not is_replicated or self.world_size == 1 or not dist.is_initialized():
+        snapshot = self._context.protected.snapshot()
+        if (
+            snapshot is None
+            or not is_replicated
+            or self.world_size == 1
+            or not dist.is_initialized()
+        ):
             return
-        sums = [checksum(param) for param in image.parameters.values()]
+        sums = [checksum(param) for param in snapshot.parameters.values()]
         sums_by_rank = gather_words(sums, dist.group.WORLD)
         sums_by_name = zip(*sums_by_rank, strict=True)
-        for name, sums_of_param in zip(image.parameters, sums_by_name, strict=True):
+        for name, sums_of_param in zip(snapshot.parameters, sums_by_name, strict=True):
             if len(set(sums_of_param)) == 1:
                 continue
-            param = image.parameters[name].detach()
+            param = snapshot.parameters[name].detach()
             first = param.clone()
             dist.broadcast(first, 0)  # the parameter of rank 0
             difference = (param - first).abs().max() / first.abs().max().clamp(min=1e-30)
@@ -1151,10 +1156,10 @@ class Job:
         context, entry = self._context, self._entry
         if context.recorder is None or not context.recorder.is_due(context.step):
             return
-        image = context.protected.image()
-        if image is not None:
+        snapshot = context.protected.snapshot()
+        if snapshot is not None:
             context.recorder.record(
-                image,
+                snapshot,
                 rank=entry.rank,
                 world_size=entry.world_size,
                 generation=entry.generation,

@@ -180,7 +180,7 @@ class LargeVariables:
     because each step sets them before it reads them.
     """
 
-    owns_state = True  # a change replaces the dictionary, see ProtectedObjects.read_small
+    owns_state = True  # a change replaces the dictionary, see ProtectedObjects.read_metadata
 
     def __init__(self) -> None:
         self._values: dict[str, dict[str, Any]] = {}  # by function; see `owns_state`

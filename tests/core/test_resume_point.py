@@ -139,10 +139,10 @@ class Protocol:
         ready = stage != "computes"
         part = (0, rank, self.num_ranks)
         if stage == "steps":  # cut in its middle
-            return (StateCopy(step, "undo", *part, True),) if self.copies else ()
+            return (StateCopy(step, "rollback", *part, True),) if self.copies else ()
         found = [StateCopy(step, "live", *part, ready)]
         if self.copies and step and stage != "steps":
-            found.append(StateCopy(step - 1, "undo", *part))
+            found.append(StateCopy(step - 1, "rollback", *part))
         return tuple(found)
 
 

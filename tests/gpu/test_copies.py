@@ -88,7 +88,7 @@ def test_what_is_written_after_the_fence_is_not_in_the_copy(kind: str) -> None:
     for tensor in tensors.values():
         tensor.add_(1)  # still under way when the copies begin
     stored.take(tensors)
-    stored.copying.fence()
+    stored.copying.wait_for_copies()
     for tensor in tensors.values():
         tensor.zero_()
     stored.copying.wait()
@@ -96,12 +96,12 @@ def test_what_is_written_after_the_fence_is_not_in_the_copy(kind: str) -> None:
         assert torch.equal(copied, before[name] + 1), name
 
 
-def test_an_image_of_a_device_is_on_the_cpu(kind: str, figure: Figure) -> None:
+def test_a_snapshot_of_a_device_is_on_the_cpu(kind: str, figure: Figure) -> None:
     tensors = parts_of_a_state(kind)
-    image = StateSnapshot(3, {}, tensors, {}, {}, {})
-    image.on_cpu()  # pins the memory
+    snapshot = StateSnapshot(3, {}, tensors, {}, {}, {})
+    snapshot.on_cpu()  # pins the memory
     began_s = time.perf_counter()
-    copy = image.on_cpu()
+    copy = snapshot.on_cpu()
     took_s = time.perf_counter() - began_s
     for name, tensor in copy.parameters.items():
         assert tensor.device.type == "cpu" and torch.equal(tensor, tensors[name].cpu())

@@ -56,8 +56,8 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
 def save(directory: Path, step: int) -> None:
     """Write a checkpoint, as a job with one rank does."""
     checkpoint_writer.write_rng(directory, step, 0, b"generators")
-    image = StateSnapshot(step, {}, parameters={"weight": torch.full((100, 100), float(step))})
-    checkpoint_writer.save(directory, image, 1)
+    snapshot = StateSnapshot(step, {}, parameters={"weight": torch.full((100, 100), float(step))})
+    checkpoint_writer.save(directory, snapshot, 1)
     checkpoint_writer.prune(directory, 2)
 
 
@@ -66,8 +66,8 @@ def downloaded_step(url: str, directory: Path) -> int | None:
     Storage(url, KEEP).download(directory)
     step = checkpoint_writer.newest_complete(directory)
     if step is not None:
-        image, _ = checkpoint_writer.load(directory, step, 0)
-        assert torch.equal(image.parameters["weight"], torch.full((100, 100), float(step)))
+        snapshot, _ = checkpoint_writer.load(directory, step, 0)
+        assert torch.equal(snapshot.parameters["weight"], torch.full((100, 100), float(step)))
     return step
 
 

@@ -19,7 +19,7 @@ from resilient.errors import ConfigError
 from resilient.page import Page
 from resilient.state import checkpoint_writer, transfer
 from resilient.state.protect import Protected
-from resilient.state.rollback import STEPS_WITH_UNDO
+from resilient.state.rollback import STEPS_WITH_ROLLBACK
 from resilient.state.snapshot import StateSnapshot
 from tests.waiting import wait_until
 
@@ -68,23 +68,23 @@ def every_kind_of_tensor(rank: int, world_size: int, directory: Path) -> None:
     tensors = _odd_tensors()
     progress = []
     if rank in resume_point.source_ranks:
-        image = StateSnapshot(5, {"cursor": {"consumed": rank}}, parameters=tensors)
+        snapshot = StateSnapshot(5, {"cursor": {"consumed": rank}}, parameters=tensors)
         to = transfer.receivers_of(resume_point, rank, world_size)
         assert to == ([0, 3, 6] if rank == 1 else [2, 5])
-        transfer.send(image, to, dist.group.WORLD, lambda: progress.append(1))
+        transfer.send(snapshot, to, dist.group.WORLD, lambda: progress.append(1))
     else:
         source = source_of(resume_point, rank, world_size)
         memory = {key: torch.empty_like(t) for key, t in tensors.items()}  # strides kept
-        image = transfer.receive(
+        snapshot = transfer.receive(
             source,
             lambda section, key, dtype, shape, kind: memory[key],
             dist.group.WORLD,
             lambda: progress.append(1),
         )
-        assert image.step == 5 and image.tree == {"cursor": {"consumed": source}}
+        assert snapshot.step == 5 and snapshot.tree == {"cursor": {"consumed": source}}
         assert source == {0: 1, 2: 4, 3: 1, 5: 4, 6: 1}[rank]
         for key, tensor in tensors.items():
-            got = image.parameters[key]
+            got = snapshot.parameters[key]
             assert got is memory[key]
             assert got.dtype == tensor.dtype and got.shape == tensor.shape, key
             assert _bits(got) == _bits(tensor), key
@@ -101,10 +101,10 @@ def memory_is_bounded(rank: int, world_size: int, directory: Path) -> None:
     else:
         for tensor in state.values():
             tensor.zero_()
-        image = transfer.receive(
+        snapshot = transfer.receive(
             0, lambda s, key, *rest: state[key], dist.group.WORLD, lambda: None
         )
-        assert all(torch.all(image.parameters[str(i)] == i) for i in range(4))
+        assert all(torch.all(snapshot.parameters[str(i)] == i) for i in range(4))
     grown = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
     assert grown < 4 * 64 + 60, f"grew by {grown:.0f} MiB"
 
@@ -212,14 +212,14 @@ def joiners_become_twins(rank: int, world_size: int, directory: Path) -> None:
     for step in range(1, 4):
         _step(objects, protected, step, world_size)
     # an undo copy is there in the first steps of an entry
-    protected._big.num_commits = STEPS_WITH_UNDO - 1
+    protected._tensor_state.num_commits = STEPS_WITH_ROLLBACK - 1
     _step(objects, protected, 4, world_size, commit=rank == 2)
     predecessor = None
     if rank in (0, 2):
         torch.manual_seed(5)
         protected, predecessor = Protected(), page
     else:
-        assert protected.state_copies() == (StateCopy(3, "undo"),)
+        assert protected.state_copies() == (StateCopy(3, "rollback"),)
     objects = _enter(
         protected, ResumePoint(ResumeKind.MEMORY, 3, (1, 3)), rank, world_size, predecessor
     )
@@ -284,9 +284,9 @@ def late_collective(rank: int, world_size: int, directory: Path) -> None:
     notes: list = []
     protected = Protected(note=notes.append)
     objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
-    for step in range(1, STEPS_WITH_UNDO + 3):
+    for step in range(1, STEPS_WITH_ROLLBACK + 3):
         _step(objects, protected, step, world_size)
-    assert protected._big.undo is None and not notes
+    assert protected._tensor_state.rollback is None and not notes
     _step(objects, protected, step + 1, world_size, commit=False)
     dist.all_reduce(torch.ones(1))
     protected.commit(step + 1)
@@ -294,7 +294,7 @@ def late_collective(rank: int, world_size: int, directory: Path) -> None:
     for later in range(step + 2, step + 6):
         _step(objects, protected, later, world_size, commit=False)
         dist.all_reduce(torch.ones(1))
-        assert protected._held(later - 1) is protected._big.undo
+        assert protected._held(later - 1) is protected._tensor_state.rollback
         protected.commit(later)
     assert len(notes) <= 1, "said once"
 
@@ -378,7 +378,7 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
         except Gone:
             pass
         held = protected.state_copies()  # without an optimizer only the copy is trusted
-        assert held == (StateCopy(0, "undo"),), "a keeper stays one"
+        assert held == (StateCopy(0, "rollback"),), "a keeper stays one"
         dist.destroy_process_group(group)
         del group
     else:

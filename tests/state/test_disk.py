@@ -42,17 +42,17 @@ from tests.state.rank_checks import _bits, _odd_tensors
 ROOT = Path(__file__).parent.parent.parent
 
 
-def make_image(step: int, **tensors) -> StateSnapshot:
+def make_snapshot(step: int, **tensors) -> StateSnapshot:
     tensors = tensors or {"model.weight": torch.full((300, 40), float(step))}
     return StateSnapshot(
         step, {"cursor": {"consumed": step, "pair": [1, 2, 3]}}, parameters=tensors
     )
 
 
-def save(directory, step, world_size=1, image=None):
+def save(directory, step, world_size=1, snapshot=None):
     for rank in range(world_size):
         checkpoint_writer.write_rng(directory, step, rank, b"generators %d" % rank)
-    checkpoint_writer.save(directory, image or make_image(step), world_size)
+    checkpoint_writer.save(directory, snapshot or make_snapshot(step), world_size)
     return step_dir(directory, step)
 
 
@@ -70,25 +70,25 @@ def test_a_checkpoint_with_other_weights_replaces_the_one_of_the_same_step(
     if not can_exchange:
         monkeypatch.setattr(checkpoint_writer, "_exchange", lambda *paths: False)
     save(tmp_path, 5)
-    image = make_image(5, **{"model.weight": torch.ones(3)})
-    checkpoint_writer.save(tmp_path, image, 1, replace=True)
+    snapshot = make_snapshot(5, **{"model.weight": torch.ones(3)})
+    checkpoint_writer.save(tmp_path, snapshot, 1, replace=True)
     assert [path.name for path in tmp_path.iterdir() if "rng" not in path.name] == ["step-00000005"]
-    image, _ = checkpoint_reader.load(tmp_path, 5, 0)
-    assert image.parameters["model.weight"].tolist() == [1, 1, 1]
+    snapshot, _ = checkpoint_reader.load(tmp_path, 5, 0)
+    assert snapshot.parameters["model.weight"].tolist() == [1, 1, 1]
 
 
 def test_every_kind_of_tensor_comes_back(tmp_path):
     tensors = _odd_tensors()
-    image = make_image(7, **tensors)
-    image.buffers["model.seen"] = torch.tensor(3)
-    image.states["optimizer.state.0.step"] = torch.tensor(7.0)
-    save(tmp_path, 7, 3, image)
+    snapshot = make_snapshot(7, **tensors)
+    snapshot.buffers["model.seen"] = torch.tensor(3)
+    snapshot.states["optimizer.state.0.step"] = torch.tensor(7.0)
+    save(tmp_path, 7, 3, snapshot)
     assert checkpoint_writer.newest_complete(tmp_path) == 7
     back, rng = checkpoint_writer.load(tmp_path, 7, 2)
-    assert rng == b"generators 2" and back.step == 7 and back.tree == image.tree
+    assert rng == b"generators 2" and back.step == 7 and back.tree == snapshot.tree
     for section in SECTIONS:
-        assert list(back.section(section)) == list(image.section(section))
-        for key, tensor in image.section(section).items():
+        assert list(back.section(section)) == list(snapshot.section(section))
+        for key, tensor in snapshot.section(section).items():
             got = back.section(section)[key]
             assert got.dtype == tensor.dtype and got.shape == tensor.shape, key
             assert _bits(got) == _bits(tensor), key
@@ -200,9 +200,9 @@ def test_a_malicious_metadata_file_is_never_unpickled(tmp_path):
     path = save(tmp_path / "c", 20)
     replace_file(path, ".metadata", pickle.dumps(RunsCode(touched)))
     assert checkpoint_writer.newest_complete(tmp_path / "c") == 20
-    image, _ = checkpoint_writer.load(tmp_path / "c", 20, 0)
-    assert checkpoint_writer.load_lying(tmp_path / "c", 20) == (None, 1)
-    assert torch.equal(image.parameters["model.weight"], torch.full((300, 40), 20.0))
+    snapshot, _ = checkpoint_writer.load(tmp_path / "c", 20, 0)
+    assert checkpoint_writer.load_placement(tmp_path / "c", 20) == (None, 1)
+    assert torch.equal(snapshot.parameters["model.weight"], torch.full((300, 40), 20.0))
     assert not touched.exists()
     with pytest.raises(BaseException):  # noqa: B017  DCP's CheckpointException is no Exception
         dcp.load({}, checkpoint_id=path, no_dist=True)
@@ -260,7 +260,7 @@ def test_a_state_that_cannot_be_loaded_is_not_chosen(tmp_path, state):
     path = save(tmp_path, 20)
     data = (path / "__0_0.distcp").read_bytes()
     index = json.loads((path / "tensors.json").read_text())
-    index["resilient.small"] = ["uint8", [len(state)], len(data)]
+    index["resilient.metadata"] = ["uint8", [len(state)], len(data)]
     replace_file(path, "__0_0.distcp", data + state)
     replace_file(path, "tensors.json", json.dumps(index).encode())
     assert checkpoint_writer.newest_complete(tmp_path) == 10
@@ -388,10 +388,10 @@ if start == 0:  # the zygote of the test: forks a writer for each line it is sen
 kept = checkpoint_writer.Checkpoints(directory, keep=2)
 for step in range(start, start + 10_000):
     tensors = {f"model.{i}": torch.full((20_000,), float(step)) for i in range(5)}
-    image = StateSnapshot(step, {"cursor": {"consumed": step}}, parameters=tensors)
+    snapshot = StateSnapshot(step, {"cursor": {"consumed": step}}, parameters=tensors)
     for rank in range(3):
         checkpoint_writer.write_rng(directory, step, rank, b"%d of %d" % (rank, step))
-    kept.finish(image, 3)
+    kept.finish(snapshot, 3)
     os.write(1, b"wrote %d\\n" % step)
 """
 
@@ -438,9 +438,9 @@ def test_killed_at_any_time_one_is_always_whole(tmp_path, num_kills):
             newest = checkpoint_writer.newest_complete(tmp_path, notes.append)
             assert newest in (announced, announced + 1), (newest, announced)
             assert notes == [], "what is visible is whole"
-            image, rng = checkpoint_writer.load(tmp_path, newest, 2)
+            snapshot, rng = checkpoint_writer.load(tmp_path, newest, 2)
             assert rng == b"2 of %d" % newest
-            assert all(bool((t == newest).all()) for t in image.parameters.values())
+            assert all(bool((t == newest).all()) for t in snapshot.parameters.values())
             announced = newest
             assert len([n for n in os.listdir(tmp_path) if n.startswith("step-")]) <= 3
     finally:
@@ -556,13 +556,13 @@ def test_a_rank_that_never_comes(tmp_path):
     notes = []
     kept = checkpoint_writer.Checkpoints(tmp_path, note=notes.append)
     save(tmp_path, 5)
-    kept.start(10, 0, 2, b"mine", partial(make_image, 10))
+    kept.start(10, 0, 2, b"mine", partial(make_snapshot, 10))
     kept.enter()  # the generation ended: rank 1 is dead
     assert kept.wait_idle(30)
     assert len(notes) == 1 and "rng-00001.bin" in notes[0] and "step 10" in notes[0]
     assert checkpoint_writer.newest_complete(tmp_path) == 5
     checkpoint_writer.write_rng(tmp_path, 15, 1, b"theirs")
-    kept.start(15, 0, 2, b"mine", partial(make_image, 15))
+    kept.start(15, 0, 2, b"mine", partial(make_snapshot, 15))
     assert kept.wait_idle(30)
     assert checkpoint_writer.newest_complete(tmp_path) == 15
     assert sorted(os.listdir(tmp_path)) == ["step-00000005", "step-00000015"]
@@ -572,7 +572,7 @@ def test_storage_that_refuses(tmp_path):
     (tmp_path / "file").write_text("no directory")
     notes = []
     kept = checkpoint_writer.Checkpoints(tmp_path / "file", note=notes.append)
-    kept.start(10, 0, 1, b"mine", partial(make_image, 10))
+    kept.start(10, 0, 1, b"mine", partial(make_snapshot, 10))
     assert kept.wait_idle(30)
     assert len(notes) == 1 and "was not written" in notes[0]
 
@@ -585,10 +585,10 @@ def test_a_full_disk_is_said_and_the_thread_lives_on(tmp_path, monkeypatch):
     kept = checkpoint_writer.Checkpoints(tmp_path, note=notes.append)
     with monkeypatch.context() as patch:
         patch.setattr(checkpoint_writer._Writer, "write_data", refuse)
-        kept.start(10, 0, 1, b"mine", partial(make_image, 10))
+        kept.start(10, 0, 1, b"mine", partial(make_snapshot, 10))
         assert kept.wait_idle(30)
     assert len(notes) == 1 and "step 10 was not written" in notes[0] and "No space" in notes[0]
-    kept.start(20, 0, 1, b"mine", partial(make_image, 20))
+    kept.start(20, 0, 1, b"mine", partial(make_snapshot, 20))
     assert (
         kept.wait_idle(30) and checkpoint_writer.newest_complete(tmp_path) == 20 and len(notes) == 1
     )
@@ -618,7 +618,7 @@ def test_checkpoints_that_do_not_fit_pile_nothing_up(tmp_path):
 
     def write(step):
         checkpoint_writer.write_rng(tmp_path, step, 1, b"theirs")
-        kept.start(step, 0, 2, b"mine", partial(make_image, step, weight=torch.ones(1 << 19)))
+        kept.start(step, 0, 2, b"mine", partial(make_snapshot, step, weight=torch.ones(1 << 19)))
         assert kept.wait_idle(30)
 
     with refusing_files_above(1 << 20):
@@ -639,7 +639,7 @@ def test_damaged_ones_do_not_count_as_kept(tmp_path):
     assert checkpoint_writer.newest_complete(tmp_path) == 10
     kept = checkpoint_writer.Checkpoints(tmp_path, keep=2)
     for step in (20, 30):
-        kept.start(step, 0, 1, b"mine", partial(make_image, step))
+        kept.start(step, 0, 1, b"mine", partial(make_snapshot, step))
         assert kept.wait_idle(30)
     complete = [found.step for found in checkpoint_reader.scan(tmp_path) if not found.problem]
     assert complete == [30, 20]
@@ -649,7 +649,7 @@ def test_damaged_ones_do_not_count_as_kept(tmp_path):
 def test_some_checkpoints_are_kept_for_ever(tmp_path):
     kept = checkpoint_writer.Checkpoints(tmp_path, keep=1, keep_every=20)
     for step in range(10, 60, 10):
-        kept.start(step, 0, 1, b"mine", partial(make_image, step))
+        kept.start(step, 0, 1, b"mine", partial(make_snapshot, step))
         assert kept.wait_idle(30)
     complete = [found.step for found in checkpoint_reader.scan(tmp_path) if not found.problem]
     assert complete == [50, 40, 20] and len(os.listdir(tmp_path)) == 3
@@ -667,7 +667,7 @@ def test_the_newest_complete_checkpoint_is_never_removed(tmp_path):
 def test_a_rank_that_died_is_no_news_when_a_newer_one_is_there(tmp_path):
     notes = []
     kept = checkpoint_writer.Checkpoints(tmp_path, note=notes.append)
-    kept.start(10, 0, 2, b"mine", partial(make_image, 10))  # rank 1 never comes
+    kept.start(10, 0, 2, b"mine", partial(make_snapshot, 10))  # rank 1 never comes
     save(tmp_path, 12, 2)  # by another rank, which was asked to
     kept.enter()
     assert kept.wait_idle(30)
@@ -687,8 +687,8 @@ def test_two_writers_of_one_step(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint_writer, "_publish", together)
     notes = []
     kept = checkpoint_writer.Checkpoints(tmp_path, note=notes.append)
-    kept.start(10, 0, 1, b"mine", partial(make_image, 10))
-    kept.finish(make_image(10), 1)
+    kept.start(10, 0, 1, b"mine", partial(make_snapshot, 10))
+    kept.finish(make_snapshot(10), 1)
     assert kept.wait_idle(30)
     assert notes == [] and os.listdir(tmp_path) == ["step-00000010"]
     assert checkpoint_writer.newest_complete(tmp_path) == 10
@@ -709,8 +709,8 @@ def test_the_last_one_is_finished_at_exit(tmp_path):
         "import sys, torch\n"
         "from resilient.state import checkpoint_writer\n"
         "from resilient.state.snapshot import StateSnapshot\n"
-        "image = StateSnapshot(6, {}, parameters={'w': torch.ones(3_000_000)})\n"
-        "checkpoint_writer.Checkpoints(sys.argv[1]).start(6, 0, 1, b'mine', lambda: image)\n"
+        "snapshot = StateSnapshot(6, {}, parameters={'w': torch.ones(3_000_000)})\n"
+        "checkpoint_writer.Checkpoints(sys.argv[1]).start(6, 0, 1, b'mine', lambda: snapshot)\n"
     )
     env = {**os.environ, "PYTHONPATH": str(ROOT)}
     command = [sys.executable, "-c", code, str(tmp_path)]

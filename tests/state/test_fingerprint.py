@@ -10,7 +10,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from resilient.state.fingerprint import Recorder, of_image, of_tensor
+from resilient.state.fingerprint import Recorder, of_snapshot, of_tensor
 from resilient.state.snapshot import StateSnapshot
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float64, torch.int64, torch.uint8, torch.bool,
@@ -44,11 +44,11 @@ def test_strides_and_views_do_not_count(dtype: torch.dtype) -> None:
         assert of_tensor(base.conj()) == of_tensor(base.conj().resolve_conj())
 
 
-def test_an_image_names_everything() -> None:
+def test_a_snapshot_names_everything() -> None:
     tensors = {"model.weight": torch.ones(2)}
-    image = StateSnapshot(3, {"scheduler": {"a": 1}}, tensors, {"model.mean": torch.zeros(1)})
+    snapshot = StateSnapshot(3, {"scheduler": {"a": 1}}, tensors, {"model.mean": torch.zeros(1)})
     other = StateSnapshot(3, {"scheduler": {"a": 2}}, tensors, {"model.mean": torch.zeros(1)})
-    ours, theirs = of_image(image), of_image(other)
+    ours, theirs = of_snapshot(snapshot), of_snapshot(other)
     assert list(ours) == ["model.weight", "model.mean", "scheduler (all but tensors)"]
     assert [name for name in ours if ours[name] != theirs[name]] == ["scheduler (all but tensors)"]
 
@@ -66,9 +66,9 @@ def test_a_storage_that_refuses_ends_the_recording(tmp_path: Path) -> None:
 
 def test_names_are_said_once_a_generation(tmp_path: Path) -> None:
     recorder = Recorder(str(tmp_path / "f"), 1, print)
-    image = StateSnapshot(1, {}, {"w": torch.ones(1)})
+    snapshot = StateSnapshot(1, {}, {"w": torch.ones(1)})
     for generation in (0, 0, 1):
-        recorder.record(image, rank=1, world_size=2, generation=generation, prefix="shard 1: ")
+        recorder.record(snapshot, rank=1, world_size=2, generation=generation, prefix="shard 1: ")
     (path,) = (tmp_path / "f").iterdir()
     lines = [json.loads(line) for line in path.read_text().splitlines()]
     assert ["names" in line for line in lines] == [True, False, False, True, False]
@@ -76,9 +76,9 @@ def test_names_are_said_once_a_generation(tmp_path: Path) -> None:
 
 
 def test_a_process_with_the_number_of_one_that_died_has_a_file_of_its_own(tmp_path: Path) -> None:
-    image = StateSnapshot(1, {}, {"w": torch.ones(1)})
+    snapshot = StateSnapshot(1, {}, {"w": torch.ones(1)})
     for rank in range(2):  # each recorder is a process's
-        Recorder(str(tmp_path), 1, print).record(image, rank=rank, world_size=2, generation=rank)
+        Recorder(str(tmp_path), 1, print).record(snapshot, rank=rank, world_size=2, generation=rank)
         (newest,) = (path for path in tmp_path.iterdir() if path.read_bytes().endswith(b"\n"))
         newest.write_bytes(newest.read_bytes()[:-1])  # torn
     assert len(list(tmp_path.iterdir())) == 2
@@ -88,8 +88,8 @@ def test_recording_does_not_change_what_it_records(tmp_path: Path) -> None:
     weight = torch.nn.Parameter(torch.randn(4, 3))
     (weight.t() ** 2).sum().backward()
     before, version, random = weight.detach().clone(), weight._version, torch.get_rng_state()
-    image = StateSnapshot(1, {}, {"w": weight, "g": weight.grad, "t": weight.t()})
-    Recorder(str(tmp_path), 1, print).record(image, rank=0, world_size=1, generation=0)
+    snapshot = StateSnapshot(1, {}, {"w": weight, "g": weight.grad, "t": weight.t()})
+    Recorder(str(tmp_path), 1, print).record(snapshot, rank=0, world_size=1, generation=0)
     assert torch.equal(weight, before) and weight._version == version and weight.grad_fn is None
     assert torch.equal(torch.get_rng_state(), random)
 
@@ -108,5 +108,7 @@ def test_swapped_rows_and_values_count() -> None:
 
 def test_the_local_variables_of_a_rank_do_not_count() -> None:
     others = {"job.variables.seen": torch.ones(1), "job.variables.large.best": torch.ones(1)}
-    image = StateSnapshot(1, {"job.variables": {"total": 1}}, {"w": torch.ones(1)}, others=others)
-    assert list(of_image(image)) == ["w"]
+    snapshot = StateSnapshot(
+        1, {"job.variables": {"total": 1}}, {"w": torch.ones(1)}, others=others
+    )
+    assert list(of_snapshot(snapshot)) == ["w"]

@@ -83,7 +83,7 @@ def test_the_state_may_change_after_the_fence():
     checkpoints = ready(NodeMemory.create())
     state = state_of(1)
     copied = checkpoints.begin(1, 0, None, state)
-    checkpoints.fence()
+    checkpoints.wait_for_copies()
     state["a"].zero_()
     assert (copied()[1]["a"] == 1).all()
 
@@ -136,7 +136,7 @@ def test_a_state_that_the_script_changes_too_early_is_no_checkpoint(monkeypatch)
     copied = checkpoints.begin(3, 0, None, state)
     state["b"].zero_()  # before the fence
     has_changed.set()
-    checkpoints.fence()
+    checkpoints.wait_for_copies()
     with pytest.raises(CheckpointError, match="changed parameters between two steps"):
         copied()
     assert memory.checkpoints() == []

@@ -14,9 +14,9 @@ from torch import nn
 
 from resilient.core.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
-from resilient.state.rollback import STEPS_WITH_UNDO
+from resilient.state.rollback import STEPS_WITH_ROLLBACK
 
-LATE = STEPS_WITH_UNDO + 3
+LATE = STEPS_WITH_ROLLBACK + 3
 
 
 class Teacher(nn.Module):
@@ -198,4 +198,4 @@ def test_a_collective_between_two_steps_of_one_batch_is_noticed(monkeypatch):
     for moment in script.moments():
         if moment == "after step":
             break
-    assert [(h.step, h.source) for h in protected.state_copies()] == [(LATE, "undo")], notes
+    assert [(h.step, h.source) for h in protected.state_copies()] == [(LATE, "rollback")], notes

@@ -29,7 +29,7 @@ from resilient.state.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected
 from resilient.state.registry import ProtectedObjects
 from resilient.state.rng import RandomState
-from resilient.state.rollback import STEPS_WITH_UNDO
+from resilient.state.rollback import STEPS_WITH_ROLLBACK
 from tests.waiting import wait_until
 
 
@@ -208,7 +208,7 @@ def test_interrupted_and_entered_again(name, where, reuse):
     elif where == "in backward":
         run.backward()  # moves batch norm's buffers and the generators
     state_copies = protected.state_copies()
-    assert state_copies[0] == StateCopy(step, "undo" if where == "dirty" else "live")
+    assert state_copies[0] == StateCopy(step, "rollback" if where == "dirty" else "live")
     model = run.model if reuse else None
     del run
     torch.rand(7)
@@ -261,7 +261,7 @@ def test_the_same_objects_again():
     run = Run(protected, lambda: objects).train(1)
     expected = state_of(objects)
     run.half_step()
-    assert protected.state_copies() == (StateCopy(1, "undo"),)
+    assert protected.state_copies() == (StateCopy(1, "rollback"),)
     again = Run(protected, lambda: objects, ResumePoint(ResumeKind.MEMORY, 1, (0,)))
     assert_same(state_of(objects), expected)
     assert protected.state_copies() == (StateCopy(1, "live"),)
@@ -269,7 +269,7 @@ def test_the_same_objects_again():
     assert again.step == 1
 
 
-def test_undo_then_again_undo():
+def test_rollback_then_again_rollback():
     """The optimizer state of an undo copy is adopted; the next copy must not lie in it."""
     torch.manual_seed(1)
     unbroken = Run(Protected(), BUILDS["AdamW"]).train(6)
@@ -279,7 +279,7 @@ def test_undo_then_again_undo():
     for step in range(1, 4):
         run.train(1)
         run.half_step()
-        assert StateCopy(step, "undo") in protected.state_copies()
+        assert StateCopy(step, "rollback") in protected.state_copies()
         run = Run(protected, BUILDS["AdamW"], ResumePoint(ResumeKind.MEMORY, step, (0,)), run.model)
     run.train(3)
     assert_same(state_of(run.objects), state_of(unbroken.objects))
@@ -292,16 +292,16 @@ def test_what_is_held_when():
     held = protected._held
     assert held(0) is not None and not protected.stepped
     run.half_step()
-    assert held(0) is protected._big.undo and held(1) is None
+    assert held(0) is protected._tensor_state.rollback and held(1) is None
     run.step = 1
     protected.commit(1)
-    assert held(1) is protected._big.live and held(0) is None, "its memory holds step 1"
-    run.train(STEPS_WITH_UNDO - 1)
+    assert held(1) is protected._tensor_state.live and held(0) is None, "its memory holds step 1"
+    run.train(STEPS_WITH_ROLLBACK - 1)
     run.half_step()  # no undo any more
     assert held(run.step) is None
     run.step += 1
     protected.commit(run.step)
-    assert protected._big.undo is None, "its memory is given back"
+    assert protected._tensor_state.rollback is None, "its memory is given back"
     with torch.no_grad():
         run.model.hidden.bias += 1
     assert held(run.step) is None, "written to without a step"
@@ -324,7 +324,7 @@ def test_written_over_before_protect_is_said():
         Run(protected, BUILDS["AdamW"], ResumePoint(ResumeKind.MEMORY, 3, (0,)), run.model)
 
 
-def test_closure_takes_an_undo_copy_and_lbfgs_comes_back():
+def test_closure_takes_a_rollback_copy_and_lbfgs_comes_back():
     def build(model=None):
         model = model or nn.Linear(4, 2)
         return {"model": model, "optimizer": torch.optim.LBFGS(model.parameters(), max_iter=3)}
@@ -353,12 +353,12 @@ def test_closure_takes_an_undo_copy_and_lbfgs_comes_back():
     protected = Protected()
     run = train(Run(protected, build), 4)
     step(run)
-    assert protected.state_copies() == (StateCopy(4, "undo"),)
+    assert protected.state_copies() == (StateCopy(4, "rollback"),)
     run = train(Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,))), 3)
     assert_same(state_of(run.objects), state_of(unbroken.objects))
 
 
-def test_several_optimizers_always_have_an_undo_copy():
+def test_several_optimizers_always_have_a_rollback_copy():
     notes = []
 
     def build():
@@ -385,7 +385,7 @@ def test_several_optimizers_always_have_an_undo_copy():
         protected.commit(step)
     expected = state_of(run.objects)
     half("first")
-    assert protected.state_copies() == (StateCopy(5, "undo"),)
+    assert protected.state_copies() == (StateCopy(5, "rollback"),)
     again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 5, (0,)))
     assert_same(state_of(again.objects), expected)
     assert len(notes) == 1 and "several optimizers" in notes[0] and "MiB" in notes[0]
@@ -403,7 +403,7 @@ def test_average_is_big_state_without_an_optimizer():
     run = Run(protected, build).train(1)
     expected = state_of(run.objects)
     run.half_step()
-    assert protected.state_copies() == (StateCopy(1, "undo"),)
+    assert protected.state_copies() == (StateCopy(1, "rollback"),)
     again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 1, (0,)))
     assert_same(state_of(again.objects), expected)
     assert again.objects["ema"].n_averaged.item() == 1
@@ -466,14 +466,14 @@ def test_disabled_scaler():
 def test_tied_weights_and_a_module_given_twice():
     model = Net()
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
-    inventory = ProtectedObjects(
+    registry = ProtectedObjects(
         {"model": model, "again": model, "part": model.hidden, "optimizer": optimizer}
     )
-    assert len(inventory.parameters) == len(list(model.parameters()))
-    assert all(key.startswith("model.") for key in inventory.parameters)
-    assert [key for key in inventory.parameters if "head" in key] == []
-    assert inventory.static == {"model.frozen.weight", "model.frozen.bias"}
-    assert len([key for key in inventory.read_buffers() if "running_mean" in key]) == 1
+    assert len(registry.parameters) == len(list(model.parameters()))
+    assert all(key.startswith("model.") for key in registry.parameters)
+    assert [key for key in registry.parameters if "head" in key] == []
+    assert registry.static == {"model.frozen.weight", "model.frozen.bias"}
+    assert len([key for key in registry.read_buffers() if "running_mean" in key]) == 1
 
 
 def test_parameters_that_only_the_optimizer_knows():
@@ -501,16 +501,16 @@ def test_parameters_that_only_the_optimizer_knows():
 def test_large_buffers_are_copied_only_when_written():
     protected = Protected()
     run = Run(protected, BUILDS["SGD"]).train(1)
-    first = protected._small[1].buffers
+    first = protected._metadata[1].buffers
     run.train(1)
-    second = protected._small[2].buffers
+    second = protected._metadata[2].buffers
     assert first["model.mask"] is second["model.mask"]
     assert first["model.norm.running_mean"] is not second["model.norm.running_mean"]
     assert not torch.equal(first["model.norm.running_mean"], second["model.norm.running_mean"])
     run.model.mask[0, 0] = 7
     run.train(1)
-    assert protected._small[3].buffers["model.mask"][0, 0] == 7
-    assert protected._small[2].buffers["model.mask"][0, 0] == 1
+    assert protected._metadata[3].buffers["model.mask"][0, 0] == 7
+    assert protected._metadata[2].buffers["model.mask"][0, 0] == 1
 
 
 class Lazy(nn.Module):
@@ -803,7 +803,7 @@ def test_sections_that_some_rank_has_not_ended_are_all_dropped():
         run.objects["cursor"].consumed += 1
         protected.end_section()
     assert protected.num_sections(run.step) == 2
-    checkpoints.fence()
+    checkpoints.wait_for_copies()
     wait_until(lambda: run.step in checkpoints.steps(), "the copy is complete")
     protected.drop_sections(run.step)
     assert run.step not in checkpoints.steps()
@@ -875,12 +875,12 @@ def test_strides_are_those_of_the_parameter():
         run.model(torch.ones(1, 3, 5, 5)).sum().backward()
         run.optimizer.step()
         protected.commit(step)
-    image = protected._image(2)
+    snapshot = protected._snapshot(2)
     new = build()
-    inventory = ProtectedObjects(new)
-    flat = {key: t.contiguous().clone() for key, t in image.states.items()}
-    image.states = flat
-    inventory.restore(image)
+    registry = ProtectedObjects(new)
+    flat = {key: t.contiguous().clone() for key, t in snapshot.states.items()}
+    snapshot.states = flat
+    registry.restore(snapshot)
     weight = new["model"].weight
     assert new["optimizer"].state[weight]["exp_avg"].stride() == weight.stride()
     assert_same(new["optimizer"].state_dict(), run.optimizer.state_dict())
@@ -910,8 +910,8 @@ def test_a_rank_interrupted_in_the_first_broadcast_keeps_its_generators(monkeypa
     twin.protect(
         {"model": Net()}, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
     )
-    image = twin._image(0)
-    monkeypatch.setattr("resilient.state.transfer.receive", lambda *_: image)
+    snapshot = twin._snapshot(0)
+    monkeypatch.setattr("resilient.state.transfer.receive", lambda *_: snapshot)
     for again in (protected, Protected()):  # the same process; and one that takes its place
         torch.manual_seed(99)
         again.protect(
@@ -948,7 +948,7 @@ def test_the_last_checkpoint_has_the_weights_with_which_the_function_has_ended(t
     protected.end_function()
     assert page.read().persisted_step is None
     protected.persist(3, str(tmp_path), wait=True)
-    image, _ = checkpoint_writer.load(tmp_path, 3, 0)
-    assert (image.parameters["model.weight"] == 7).all()
+    snapshot, _ = checkpoint_writer.load(tmp_path, 3, 0)
+    assert (snapshot.parameters["model.weight"] == 7).all()
     assert page.read().persisted_step == 3
     page.close()

@@ -13,19 +13,19 @@ from resilient.state.sharding import ShardPlacement
 from resilient.state.snapshot import StateSnapshot, ToHost
 
 
-def image_of(weight: torch.Tensor) -> StateSnapshot:
+def snapshot_of(weight: torch.Tensor) -> StateSnapshot:
     return StateSnapshot(3, {}, {"a": weight, "tied": weight}, {"b": torch.arange(3)}, {}, {})
 
 
-def test_an_image_on_the_cpu_is_a_copy_and_what_is_tied_stays_so() -> None:
+def test_a_snapshot_on_the_cpu_is_a_copy_and_what_is_tied_stays_so() -> None:
     weight = torch.randn(4, 3).t()
-    image = image_of(weight).on_cpu()
+    snapshot = snapshot_of(weight).on_cpu()
     before = weight.clone()
     weight.zero_()
-    assert torch.equal(image.parameters["a"], before)
-    assert image.parameters["a"].stride() == before.stride()
-    assert image.parameters["a"] is image.parameters["tied"]
-    assert torch.equal(image.buffers["b"], torch.arange(3))
+    assert torch.equal(snapshot.parameters["a"], before)
+    assert snapshot.parameters["a"].stride() == before.stride()
+    assert snapshot.parameters["a"] is snapshot.parameters["tied"]
+    assert torch.equal(snapshot.buffers["b"], torch.arange(3))
 
 
 class Device:
@@ -94,13 +94,13 @@ def test_the_order_of_streams_and_threads(device: Device) -> None:
     copying = ToHost()
     copying.start([(Target(device, content), source)])  # type: ignore[list-item]
     assert device.log == ["own waits for current", "on own"]
-    copying.fence()
+    copying.wait_for_copies()
     assert device.log[2:] == ["current waits for an event"]
     assert not content.any(), "this thread has waited"
     copying.wait()
     assert device.log[3:] == ["this thread waits"] and content.all()
     copying.wait()
-    copying.fence()  # there is nothing any more
+    copying.wait_for_copies()  # there is nothing any more
     assert len(device.log) == 4
 
 

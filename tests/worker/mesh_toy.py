@@ -189,9 +189,9 @@ def be_late(state: Any) -> None:
     """Says of all it has that it is of the step before."""
     table_of = shard_checks.table_of
 
-    def late(inventory: Any, layouts: Any, had: Any, rank: int, step: int) -> Any:
+    def late(registry: Any, layouts: Any, had: Any, rank: int, step: int) -> Any:
         shard_checks.table_of = table_of
-        return table_of(inventory, layouts, had, rank, step - 1)
+        return table_of(registry, layouts, had, rank, step - 1)
 
     shard_checks.table_of = late
 
@@ -202,7 +202,7 @@ MISTAKES = {"swap": swap, "forget": forget, "late": be_late}
 def inject_while_restoring(job: resilient.Job) -> None:
     """Around what protect() does with the other ranks."""
     state = job._context.protected
-    for name in ("_gather_states", "_share_small", "_certify", "_begin_copies"):
+    for name in ("_gather_states", "_share_metadata", "_check_consistency", "_begin_copies"):
         call = getattr(type(state), name)
 
         def struck(*args: Any, name: str = name, call: Any = call) -> Any:

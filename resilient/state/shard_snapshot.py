@@ -11,7 +11,7 @@ import msgspec
 
 from resilient.errors import CheckpointCorrupt
 from resilient.state.sharding import Mesh, Part, ShardPlacement, StateTensor
-from resilient.state.snapshot import LYING, StateSnapshot, local_of
+from resilient.state.snapshot import PLACEMENT_KEY, StateSnapshot, local_of
 
 _STATES = ".states"  # key in the tree, for the descriptions of optimizer state
 
@@ -22,18 +22,23 @@ def size_of(mesh: Mesh) -> int:
     return pp * dp * tp
 
 
-def to_image(placement: ShardPlacement, step: int, part: Part) -> StateSnapshot:
+def to_snapshot(placement: ShardPlacement, step: int, part: Part) -> StateSnapshot:
     """Return a part as a snapshot. It refers to the same tensors."""
     tree = {
         **part.tree,
-        LYING: [placement.tables, placement.name, list(placement.mesh), placement.num_shards],
+        PLACEMENT_KEY: [
+            placement.tables,
+            placement.name,
+            list(placement.mesh),
+            placement.num_shards,
+        ],
         _STATES: [[name, dtype, list(shape)] for name, dtype, shape in part.states],
     }
     tensors = {name: local_of(tensor) for name, tensor in part.tensors.items()}
     return StateSnapshot(step, tree, parameters=tensors, others=part.others)
 
 
-def read_lying(node: Any, step: int) -> ShardPlacement:
+def read_placement(node: Any, step: int) -> ShardPlacement:
     """Return the sharding metadata in the tree of a snapshot. The result belongs to no rank.
 
     Raises:
@@ -53,7 +58,9 @@ def read_lying(node: Any, step: int) -> ShardPlacement:
 def part_of(snapshot: StateSnapshot) -> Part:
     """Return a snapshot as a part. The random number generators are missing, because each rank has
     them in a separate file."""
-    tree = {name: node for name, node in snapshot.tree.items() if name not in (LYING, _STATES)}
+    tree = {
+        name: node for name, node in snapshot.tree.items() if name not in (PLACEMENT_KEY, _STATES)
+    }
     states = tuple(
         StateTensor(n, d, tuple(shape)) for n, d, shape in snapshot.tree.get(_STATES, ())
     )
