@@ -33,7 +33,7 @@ from resilient.torch_private.process_groups import is_making_group
 from resilient.worker import nccl
 
 FDS_VARIABLE = "RESILIENT_WORKER_FDS"
-_SEVER_EVERY_S = 0.003
+_ABORT_EVERY_S = 0.003
 """Time between two rounds. In each round, the connections are shut down once."""
 _KNOCK_AFTER = 5
 """Number of rounds after which the training thread may be blocked while it creates a process group.
@@ -85,7 +85,7 @@ class AgentClient:
         self._store_host = ""
         self._store_port = 0
         self._world_size = 1
-        self._severing = False
+        self._aborting = False
         self._num_rounds = 0  # rounds of severing in this generation
         self._may_make_groups = False
         self._aborted_gloo = gloo.Aborted()
@@ -153,7 +153,7 @@ class AgentClient:
             self._inside = generation
             self._store_host, self._store_port = store
             self._world_size = world_size
-            self._severing = self._aborted >= generation
+            self._aborting = self._aborted >= generation
             self._num_rounds = 0
             self._may_make_groups = True
         self._abort_seen.clear()
@@ -161,9 +161,9 @@ class AgentClient:
     def is_aborted(self, generation: int) -> bool:
         return self._aborted >= generation
 
-    def is_severing(self) -> bool:
+    def is_aborting(self) -> bool:
         """Return whether the connections of the generation are being shut down."""
-        return self._severing
+        return self._aborting
 
     def wait_abort(self, generation: int, timeout_s: float) -> bool:
         """Wait for an abort of the generation. Return False if there is none in this time."""
@@ -171,7 +171,7 @@ class AgentClient:
             self._abort_seen.wait(timeout_s)
         return self.is_aborted(generation)
 
-    def sever(self) -> None:
+    def abort_connections(self) -> None:
         """Shut down the connections until `leave`, because the train function has ended with an
         exception.
 
@@ -179,9 +179,9 @@ class AgentClient:
         generation.
         """
         with self._lock:
-            self._severing = True
+            self._aborting = True
             self._may_make_groups = False
-        self._sever_round()
+        self._abort_round()
         os.write(self._wake_write, b"\0")
 
     def leave(self) -> None:
@@ -189,7 +189,7 @@ class AgentClient:
         down."""
         with self._lock:
             self._inside = None
-            self._severing = False
+            self._aborting = False
 
     def release(self) -> None:
         """Close the connections that were shut down, because every rank has left the generation.
@@ -228,7 +228,7 @@ class AgentClient:
 
     def _on_interrupt(self, signum: int, frame: FrameType | None) -> None:
         """Raise Interrupted in the code of the script, if the generation was aborted."""
-        if self.is_interruptible and self._severing:
+        if self.is_interruptible and self._aborting:
             raise Interrupted(f"generation {self._inside} has ended")
 
     def restore_signals(self) -> None:
@@ -257,13 +257,13 @@ class AgentClient:
         poll.register(self._socket, select.POLLIN)
         poll.register(self._wake_read, select.POLLIN)
         while self._is_open:
-            timeout_ms = 1000 * _SEVER_EVERY_S if self._severing else None
+            timeout_ms = 1000 * _ABORT_EVERY_S if self._aborting else None
             ready = {fd for fd, _ in poll.poll(timeout_ms)}
             if self._wake_read in ready:
                 self._on_wake()
             if self._socket.fileno() in ready:
                 self._receive()
-            self._sever_round()
+            self._abort_round()
 
     def _on_wake(self) -> None:
         """Handle the numbers of signals that Python has written."""
@@ -303,14 +303,14 @@ class AgentClient:
         with self._lock:
             self._aborted = max(self._aborted, abort.generation)
             if self._inside is not None and self._aborted >= self._inside:
-                self._severing = True
+                self._aborting = True
         self._abort_seen.set()
 
-    def _sever_round(self) -> None:
+    def _abort_round(self) -> None:
         """Shut down the connections of the generation once, if it was aborted."""
         # With this lock, the training thread cannot enter the next generation during a round.
         with self._lock:
-            if not self._severing or self._inside is None:
+            if not self._aborting or self._inside is None:
                 return
             knocks = range(0)
             # While groups are destroyed, a knock would prevent gloo's thread from ending.

@@ -29,7 +29,7 @@ class BatchHooks:
         is_pending: the script has received a batch since the last commit.
         begins_pass: the script has begun a new iterator over the batches.
         is_last_step: the epoch has no batches left after the step that is committed next.
-        is_look: the script must not train on the newest batch, because the epoch has no batches
+        is_peek: the script must not train on the newest batch, because the epoch has no batches
             left. It may only inspect the batch.
     """
 
@@ -38,7 +38,7 @@ class BatchHooks:
     def __init__(self, job: Job) -> None:
         self._job = job
         self.protected = False
-        self.is_pending = self.begins_pass = self.is_last_step = self.is_look = False
+        self.is_pending = self.begins_pass = self.is_last_step = self.is_peek = False
 
     def begin_loop(self, frame: FrameType, num_done: int) -> None:
         """Handle the beginning of the loop over the batches of an epoch.

@@ -44,7 +44,7 @@ class BuildCache:
         self._changing: set[Key] = set()  # modules that the train function changes itself
         self._num_calls = 0
 
-    def begin_entry(self) -> None:
+    def begin_generation(self) -> None:
         """Handle the beginning of a call of the train function."""
         self._num_calls = 0
         # The last call may have ended before job.protect. Then it is unknown whether the function

@@ -1,7 +1,7 @@
 """Everything that a worker process keeps from one generation to the next (`ProcessContext`).
 
 Process groups, hooks and the `Job` belong to one generation, and are created again for the next
-one. An `Entry` describes one call of the train function.
+one. An `GenerationContext` describes one call of the train function.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from resilient.worker.metrics import MetricsLog
 from resilient.worker.shards import ShardCache
 
 
-class Link(Protocol):
+class AgentConnection(Protocol):
     """The methods of `AgentClient` that a `Job` uses. `NoAgent` has them, too.
 
     Attributes:
@@ -76,7 +76,7 @@ class CheckpointOptions:
 
 
 @dataclass(frozen=True)
-class Entry:
+class GenerationContext:
     """A call of the train function, in one generation.
 
     Attributes:
@@ -113,7 +113,7 @@ class ProcessContext:
     """Everything that this process keeps from one generation to the next.
 
     Attributes:
-        link: the connection to the agent.
+        client: the connection to the agent.
         protected: the training state.
         step: number of committed steps in this state.
         first_world_size: number of ranks (with a mesh: of replicas) with which the job began. The
@@ -124,14 +124,14 @@ class ProcessContext:
         metrics: writes the values of `job.log`.
         first_random_state: state of the random number generators before the first call of the train
             function.
-        cut_section: the step after which an exception has interrupted a section or other work on
-            this rank; -1 if there was none.
+        interrupted_section_step: the step after which an exception has interrupted a section or
+            other work on this rank; -1 if there was none.
         loaders, streams: data workers and open sources, which the next generation uses again.
         builds: modules of `job.build`, which the next generation uses again.
         changes_in_modules: what the training loops have changed in the variables of modules.
     """
 
-    link: Link
+    client: AgentConnection
     protected: Protected
     injector: Injector
     checkpoints: CheckpointOptions | None = None
@@ -144,7 +144,7 @@ class ProcessContext:
     recorder: Recorder | None = None
     metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
     first_random_state: bytes | None = None
-    cut_section: int = -1
+    interrupted_section_step: int = -1
     loaders: LoaderCache = field(default_factory=LoaderCache)
     streams: ShardCache = field(default_factory=ShardCache)
     random_state: RandomState = field(default_factory=RandomState)
@@ -153,4 +153,4 @@ class ProcessContext:
 
     @property
     def page(self) -> Page:
-        return self.link.page
+        return self.client.page

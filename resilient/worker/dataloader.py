@@ -152,8 +152,8 @@ class JobLoader(DataLoader):
         self._batches.prepare(is_evaluation=not self.hooks.protected)
         if self.hooks.protected:
             frame = sys._getframe(1)
-            self.hooks.is_look = self.num_done == len(self) and not is_in_for_loop(frame)
-            if self.hooks.is_look:  # the script has called next(iter(loader)) after the last batch
+            self.hooks.is_peek = self.num_done == len(self) and not is_in_for_loop(frame)
+            if self.hooks.is_peek:  # the script has called next(iter(loader)) after the last batch
                 yield self._batches.first_of_epoch()
                 return
             self._epochs.check_running()

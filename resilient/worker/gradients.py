@@ -24,7 +24,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from resilient.core.parallel import Parallel
 from resilient.errors import ConfigError
 from resilient.stderr import say
-from resilient.worker.context import Entry
+from resilient.worker.context import GenerationContext
 from resilient.worker.deterministic_reduce import ExactExchange
 from resilient.worker.loss_weights import LossWeights
 from resilient.worker.mesh import check_who_averages
@@ -44,14 +44,14 @@ class Gradients:
 
     def __init__(
         self,
-        entry: Entry,
+        generation_context: GenerationContext,
         device: torch.device,
         *,
         exact: bool,
         parallel: Parallel | None,
         clock: StepClock,
     ) -> None:
-        self._entry, self._device = entry, device
+        self._generation_context, self._device = generation_context, device
         self._exact, self._parallel, self._clock = exact, parallel, clock
         self._modules: list[nn.Module] = []
         self._exchanges: Exchanges | None = None
@@ -97,26 +97,29 @@ class Gradients:
         self._modules.append(module)
 
     def _add_whole(self, module: nn.Module, on_last_bucket: Callable[[], None]) -> None:
-        entry = self._entry
-        if entry.world_size > 1 and not dist.is_initialized():
+        generation_context = self._generation_context
+        if generation_context.world_size > 1 and not dist.is_initialized():
             raise ConfigError(
                 "job.data_parallel() needs the process groups: with init_process_group=False, call "
                 "torch.distributed.init_process_group() first"
             )
         if self._exchanges is None:
             # A single rank needs no collectives, but the weights of the microbatches still count.
-            group = dist.group.WORLD if entry.world_size > 1 else None
+            group = dist.group.WORLD if generation_context.world_size > 1 else None
             self._exchanges = Exchanges(
                 group=group,
-                world_size=entry.world_size,
-                rank=entry.rank,
+                world_size=generation_context.world_size,
+                rank=generation_context.rank,
                 exact=self._exact,
                 clock=self._clock,
             )
             if self._exact:
-                check_arithmetic(group, entry.rank, self._device)
+                check_arithmetic(group, generation_context.rank, self._device)
         exchange = self._exchanges.add(module, on_last_bucket)
-        if isinstance(exchange, ExactExchange) and 0 in (entry.generation, entry.resume_point.step):
+        if isinstance(exchange, ExactExchange) and 0 in (
+            generation_context.generation,
+            generation_context.resume_point.step,
+        ):
             self._self_checks.append(SelfCheck(exchange, self._device))
 
     def _add_to_mesh(
@@ -125,7 +128,7 @@ class Gradients:
         assert self._parallel is not None
         shard_data = bool(self._parallel.shard_data)
         check_who_averages(module, mesh["dp"], shard_data=shard_data)
-        rank, num_replicas = self._entry.replica
+        rank, num_replicas = self._generation_context.replica
         group = mesh.get_group("dp") if num_replicas > 1 else None
         has_stages = mesh["pp"].size() > 1
         is_frozen = not any(param.requires_grad for param in module.parameters())
@@ -149,18 +152,22 @@ class Gradients:
         Raises:
             ConfigError: a parameter is missing, and `exact` is set. Otherwise there is a warning.
         """
-        entry = self._entry
-        if self._exchanges is None and self._exact and entry.world_size > 1:
+        generation_context = self._generation_context
+        if self._exchanges is None and self._exact and generation_context.world_size > 1:
             raise ConfigError(
                 "exact=True needs job.data_parallel(module), because only this method adds up the "
                 "gradients in the same way for any number of ranks"
             )
-        if self._exchanges is None or entry.mesh is not None:
+        if self._exchanges is None or generation_context.mesh is not None:
             return
         uncovered = self._exchanges.find_uncovered(objects)
         if uncovered and self._exact:
             raise ConfigError(uncovered)
-        if uncovered and entry.world_size > 1 and entry.rank == entry.generation == 0:
+        if (
+            uncovered
+            and generation_context.world_size > 1
+            and generation_context.rank == generation_context.generation == 0
+        ):
             say(uncovered)
 
     # ------------------------------------------------------------ in the loop over the microbatches
@@ -225,5 +232,5 @@ class Gradients:
         checks, self._self_checks = self._self_checks, []
         for check in checks:
             note = check.run()
-            if note and self._entry.rank == 0:
+            if note and self._generation_context.rank == 0:
                 say(note)

@@ -104,17 +104,17 @@ _importers: list[tuple[dict[str, Any], str, Any]] = []
 """Module dictionaries that contain one of these functions: (dictionary, name, function)."""
 
 
-def leave_lost_operations(is_severed: Callable[[], bool]) -> None:
+def leave_lost_operations(is_aborting: Callable[[], bool]) -> None:
     """Let `Work.wait()` raise Interrupted if gloo has lost the operation.
 
     Call this only if there is no accelerator, because the timeout of a wait has another meaning
     with NCCL.
 
     Args:
-        is_severed: returns whether the connections of the generation were shut down.
+        is_aborting: returns whether the connections of the generation were shut down.
     """
-    global _is_severed
-    _is_severed = is_severed
+    global _is_aborting
+    _is_aborting = is_aborting
     _Work.wait = _wait
 
 
@@ -129,17 +129,17 @@ def _wait(work: Any, *args: Any, **kwargs: Any) -> bool:
     # connections of the group.
     if args or kwargs or is_single_message(work):
         return bool(_wait_of_torch(work, *args, **kwargs))
-    was_severed = False
+    was_aborting = False
     while not work.is_completed():
         try:
             return bool(_wait_of_torch(work, _WAIT_SLICE))
         except RuntimeError:  # the timeout is over, or the operation has failed
             if work.is_completed():
                 break
-        if was_severed and not _is_gloo_working():
+        if was_aborting and not _is_gloo_working():
             _has_lost_operation = True
-            raise Interrupted("the connections are severed, and gloo has lost an operation")
-        was_severed = _is_severed()
+            raise Interrupted("the connections were aborted, and gloo has lost an operation")
+        was_aborting = _is_aborting()
     return bool(_wait_of_torch(work))
 
 
@@ -163,7 +163,7 @@ _has_lost_operation = False
 """Whether a thread of gloo may still wait for a lost operation of this generation."""
 
 
-def _is_severed() -> bool:
+def _is_aborting() -> bool:
     """Return False. `leave_lost_operations` replaces this function."""
     return False
 

@@ -45,7 +45,7 @@ from resilient.torch_private.tensors import mark_as_stepped, scale_of
 from resilient.worker.batch_hooks import BatchHooks
 from resilient.worker.build import name_of
 from resilient.worker.commit_barrier import Vote
-from resilient.worker.context import Entry, ProcessContext
+from resilient.worker.context import GenerationContext, ProcessContext
 from resilient.worker.data import Batches
 from resilient.worker.dataloader import JobLoader
 from resilient.worker.device import is_capturing
@@ -96,22 +96,28 @@ class Job:
         device: GPU of this rank, or the CPU.
     """
 
-    def __init__(self, context: ProcessContext, entry: Entry, device: torch.device) -> None:
-        self.rank = entry.rank
-        self.local_rank = entry.local_rank
-        self.world_size = entry.world_size
-        self.generation = entry.generation
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
+    ) -> None:
+        self.rank = generation_context.rank
+        self.local_rank = generation_context.local_rank
+        self.world_size = generation_context.world_size
+        self.generation = generation_context.generation
         self.device = device
         self._context = context
-        self._entry = entry
+        self._generation_context = generation_context
         self._page = context.page
         self._mesh: DeviceMesh | None = None
         self._data_mesh: DeviceMesh | None = None
-        self._sizes = entry.mesh
+        self._sizes = generation_context.mesh
         self._clock = StepClock(context.page, device)
-        self._rebalance_due = entry.resume_point.step + NUM_STEPS + 1
+        self._rebalance_due = generation_context.resume_point.step + NUM_STEPS + 1
         self._gradients = Gradients(
-            entry, device, exact=context.exact, parallel=context.parallel, clock=self._clock
+            generation_context,
+            device,
+            exact=context.exact,
+            parallel=context.parallel,
+            clock=self._clock,
         )
         self._batch_hooks: list[BatchHooks] = []
         self._step_hooks: list[RemovableHandle] = []
@@ -123,7 +129,7 @@ class Job:
         self._has_ended = False
         self._num_uncommitted = 0  # optimizer steps before the first commit of the job
         self._has_waited_for_device = False  # the collectives of this step are complete
-        self._sections = Sections(context, entry)
+        self._sections = Sections(context, generation_context)
         self._connections = ConnectionWatch()
         self._shard = WHOLE
         self._vote: Vote | None = None  # if a shard has no replica
@@ -134,7 +140,7 @@ class Job:
         self.before_protect: Callable[[], None] | None = None  # called at the start of `protect`
         # The variables of a loop without a loader are kept. None: the loop has not begun.
         self._follows_loop: bool | None = None
-        context.builds.begin_entry()
+        context.builds.begin_generation()
         if self._sizes is None:  # with a mesh, the script decides which ranks are replicas
             ddp.replace_reducer(self.world_size, self.data_parallel)
         accelerate.begin_generation(device)
@@ -151,7 +157,7 @@ class Job:
             self._follow_loop(sys._getframe(1))
         if self._restored or self._has_ended:
             return self._context.step
-        return self._entry.resume_point.step
+        return self._generation_context.resume_point.step
 
     def _follow_loop(self, frame: FrameType) -> None:
         """Keep the local variables of a training loop that reads `job.step` and has no loader.
@@ -300,7 +306,7 @@ class Job:
         self._reached("building")
         hooks = BatchHooks(self)
         parallel = self._context.parallel
-        rank, num_replicas = self._entry.replica
+        rank, num_replicas = self._generation_context.replica
         batches = hooks.batches = Batches(
             dataset,
             job_hooks=hooks,
@@ -385,7 +391,9 @@ class Job:
             epochs=self._sections.epochs,
             first_world_size=self._context.first_world_size,
             checkpoint_directory=(
-                checkpoints.directory if checkpoints and self._entry.resume_point.step else None
+                checkpoints.directory
+                if checkpoints and self._generation_context.resume_point.step
+                else None
             ),
             job_hooks=hooks,
             rank=self.rank,
@@ -695,23 +703,23 @@ class Job:
 
     def _restore(self, objects: dict[str, Any]) -> int:
         """Restore the state of the objects, and return the number of committed steps."""
-        entry, protected = self._entry, self._context.protected
-        if entry.mesh is not None:
+        generation_context, protected = self._generation_context, self._context.protected
+        if generation_context.mesh is not None:
             assert isinstance(protected, ShardedState)
             parallel = self._context.parallel
             protected.enter(
-                entry.mesh,
+                generation_context.mesh,
                 int(os.environ.get("GROUP_RANK", "0")),
                 None if parallel is None else parallel.copy_every,
             )
         return protected.protect(
             objects,
-            resume_point=entry.resume_point,
-            rank=entry.rank,
-            world_size=entry.world_size,
-            generation=entry.generation,
+            resume_point=generation_context.resume_point,
+            rank=generation_context.rank,
+            world_size=generation_context.world_size,
+            generation=generation_context.generation,
             group=dist.group.WORLD if dist.is_initialized() else None,
-            predecessor=entry.predecessor,
+            predecessor=generation_context.predecessor,
             shard=self._shard,
             shared=frozenset(
                 name
@@ -986,7 +994,7 @@ class Job:
         if self.has_lost_connection:
             # The loop may be right: the train function may have caught the error of a collective,
             # and left out the optimizer step.
-            self._context.link.wait_abort(self.generation, _ABORT_WAIT_S)
+            self._context.client.wait_abort(self.generation, _ABORT_WAIT_S)
             self._check()
         raise ConfigError(
             f"the next batch was requested after step {self.step} without an optimizer step: call "
@@ -1021,7 +1029,7 @@ class Job:
         step = context.step + 1
         context.protected.commit(step)
         # If an error has interrupted a section, the script has handled it.
-        context.step, context.cut_section = step, -1
+        context.step, context.interrupted_section_step = step, -1
         # The agent replaces slow ranks. It must not replace one with the only copy of its shard.
         if self._shard is WHOLE:
             self._clock.commit(step)
@@ -1032,12 +1040,12 @@ class Job:
         self._connections.update()
         if not self._committed:
             self._committed = True
-            context.link.send(wire.Stepped(self.generation, step))
+            context.client.send(wire.Stepped(self.generation, step))
             if self.local_rank == 0:
-                context.link.send(wire.Imported(*imports.report()))
+                context.client.send(wire.Imported(*imports.report()))
         checkpoints = context.checkpoints
         due = checkpoints is not None and checkpoints.every and step % checkpoints.every == 0
-        if checkpoints is not None and due and context.link.may_persist:
+        if checkpoints is not None and due and context.client.may_persist:
             context.protected.persist(
                 step,
                 checkpoints.directory,
@@ -1060,7 +1068,7 @@ class Job:
         if not self._is_commit_due() or context.protected.has_step(context.step):
             return False
         context.protected.commit(context.step + 1)
-        context.cut_section = context.step + 1
+        context.interrupted_section_step = context.step + 1
         return True
 
     def _check_ranks_agree(self) -> None:
@@ -1153,16 +1161,16 @@ class Job:
 
     def _record(self) -> None:
         """Record the fingerprints of the committed step, if they are due."""
-        context, entry = self._context, self._entry
+        context, generation_context = self._context, self._generation_context
         if context.recorder is None or not context.recorder.is_due(context.step):
             return
         snapshot = context.protected.snapshot()
         if snapshot is not None:
             context.recorder.record(
                 snapshot,
-                rank=entry.rank,
-                world_size=entry.world_size,
-                generation=entry.generation,
+                rank=generation_context.rank,
+                world_size=generation_context.world_size,
+                generation=generation_context.generation,
                 prefix=context.protected.shard_name,
             )
 
@@ -1195,7 +1203,7 @@ class Job:
 
     def _prepare_step(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         """Make sure that all gradients of the step are complete and averaged."""
-        if any(loader.hooks.is_look for loader in self._loaders):
+        if any(loader.hooks.is_peek for loader in self._loaders):
             raise ConfigError(
                 "the epoch was complete before the fault, and the script trains on it again: read "
                 "the loader in a `for` loop, and not with next()"
@@ -1305,7 +1313,7 @@ class Job:
         """Report to the agent that this rank begins to train."""
         self._restored = True
         self._page.act(Activity.TRAINING)
-        self._context.link.send(wire.Restored(self.generation))
+        self._context.client.send(wire.Restored(self.generation))
 
     def _check(self) -> None:
         """Check that the generation still runs.
@@ -1321,7 +1329,7 @@ class Job:
                 generation=self.generation,
                 rank=self.rank,
             )
-        if self._context.link.is_aborted(self.generation):
+        if self._context.client.is_aborted(self.generation):
             raise Interrupted(f"generation {self.generation} has ended")
 
     def _check_in_evaluation(self) -> None:
@@ -1335,7 +1343,7 @@ class Job:
         context = self._context
         if self._objects is not None and context.protected.stepped:
             context.protected.copy_each_step("an evaluation")
-            is_aborted = context.link.is_aborted(self.generation)
+            is_aborted = context.client.is_aborted(self.generation)
             if is_aborted and not context.protected.has_step(context.step):
                 return
         self._check()

@@ -63,7 +63,7 @@ class Program:
 
 def start_again(
     program: Program,
-    link: AgentClient,
+    client: AgentClient,
     context: ProcessContext,
     order: wire.Start,
     predecessor: Page | None,
@@ -89,10 +89,10 @@ def start_again(
         path.unlink(missing_ok=True)
         say(f"the state cannot be written for a new process: {error}")
         return False
-    fds = link.stop()  # the new program reads the next messages of the agent
-    if link.is_aborted(order.generation) or link.has_order():
+    fds = client.stop()  # the new program reads the next messages of the agent
+    if client.is_aborted(order.generation) or client.has_order():
         path.unlink()
-        link.open()
+        client.open()
         return True
     context.loaders.close()
     context.streams.close()
@@ -102,7 +102,7 @@ def start_again(
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):  # listdir() has already closed its own descriptor
             os.set_inheritable(int(name), int(name) in inherited)
-    link.page.act(Activity.STARTING)
+    client.page.act(Activity.STARTING)
     os.environ.update(program.environment)
     os.environ.update({FDS_VARIABLE: ",".join(map(str, fds)), _FILE_VARIABLE: str(path)})
     for stream in (sys.stdout, sys.stderr):

@@ -22,7 +22,7 @@ from resilient.page import Activity, Page
 from resilient.state.gather import gather_words
 from resilient.state.rng import num_sections_in, set_seed
 from resilient.stderr import say
-from resilient.worker.context import Entry, ProcessContext
+from resilient.worker.context import GenerationContext, ProcessContext
 from resilient.worker.epochs import AFTER_EPOCH, Epochs
 
 NAME = "job.every"
@@ -77,31 +77,34 @@ class Recurring:
 class Sections:
     """Runs the sections and tasks of one generation, and has its epochs."""
 
-    def __init__(self, context: ProcessContext, entry: Entry) -> None:
+    def __init__(self, context: ProcessContext, generation_context: GenerationContext) -> None:
         self.recurring = Recurring()
         self.epochs = Epochs(self.begin)
-        self._context, self._entry = context, entry
+        self._context, self._generation_context = context, generation_context
 
     def agree(self) -> None:
         """Discard the changes of sections that not every rank has completed.
 
         All ranks call this method before the state is restored, because it uses collectives.
         """
-        context, entry = self._context, self._entry
-        was_interrupted, context.cut_section = context.cut_section == entry.resume_point.step, -1
-        if entry.resume_point.kind is not ResumeKind.MEMORY or not self._has_peers:
+        context, generation_context = self._context, self._generation_context
+        was_interrupted, context.interrupted_section_step = (
+            context.interrupted_section_step == generation_context.resume_point.step,
+            -1,
+        )
+        if generation_context.resume_point.kind is not ResumeKind.MEMORY or not self._has_peers:
             return
-        step = entry.resume_point.step
-        if entry.rank in entry.resume_point.source_ranks:
+        step = generation_context.resume_point.step
+        if generation_context.rank in generation_context.resume_point.source_ranks:
             number = context.protected.num_sections(step)
         else:  # the process with this rank may have died in a section that the others have ended
-            page = entry.predecessor or context.page
+            page = generation_context.predecessor or context.page
             number = num_sections_in(page.kept(step) or b"")
             was_interrupted |= self._ended_in_section(page)
         words_by_rank = gather_words([number, int(was_interrupted)], dist.group.WORLD)
         if len({number for number, _ in words_by_rank if number >= 0}) > 1:
             context.protected.drop_sections(step)
-        if entry.rank == 0 and any(interrupted for _, interrupted in words_by_rank):
+        if generation_context.rank == 0 and any(interrupted for _, interrupted in words_by_rank):
             say(
                 f"a fault interrupted the code after step {step}, and this code does "
                 "not run again. If it must, pass it to job.every()"
@@ -113,7 +116,7 @@ class Sections:
         runs_again = {task.name for task in self.recurring.tasks}
         return (
             seen.activity is Activity.SECTION
-            and seen.step == self._entry.resume_point.step
+            and seen.step == self._generation_context.resume_point.step
             and seen.section not in runs_again
             and not seen.section.startswith(AFTER_EPOCH)
         )
@@ -125,7 +128,7 @@ class Sections:
             try:
                 yield
             except BaseException:
-                self._context.cut_section = self._context.step
+                self._context.interrupted_section_step = self._context.step
                 raise
 
     def do_due(self) -> None:
@@ -147,7 +150,7 @@ class Sections:
 
     @property
     def _has_peers(self) -> bool:
-        return self._entry.world_size > 1 and dist.is_initialized()
+        return self._generation_context.world_size > 1 and dist.is_initialized()
 
     @contextmanager
     def _section(self, name: str, timeout_s: float | None) -> Iterator[None]:
@@ -185,11 +188,11 @@ class Section:
         self._is_open = True
         context.page.enter_section(name, int(1e9 * timeout_s) if timeout_s is not None else 0)
         self._generators = context.random_state.read()
-        context.link.is_interruptible = True
+        context.client.is_interruptible = True
 
     def end(self) -> None:
         """End the section, and add its changes of protected objects to the last committed step."""
-        self._context.link.is_interruptible = False
+        self._context.client.is_interruptible = False
         self.rewind_random()
         if self._outside.activity is not Activity.SECTION:  # else the outer section decides
             self._context.protected.end_section()
@@ -203,10 +206,10 @@ class Section:
         """Show the agent that the section is over. A second call does nothing."""
         if not self._is_open:
             return
-        self._is_open = self._context.link.is_interruptible = False
+        self._is_open = self._context.client.is_interruptible = False
         page, outside = self._context.page, self._outside
         if outside.activity is Activity.SECTION:
-            self._context.link.is_interruptible = True
+            self._context.client.is_interruptible = True
             page.enter_section(outside.section, outside.section_timeout_ns)
         else:
             page.leave_section(outside.activity)

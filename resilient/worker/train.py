@@ -43,7 +43,7 @@ from resilient.stderr import say, write
 from resilient.torch_private import gloo
 from resilient.worker import failure, groups, idle_rank_transfer, nccl, new_process
 from resilient.worker.agent_client import AgentClient
-from resilient.worker.context import CheckpointOptions, Entry, NoAgent, ProcessContext
+from resilient.worker.context import CheckpointOptions, GenerationContext, NoAgent, ProcessContext
 from resilient.worker.device import free_memory, harm_of
 from resilient.worker.injector import Injector
 from resilient.worker.job import Job
@@ -136,7 +136,7 @@ def train(
                         f"the train function called sys.exit({error.code!r}). {advice}"
                     ).with_traceback(error.__traceback__) from None
                 finally:
-                    job._context.link.is_interruptible = False
+                    job._context.client.is_interruptible = False
 
         try:
             _check_options(exact, parallel, init_process_group)
@@ -288,18 +288,18 @@ def _run(
 ) -> None:
     """Run the train function until the job ends, or only once if there is no agent."""
     global _was_called
-    link = AgentClient.from_environment()
-    if link is None:
+    client = AgentClient.from_environment()
+    if client is None:
         if _was_called:
             raise ConfigError("the decorated function was called a second time: call it once")
         _run_alone(call, init_process_group, exact, parallel)
         return
     _was_called = True
-    worker = _Worker(link, call, init_process_group, exact, parallel)
+    worker = _Worker(client, call, init_process_group, exact, parallel)
     try:
         worker.run()
     finally:
-        link.restore_signals()
+        client.restore_signals()
 
 
 # ---------------------------------------------------------------- without an agent
@@ -317,11 +317,11 @@ def _run_alone(
             "launched without resilient-run: this trains as usual, but a fault ends the "
             "job instead of being recovered"
         )
-    link = NoAgent()
+    client = NoAgent()
     mesh = _mesh_without_agent(parallel, world_size)
     context = ProcessContext(
-        link,
-        _state(link.page, exact, parallel),
+        client,
+        _state(client.page, exact, parallel),
         Injector(None),
         first_world_size=world_size if mesh is None else mesh[1],
         exact=exact,
@@ -332,8 +332,10 @@ def _run_alone(
         groups.join_from_environment(device)
     elif init_process_group:
         groups.join_alone(device)
-    entry = Entry(0, rank, local_rank, world_size, ResumePoint(ResumeKind.INITIAL, 0), mesh=mesh)
-    job = Job(context, entry, device)
+    generation_context = GenerationContext(
+        0, rank, local_rank, world_size, ResumePoint(ResumeKind.INITIAL, 0), mesh=mesh
+    )
+    job = Job(context, generation_context, device)
     try:
         call(job)
         job._finish()
@@ -366,18 +368,18 @@ def _mesh_without_agent(parallel: Parallel | None, world_size: int) -> tuple[int
 
 
 def _state(
-    page: Page, exact: bool, parallel: Parallel | None, link: AgentClient | None = None
+    page: Page, exact: bool, parallel: Parallel | None, client: AgentClient | None = None
 ) -> Protected:
     """Create the object that holds the training state of this process."""
     if parallel is not None:
         return ShardedState(page, note=say, derived_random=exact)
     path, _, every = os.environ.get(MEMORY_VARIABLE, "").partition(",")
     checkpoints = None
-    if link is not None and path:
+    if client is not None and path:
         with suppress(OSError):  # a security policy may hide the files of the agent
             memory = NodeMemory(os.open(path, os.O_RDWR | os.O_CLOEXEC))
             number = int(every) if every else AUTOMATIC
-            checkpoints = MemoryCheckpoints(memory, number, say, link.is_severing)
+            checkpoints = MemoryCheckpoints(memory, number, say, client.is_aborting)
     return Protected(
         page,
         note=say,
@@ -395,19 +397,19 @@ class _Worker:
 
     def __init__(
         self,
-        link: AgentClient,
+        client: AgentClient,
         call: Callable[[Job], None],
         init_process_group: bool,
         exact: bool,
         parallel: Parallel | None,
     ) -> None:
-        self._link = link
+        self._client = client
         self._call = call
         self._init_process_group = init_process_group
         self._context = ProcessContext(
-            link,
-            _state(link.page, exact, parallel, link),
-            Injector(link.page),
+            client,
+            _state(client.page, exact, parallel, client),
+            Injector(client.page),
             _checkpoints(),
             exact=exact,
             parallel=parallel,
@@ -428,19 +430,19 @@ class _Worker:
             SystemExit: the job has failed, or it was drained.
             BaseException: the error of the train function that has ended the job.
         """
-        link = self._link
+        client = self._client
         taken_over = new_process.continue_order(self._context)
         gloo.keep_back_ends(False)  # `groups.leave` destroys them in another thread
-        link.open()
-        link.page.act(Activity.WAITING)
+        client.open()
+        client.page.act(Activity.WAITING)
         self._find_checkpoint()
         if taken_over is not None:
             self._enter(*taken_over)
         else:
             parallel = self._context.parallel
-            link.send(wire.Ready(persisted_step=self._persisted_step(), parallel=parallel))
+            client.send(wire.Ready(persisted_step=self._persisted_step(), parallel=parallel))
         while True:
-            order, predecessor = link.next_order()
+            order, predecessor = client.next_order()
             if isinstance(order, wire.Start):
                 self._enter(order, predecessor)
             elif isinstance(order, wire.Donate):
@@ -452,9 +454,9 @@ class _Worker:
             elif isinstance(order, wire.FindCheckpoint):
                 self._report_checkpoint()
             elif isinstance(order, wire.Import):
-                import_all(order.modules, stop=link.has_order)
+                import_all(order.modules, stop=client.has_order)
             else:
-                link.page.act(Activity.STARTING)  # the rest of the script may take any time
+                client.page.act(Activity.STARTING)  # the rest of the script may take any time
                 try:
                     groups.leave()
                 except DeviceFault as error:
@@ -476,16 +478,16 @@ class _Worker:
 
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Call the train function once, and answer the order with exactly one report."""
-        link, context = self._link, self._context
+        client, context = self._client, self._context
         if start.enters_once and self._has_entered and self._program is not None:
-            may_retry = new_process.start_again(self._program, link, context, start, predecessor)
+            may_retry = new_process.start_again(self._program, client, context, start, predecessor)
             if not may_retry:  # the error of the train function ends the job
                 self._program = None
         self._leave_groups()  # they still exist if the last call has returned, see `_finished`
         self._error = None
-        link.release()  # there is an order, so every rank has left its generation or is dead
-        link.enter(start.generation, (start.store_host, start.store_port), start.world_size)
-        link.page.enter(start.generation)
+        client.release()  # there is an order, so every rank has left its generation or is dead
+        client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
+        client.page.enter(start.generation)
         context.injector.arm(start.injections, rank=start.rank, generation=start.generation)
         job = None
         try:
@@ -494,7 +496,7 @@ class _Worker:
             job._finish()
         except BaseException as error:
             is_early = job is None or job._objects is None
-            is_own = is_early and not link.is_aborted(start.generation)
+            is_own = is_early and not client.is_aborted(start.generation)
             may_retry = is_own and self._has_entered and self._can_start_again
             self._has_entered |= job is not None and not is_own
             harm = self._report(start, job, error, reentered=may_retry)
@@ -509,8 +511,8 @@ class _Worker:
 
     def _join(self, start: wire.Start, predecessor: Page | None) -> Job:
         """Create the process groups of the generation, and return its `Job`."""
-        link, context = self._link, self._context
-        link.page.act(Activity.JOINING)
+        client, context = self._client, self._context
+        client.page.act(Activity.JOINING)
         if context.parallel is not None and start.mesh is None:
             raise ConfigError("parallel= needs a resilient-run of the same release")
         os.environ.update(start.environment)
@@ -520,11 +522,11 @@ class _Worker:
         device = context.device or groups.pick_device(start.local_rank)
         context.device = device
         if device.type == "cpu":
-            groups.leave_lost_operations(link.is_severing)
+            groups.leave_lost_operations(client.is_aborting)
         context.injector.reached("joining", context.step)
 
         def check() -> None:
-            if link.is_aborted(start.generation):
+            if client.is_aborted(start.generation):
                 raise Interrupted(f"generation {start.generation} has ended")
 
         check()
@@ -537,9 +539,9 @@ class _Worker:
             check()
             if not self._has_entered and start.local_rank == 0 and start.world_size > 1:
                 groups.warn_if_not_abortable(device)
-        link.page.act(Activity.BUILDING)
-        link.send(wire.Joined(start.generation))
-        entry = Entry(
+        client.page.act(Activity.BUILDING)
+        client.send(wire.Joined(start.generation))
+        generation_context = GenerationContext(
             start.generation,
             start.rank,
             start.local_rank,
@@ -548,7 +550,7 @@ class _Worker:
             predecessor,
             start.mesh,
         )
-        return Job(context, entry, device)
+        return Job(context, generation_context, device)
 
     @property
     def _sharded(self) -> ShardedState:
@@ -562,12 +564,12 @@ class _Worker:
         The worker keeps its part in any case. So it reports nothing to the agent, even if the
         transfer fails.
         """
-        link = self._link
-        link.enter(order.generation, (order.store_host, order.store_port), 2)
-        link.page.act(Activity.RESTORING)
+        client = self._client
+        client.enter(order.generation, (order.store_host, order.store_port), 2)
+        client.page.act(Activity.RESTORING)
 
         def check() -> None:
-            if link.is_aborted(order.generation):
+            if client.is_aborted(order.generation):
                 raise Interrupted(f"generation {order.generation} has ended")
 
         try:
@@ -575,11 +577,11 @@ class _Worker:
             store = groups.connect(order.store_host, order.store_port, check)
             idle_rank_transfer.give(store, order.donor, order.resume_point, self._sharded)
         except (RuntimeError, Interrupted, ResilientError) as error:
-            if not link.is_aborted(order.generation):
+            if not client.is_aborted(order.generation):
                 say(f"this idle process could not send its part of the state to a rank: {error}")
         finally:
-            link.leave()
-            link.page.act(Activity.WAITING)
+            client.leave()
+            client.page.act(Activity.WAITING)
 
     def _prepare(self, start: wire.Start) -> None:
         """Reset the random number generators. If the job begins at step 0, drop the old modules."""
@@ -614,7 +616,7 @@ class _Worker:
         Returns:
             What the error has damaged.
         """
-        link, context = self._link, self._context
+        client, context = self._client, self._context
         # The following lines may wait for the device. Without an abort, the device may wait for a
         # rank that is dead.
         nccl.aborts.begin()
@@ -627,7 +629,7 @@ class _Worker:
         if is_interrupted:
             state_copies = (replace(state_copies[0], source=INTERRUPTED), *state_copies[1:])
         context.injector.reached("stopping", context.step)
-        if link.is_aborted(start.generation):
+        if client.is_aborted(start.generation):
             report: wire.Message = wire.LeftAfterAbort(
                 start.generation, context.step, state_copies, self._persisted_step()
             )
@@ -645,15 +647,15 @@ class _Worker:
                 failure.describe(
                     error,
                     harm,
-                    in_section=context.cut_section >= 0,
+                    in_section=context.interrupted_section_step >= 0,
                     reentered=reentered and not in_collective,
                 ),
                 in_collective,
                 state_copies,
                 self._persisted_step(),
             )
-        link.send(report)
-        link.page.act(Activity.WAITING)
+        client.send(report)
+        client.page.act(Activity.WAITING)
         return harm
 
     def _end_process(self, start: wire.Start, info: ErrorInfo, error: BaseException) -> NoReturn:
@@ -663,14 +665,15 @@ class _Worker:
         read any more, and the process groups cannot be destroyed.
         """
         step, persisted = self._context.step, self._persisted_step()
-        self._link.send(wire.Failed(start.generation, step, info, False, (), persisted))
+        self._client.send(wire.Failed(start.generation, step, info, False, (), persisted))
         failure.strip_own_frames(error)
         write("".join(traceback.format_exception(error)).rstrip())
         self._exit(f"the device is lost ({info.harm.value})")
 
     def _clean_up(self, job: Job | None, error: BaseException, harm: Harm) -> None:
         """Destroy everything that belongs to the generation, and free its memory."""
-        self._link.sever()  # so that this thread cannot block, also if there was no abort
+        # So that this thread cannot block, also if there was no abort.
+        self._client.abort_connections()
         if job is not None:
             job._close()
         failure.clear(error)
@@ -678,7 +681,7 @@ class _Worker:
             error.__traceback__ = None
         self._leave_groups()
         free_memory(self._context.device, all_of_it=harm is Harm.MEMORY)
-        self._link.leave()
+        self._client.leave()
 
     def _leave_groups(self) -> None:
         """Destroy the process groups. End this process if that is not possible."""
@@ -699,15 +702,15 @@ class _Worker:
 
     def _finished(self, start: wire.Start, job: Job) -> None:
         """Report that the train function has returned."""
-        link, context = self._link, self._context
+        client, context = self._client, self._context
         # Keep the process groups. Another rank may still be in its last collective, and receive
         # data from this process.
-        link.leave()
+        client.leave()
         job._close()
         state_copies = context.protected.state_copies()
         persisted = self._persisted_step()
-        link.page.act(Activity.FINISHED)
-        link.send(wire.Finished(start.generation, context.step, state_copies, persisted))
+        client.page.act(Activity.FINISHED)
+        client.send(wire.Finished(start.generation, context.step, state_copies, persisted))
 
     # ------------------------------------------------------------ checkpoints on disk
 
@@ -723,7 +726,7 @@ class _Worker:
         self._context.protected.checkpoint_directory = checkpoints.directory
         step = newest_complete(checkpoints.directory, say)
         if step is not None:
-            self._link.page.set_persisted(step)
+            self._client.page.set_persisted(step)
 
     def _report_checkpoint(self) -> None:
         """Report the newest complete checkpoint. A rank on another node may have written it."""
@@ -732,11 +735,11 @@ class _Worker:
             self._find_checkpoint()
         except Exception as error:
             note = f"{type(error).__name__}: {error}"
-        self._link.send(wire.CheckpointOnDisk(self._persisted_step(), note))
+        self._client.send(wire.CheckpointOnDisk(self._persisted_step(), note))
 
     def _persisted_step(self) -> int | None:
         """Return the step of the newest complete checkpoint that is known."""
-        return self._link.page.read().persisted_step
+        return self._client.page.read().persisted_step
 
     def _write_random_state(self, order: wire.LeaveRandom, page: Page | None) -> None:
         """Write the random number generators of a rank whose process has ended.
@@ -758,11 +761,11 @@ class _Worker:
 
     def _persist(self, order: wire.WriteCheckpoint) -> None:
         """Write a checkpoint, or this worker's shard of it."""
-        link, checkpoints = self._link, self._context.checkpoints
+        client, checkpoints = self._client, self._context.checkpoints
         if checkpoints is None:
-            link.send(wire.CheckpointOnDisk(None, "the job has no checkpoint directory"))
+            client.send(wire.CheckpointOnDisk(None, "the job has no checkpoint directory"))
             return
-        link.page.act(Activity.PERSISTING)
+        client.page.act(Activity.PERSISTING)
         try:
             self._context.protected.persist(
                 order.step,
@@ -774,11 +777,11 @@ class _Worker:
                 keep_every=checkpoints.keep_every,
             )
         except Exception as error:
-            link.send(wire.CheckpointOnDisk(None, f"{type(error).__name__}: {error}"))
+            client.send(wire.CheckpointOnDisk(None, f"{type(error).__name__}: {error}"))
         else:
             # The worker that writes the first shard also completes the checkpoint.
-            link.send(wire.CheckpointOnDisk(order.step if 0 in order.shards else None))
-        link.page.act(Activity.WAITING)
+            client.send(wire.CheckpointOnDisk(order.step if 0 in order.shards else None))
+        client.page.act(Activity.WAITING)
 
 
 def _checkpoints() -> CheckpointOptions | None:

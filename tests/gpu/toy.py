@@ -127,7 +127,7 @@ def stay_behind(job: resilient.Job) -> None:
     """The last rank makes one step an entry while the test says so; the others block in the next
     one's exchange."""
     while job.rank == job.world_size - 1 and (OUT / "pace").exists():
-        if job._context.link.is_aborted(job.generation):
+        if job._context.client.is_aborted(job.generation):
             return
         time.sleep(0.001)
 

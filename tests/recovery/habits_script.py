@@ -109,7 +109,7 @@ def strike(job: resilient.Job, step: int) -> None:
 def wait_aborted(job: resilient.Job) -> None:
     marker = ARGS.out / f"lingered-{job.step}"
     if not marker.exists():
-        wait_until(lambda: job._context.link.is_aborted(job.generation), "an abort")
+        wait_until(lambda: job._context.client.is_aborted(job.generation), "an abort")
         marker.touch()
 
 

@@ -148,11 +148,11 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
     if kind.endswith("kill"):
         os.kill(os.getpid(), signal.SIGKILL)
     elif kind == "stall":  # until the generation has ended; what comes next finds that out
-        wait_at_most(60, lambda: job._context.link.is_aborted(job.generation))
+        wait_at_most(60, lambda: job._context.client.is_aborted(job.generation))
         return
     elif kind == "collective":
         # A peer's collective is broken at its side: a rank that is interrupted goes the same way.
-        job._context.link.sever()
+        job._context.client.abort_connections()
         # In a group of its own: what a peer has sent for another collective must not meet it.
         dist.all_reduce(torch.ones(1), group=ASIDE)
     raise OSError(f"struck {at}")

@@ -29,12 +29,12 @@ from resilient.torch_private import gloo
 from resilient.worker import groups
 from resilient.worker.agent_client import AgentClient
 
-link = AgentClient.from_environment()
-link.open()
-link.send(wire.Ready())
-start, _ = link.next_order()
+client = AgentClient.from_environment()
+client.open()
+client.send(wire.Ready())
+start, _ = client.next_order()
 mode = os.environ["MODE"]
-groups.leave_lost_operations(link.is_severing)
+groups.leave_lost_operations(client.is_aborting)
 if mode == "lost operation":  # nothing ever ends the wait of gloo's own thread
     gloo.Aborted.shut_down = gloo.Aborted.provoke = lambda *_: 0
 
@@ -66,7 +66,7 @@ class StoppingStore(dist.Store):
     def set_timeout(self, timeout):
         pass
 
-link.enter(start.generation, (start.store_host, start.store_port), start.world_size)
+client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
 where = "joining"
 try:
     if start.rank == 2 and mode == "store":
@@ -75,7 +75,7 @@ try:
         store = StoppingStore(dist.TCPStore(start.store_host, start.store_port, is_master=False))
         dist.init_process_group("gloo", store=store, rank=2, world_size=4)
     join()
-    link.send(wire.Joined(0))
+    client.send(wire.Joined(0))
     where = "new group"
     if mode == "new group":
         if start.rank == 2:
@@ -86,27 +86,27 @@ try:
         dist.all_reduce(torch.ones(1000))
     if start.rank == 2:
         stop()
-    link.send(wire.Stepped(0, 5))
+    client.send(wire.Stepped(0, 5))
     while True:
         dist.all_reduce(torch.ones(1000))
 except (RuntimeError, Interrupted):
-    seen = link.wait_abort(0, 0.0)
-    link.sever()
-    open_fds, rounds = os.listdir("/proc/self/fd"), link._num_rounds
-    while link._num_rounds < rounds + 10:
+    seen = client.wait_abort(0, 0.0)
+    client.abort_connections()
+    open_fds, rounds = os.listdir("/proc/self/fd"), client._num_rounds
+    while client._num_rounds < rounds + 10:
         time.sleep(0.001)
     grown = len(os.listdir("/proc/self/fd")) > len(open_fds) + 5
-    link.send(wire.CheckpointOnDisk(0 if seen else 1, "grown" if grown else where))
+    client.send(wire.CheckpointOnDisk(0 if seen else 1, "grown" if grown else where))
     groups.leave()
-    link.leave()
-start, _ = link.next_order()  # the same process makes the next generation's groups
-link.enter(start.generation, (start.store_host, start.store_port), start.world_size)
+    client.leave()
+start, _ = client.next_order()  # the same process makes the next generation's groups
+client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
 join()
 total = torch.ones(1)
 dist.all_reduce(total)
-link.send(wire.Stepped(1, int(total)))
+client.send(wire.Stepped(1, int(total)))
 groups.leave()
-link.next_order()
+client.next_order()
 """
 
 
@@ -151,23 +151,24 @@ from resilient import wire
 from resilient.worker import groups
 from resilient.worker.agent_client import AgentClient
 
-link = AgentClient.from_environment()
-link.open()
-link.send(wire.Ready())
-start, _ = link.next_order()
-link.enter(start.generation, (start.store_host, start.store_port), start.world_size)
+client = AgentClient.from_environment()
+client.open()
+client.send(wire.Ready())
+start, _ = client.next_order()
+client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
 store = groups.connect(start.store_host, start.store_port, lambda: None)
 groups.join(store, start.rank, start.world_size, torch.device("cpu"))
 dist.all_reduce(torch.ones(1000))
 num_before = len(os.listdir("/proc/self/fd"))
-link.send(wire.Stepped(0, 1))
-while link._num_rounds < 50:  # the train function computes something, and does not notice the abort
+client.send(wire.Stepped(0, 1))
+# The train function computes something, and does not notice the abort.
+while client._num_rounds < 50:
     time.sleep(0.001)
-link.send(wire.CheckpointOnDisk(len(os.listdir("/proc/self/fd")) - num_before, ""))
-link.sever()
+client.send(wire.CheckpointOnDisk(len(os.listdir("/proc/self/fd")) - num_before, ""))
+client.abort_connections()
 groups.leave()
-link.leave()
-link.next_order()
+client.leave()
+client.next_order()
 """
 
 

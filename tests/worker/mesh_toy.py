@@ -164,7 +164,8 @@ def fault(job: resilient.Job, where: str) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         if kind == "raise":
             raise OSError(f"struck {where}")
-        job._context.link.sever()  # a peer's collective breaks, and so does the next one here
+        # A peer's collective breaks, and so does the next one here.
+        job._context.client.abort_connections()
         return
 
 

@@ -17,7 +17,7 @@ def build_net() -> nn.Module:
 
 def test_modes_are_those_of_the_factory_and_numbers_are_kept():
     cache, device = BuildCache(), torch.device("cpu")
-    cache.begin_entry()
+    cache.begin_generation()
     net = cache.build(build_net, device)
     cache.begin_protect()
     with torch.no_grad():
@@ -25,7 +25,7 @@ def test_modes_are_those_of_the_factory_and_numbers_are_kept():
     net.eval()
     net[0].requires_grad_(False)
     net[2].requires_grad_(True)
-    cache.begin_entry()
+    cache.begin_generation()
     assert cache.build(build_net, device) is net
     assert [part.training for part in net] == [True, False, True]
     assert net[0].weight.requires_grad and not net[2].weight.requires_grad
@@ -34,12 +34,12 @@ def test_modes_are_those_of_the_factory_and_numbers_are_kept():
 
 def test_one_that_is_changed_before_protect_is_built_anew():
     cache, device = BuildCache(), torch.device("cpu")
-    cache.begin_entry()
+    cache.begin_generation()
     net = cache.build(build_net, device)
     nn.init.ones_(net[0].weight)
     cache.begin_protect()
-    cache.begin_entry()
+    cache.begin_generation()
     again = cache.build(build_net, device)
     cache.begin_protect()
-    cache.begin_entry()
+    cache.begin_generation()
     assert len({net, again, cache.build(build_net, device)}) == 3

@@ -65,18 +65,18 @@ def test_an_interrupted_join_leaves_nothing_behind() -> None:
     """Group names are part of the store's keys: a count that went on would part the ranks."""
     server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     store = groups.connect("127.0.0.1", server.port, lambda: None)
-    num_severed = []
+    num_aborted = []
 
-    def sever_when_it_waits() -> None:
+    def abort_when_it_waits() -> None:
         wait_at_most(20, lambda: server.check(["0//cpu//0/0"]))  # it has published its address
-        num_severed.append(gloo.shut_down_store("127.0.0.1", server.port))
+        num_aborted.append(gloo.shut_down_store("127.0.0.1", server.port))
 
-    thread = threading.Thread(target=sever_when_it_waits)
+    thread = threading.Thread(target=abort_when_it_waits)
     thread.start()
     with pytest.raises(RuntimeError):
         groups.join(store, 0, 2, CPU)
     thread.join()
-    assert num_severed == [2]  # the server's own client is the other one
+    assert num_aborted == [2]  # the server's own client is the other one
     groups.leave()
     assert dist.distributed_c10d._world.group_count == 0
     assert not dist.distributed_c10d._world.pg_names

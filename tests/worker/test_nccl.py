@@ -270,7 +270,7 @@ class Stream:
     '''Of a device on which a collective waits until it is aborted, and ends then like any other.'''
     def synchronize(self):
         (OUT / "waiting").touch()
-        while not HELD[0]._context.link.is_aborted(0):
+        while not HELD[0]._context.client.is_aborted(0):
             time.sleep(0.01)
 
 HELD = []

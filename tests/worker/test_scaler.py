@@ -13,7 +13,7 @@ from torch.utils.data import TensorDataset
 
 from resilient.core.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
-from resilient.worker.context import Entry, NoAgent, ProcessContext
+from resilient.worker.context import GenerationContext, NoAgent, ProcessContext
 from resilient.worker.injector import Injector
 from resilient.worker.job import Job
 from tests.worker.ranks import run_ranks
@@ -25,10 +25,14 @@ INFINITE_SAMPLE = 9  # in the second batch
 def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
     """Batches of 8 + 8 + 8 + 2 samples: the last one has a single part."""
     os.environ.pop("RESILIENT_CHECKPOINT", None)
-    link = NoAgent()
-    context = ProcessContext(link, Protected(link.page), Injector(None), first_world_size=NUM_PARTS)
+    client = NoAgent()
+    context = ProcessContext(
+        client, Protected(client.page), Injector(None), first_world_size=NUM_PARTS
+    )
     resume_point = ResumePoint(ResumeKind.INITIAL, 0)
-    job = Job(context, Entry(0, rank, rank, world_size, resume_point), torch.device("cpu"))
+    job = Job(
+        context, GenerationContext(0, rank, rank, world_size, resume_point), torch.device("cpu")
+    )
     torch.manual_seed(0)
     model = job.data_parallel(nn.Linear(4, 3).double())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
