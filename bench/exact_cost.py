@@ -82,21 +82,23 @@ class Way:
         self.optimizer = torch.optim.SGD(self.net.parameters(), lr=1e-3)
         self.x = torch.randn(1, width)
 
-    def step(self, compute_s: float, num_parts: int) -> None:
-        """num_parts: of this rank."""
-        self.net.seconds[0] = compute_s / NUM_LAYERS / num_parts
+    def step(self, compute_s: float, num_microbatches: int) -> None:
+        """num_microbatches: of this rank."""
+        self.net.seconds[0] = compute_s / NUM_LAYERS / num_microbatches
         if self.exchanges is not None:
-            self.exchanges.begin_parts(num_parts * self.world_size, num_parts)
-        for part in range(num_parts):
-            is_last = part == num_parts - 1
+            self.exchanges.begin_microbatches(num_microbatches * self.world_size, num_microbatches)
+        for microbatch in range(num_microbatches):
+            is_last = microbatch == num_microbatches - 1
             if self.exchanges is not None:
-                self.exchanges.part(part, is_last, 1, num_parts * self.world_size, part and 1)
+                self.exchanges.microbatch(
+                    microbatch, is_last, 1, num_microbatches * self.world_size, microbatch and 1
+                )
                 self.model(self.x).square().mean().backward()
             else:
                 self.model.require_backward_grad_sync = is_last  # type: ignore[assignment]
                 self.model(self.x).square().mean().backward()
         if self.exchanges is not None:
-            self.exchanges.end_parts()
+            self.exchanges.end_microbatches()
             self.exchanges.flush(self.optimizer)
         self.optimizer.step()
         self.optimizer.zero_grad()
@@ -116,12 +118,12 @@ def slowest(seconds: list[float]) -> float:
     return worst.item()
 
 
-def order_free_sum(grad: torch.Tensor, num_parts: int, total: torch.Tensor) -> None:
+def order_free_sum(grad: torch.Tensor, num_microbatches: int, total: torch.Tensor) -> None:
     """Of one part a rank: rounded to a common grid, summed in int64. total: scratch, as grad."""
     largest = grad.abs().max().view(1)
     dist.all_reduce(largest, op=dist.ReduceOp.MAX)
     exponent = math.frexp(largest.item())[1]
-    scale = 2.0 ** (61 - exponent - max(1, math.ceil(math.log2(num_parts))))
+    scale = 2.0 ** (61 - exponent - max(1, math.ceil(math.log2(num_microbatches))))
     buffer = torch.empty(PIECE, dtype=torch.float64)
     for start in range(0, grad.numel(), PIECE):
         piece = buffer[: min(PIECE, grad.numel() - start)]
@@ -148,10 +150,10 @@ def exchange_alone(rank: int, world_size: int, width: int, num_rounds: int) -> d
             flat.mul_(1 / world_size)
 
     def ordered() -> None:
-        exact.begin_parts(world_size)
-        exact.part(0, True, 1, world_size, 0)
+        exact.begin_microbatches(world_size)
+        exact.microbatch(0, True, 1, world_size, 0)
         exact.exchange_now()
-        exact.end_parts()
+        exact.end_microbatches()
         net.zero_grad()
 
     def order_free() -> None:
@@ -183,11 +185,11 @@ def rank_main(rank: int, num_ranks: int, store: str, num_rounds: int) -> None:
     for size, width in SIZES.items():
         ways = {name: Way(name, width, rank, num_ranks) for name in names}
         for compute_s in (0.1, 0.5):
-            for num_parts in (1, 3):
+            for num_microbatches in (1, 3):
                 seconds: dict[str, list[float]] = {name: [] for name in names}
                 for number in range(num_rounds + 2):
                     for name, way in ways.items():
-                        took_s = timed(functools.partial(way.step, compute_s, num_parts))
+                        took_s = timed(functools.partial(way.step, compute_s, num_microbatches))
                         if number >= 2:
                             seconds[name].append(took_s)
                 found = {name: slowest(times) for name, times in seconds.items()}
@@ -195,7 +197,8 @@ def rank_main(rank: int, num_ranks: int, store: str, num_rounds: int) -> None:
                     figures = "   ".join(
                         f"{name} {1 / s:.2f} ({s / found['DDP']:.3f})" for name, s in found.items()
                     )
-                    print(f"{size:>4}, compute {compute_s} s, {num_parts} parts a rank: {figures}",
+                    print(f"{size:>4}, compute {compute_s} s, "
+                          f"{num_microbatches} microbatches a rank: {figures}",
                           flush=True)  # fmt: skip
         del ways
     for size, width in SIZES.items():

@@ -61,7 +61,7 @@ def rank_main(rank: int, num_ranks: int, num_steps: int, width: int, votes: bool
         torch.manual_seed(rank if votes else 0)
         net = nn.Linear(width, width // num_ranks, bias=False)
         optimizer = torch.optim.AdamW(net.parameters(), lr=1e-3)
-        batches = job.batches(torch.randn(64, width), 32, num_parts=1, epochs=None,
+        batches = job.batches(torch.randn(64, width), 32, num_microbatches=1, epochs=None,
                               max_steps=num_steps)  # fmt: skip
         job.protect(net=net, optimizer=optimizer, batches=batches)
         start_s = time.perf_counter()

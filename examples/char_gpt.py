@@ -33,7 +33,7 @@ VOCABULARY = 128  # ASCII
 
 def parse() -> argparse.Namespace:
     def degrees(text: str) -> tuple[int, ...]:
-        return tuple(int(part) for part in text.split(","))
+        return tuple(int(size) for size in text.split(","))
 
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--tensor", type=degrees, default=(1,), help="allowed, such as 2,1")
@@ -41,7 +41,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--shard-data", action="store_true", help="FSDP over the data axis")
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--batch", type=int, default=32, help="sequences of a step, of all ranks")
-    parser.add_argument("--parts", type=int, default=4, help="of a batch: as many replicas at most")
+    parser.add_argument(
+        "--microbatches", type=int, default=4, help="of a batch: as many replicas at most"
+    )
     parser.add_argument("--context", type=int, default=64)
     parser.add_argument("--width", type=int, default=64)
     parser.add_argument("--heads", type=int, default=4)
@@ -58,7 +60,7 @@ PARALLEL = resilient.Parallel(
     shard_data=ARGS.shard_data,
     num_heads=ARGS.heads,
     num_layers=ARGS.layers,
-    num_parts=ARGS.parts,
+    num_microbatches=ARGS.microbatches,
 )
 
 
@@ -156,7 +158,11 @@ def main(job: resilient.Job) -> None:
         optimizer, lambda step: min(1, (step + 1) / 20) * math.cos(1.5 * step / ARGS.steps)
     )
     batches = job.batches(
-        read_text(), ARGS.batch, num_parts=ARGS.parts, epochs=None, max_steps=ARGS.steps
+        read_text(),
+        ARGS.batch,
+        num_microbatches=ARGS.microbatches,
+        epochs=None,
+        max_steps=ARGS.steps,
     )
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, batches=batches)
     schedule = None
@@ -169,8 +175,8 @@ def main(job: resilient.Job) -> None:
         )
     for batch in batches:
         mean = torch.zeros(())  # over the samples of the batch
-        for part in batch:
-            chars = part.to(job.device)
+        for microbatch in batch:
+            chars = microbatch.to(job.device)
             if schedule is None:
                 losses = [loss_of(model(chars[:, :-1].long()), chars)]
                 losses[0].backward()
@@ -178,7 +184,7 @@ def main(job: resilient.Job) -> None:
                 losses = []
                 inputs = (chars[:, :-1].long(),) if is_first else ()
                 schedule.step(*inputs, target=chars if is_last else None, losses=losses)
-            mean += sum(loss.detach().cpu() for loss in losses) * len(part) / ARGS.batch
+            mean += sum(loss.detach().cpu() for loss in losses) * len(microbatch) / ARGS.batch
         if mesh["dp"].size() > 1:
             dist.all_reduce(mean, group=mesh.get_group("dp"))
         if is_last and mesh.get_local_rank("dp") == 0 and mesh.get_local_rank("tp") == 0:

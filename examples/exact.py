@@ -32,7 +32,7 @@ def make_net() -> nn.Module:
 def main(job: resilient.Job) -> None:
     model = job.data_parallel(job.build(make_net))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    batches = job.batches(train_set, global_batch_size=64, num_parts=8, epochs=2)
+    batches = job.batches(train_set, global_batch_size=64, num_microbatches=8, epochs=2)
     job.protect(model=model, optimizer=optimizer, batches=batches)
     for batch in batches:
         for x, y in batch:  # one microbatch after the other

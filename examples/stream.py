@@ -29,7 +29,7 @@ def read_shard(shard: int, num_shards: int, epoch: int) -> Iterator[tuple[torch.
 def main(job: resilient.Job) -> None:
     model = job.data_parallel(nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 10)))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    batches = job.stream(read_shard, num_parts=8)
+    batches = job.stream(read_shard, num_microbatches=8)
     job.protect(model=model, optimizer=optimizer, batches=batches)
     loss = torch.zeros(())
     for batch in batches:

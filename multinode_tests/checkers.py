@@ -38,13 +38,13 @@ def every_step_once(history: History, num_steps: int) -> None:
 
 def every_sample_once(history: History) -> None:
     """In each whole epoch of the steps that count."""
-    parts = history.parts()
+    microbatches = history.microbatches()
     epochs: dict[int, list[int]] = {}
     position = 0
-    for step in sorted(parts):
-        for part in parts[step]:
-            epochs.setdefault(position // NUM_SAMPLES, []).extend(part)
-        position += sum(map(len, parts[step]))
+    for step in sorted(microbatches):
+        for microbatch in microbatches[step]:
+            epochs.setdefault(position // NUM_SAMPLES, []).extend(microbatch)
+        position += sum(map(len, microbatches[step]))
     for epoch, indexes in epochs.items():
         assert len(indexes) == len(set(indexes)), f"epoch {epoch}: a sample came twice"
         if (epoch + 1) * NUM_SAMPLES <= position:
@@ -77,12 +77,12 @@ def one_rank_each(history: History) -> None:
 
 def same_losses(history: History, unbroken: History, *, exact: bool) -> None:
     """The same parts of the same steps, with the same losses."""
-    got, expected = history.parts(), unbroken.parts()
+    got, expected = history.microbatches(), unbroken.microbatches()
     assert got.keys() == expected.keys()
-    for step, parts in expected.items():
-        assert got[step].keys() == parts.keys(), f"step {step} has other parts"
-        for part, loss in parts.items():
-            mine = got[step][part]
+    for step, microbatches in expected.items():
+        assert got[step].keys() == microbatches.keys(), f"step {step} has other microbatches"
+        for microbatch, loss in microbatches.items():
+            mine = got[step][microbatch]
             if exact:
                 assert mine == loss, f"step {step}: a loss of {mine}, not {loss}"
             else:

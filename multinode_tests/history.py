@@ -113,7 +113,7 @@ class History:
             newest[line.step] = max(line.generation, newest.get(line.step, -1))
         return newest
 
-    def parts(self) -> dict[int, dict[tuple[int, ...], str]]:
+    def microbatches(self) -> dict[int, dict[tuple[int, ...], str]]:
         """Step -> part (indexes of samples) -> loss, of the generation in which it counts.
 
         Raises AssertionError: a part was computed by two ranks of that generation.
@@ -122,7 +122,7 @@ class History:
         found: dict[int, dict[tuple[int, ...], str]] = {}
         for line in self.of("used"):
             if counted[line.step] == line.generation:
-                parts = found.setdefault(line.step, {})
-                assert line.indexes not in parts, f"twice in one generation: {line}"
-                parts[line.indexes] = line.loss
+                microbatches = found.setdefault(line.step, {})
+                assert line.indexes not in microbatches, f"twice in one generation: {line}"
+                microbatches[line.indexes] = line.loss
         return found

@@ -7,12 +7,12 @@ import pytest
 from multinode_tests import checkers
 from multinode_tests.history import History, parse
 
-PART = 4  # samples; two ranks, one part each, 8 samples a step: an epoch has 60 steps
+MICROBATCH = 4  # samples; two ranks, one part each, 8 samples a step: an epoch has 60 steps
 
 
 def indexes(step, rank):
-    first = (step * 2 + rank) * PART % checkers.NUM_SAMPLES
-    return list(range(first, first + PART))
+    first = (step * 2 + rank) * MICROBATCH % checkers.NUM_SAMPLES
+    return list(range(first, first + MICROBATCH))
 
 
 class Diaries:
@@ -109,11 +109,11 @@ def test_a_sample_twice():
         checkers.every_sample_once(diaries.history)
 
 
-def test_a_part_twice_in_one_generation():
+def test_a_microbatch_twice_in_one_generation():
     diaries = recovered()
     diaries.write("c", "used", 1, 1, 30, "0x1.0p+0", *indexes(30, 0))
     with pytest.raises(AssertionError, match="twice in one generation"):
-        diaries.history.parts()
+        diaries.history.microbatches()
 
 
 def test_two_worlds_at_once():

@@ -27,7 +27,7 @@ import resilient
 from tests.waiting import pause
 
 NUM_SAMPLES, NUM_FEATURES, NUM_CLASSES = 480, 20, 5
-GLOBAL_BATCH, NUM_PARTS = 48, 12
+GLOBAL_BATCH, NUM_MICROBATCHES = 48, 12
 
 
 class Samples(torch.utils.data.Dataset):
@@ -99,7 +99,7 @@ def main(job: resilient.Job) -> None:
     batches = job.batches(
         SAMPLES,
         global_batch_size=GLOBAL_BATCH,
-        num_parts=NUM_PARTS,
+        num_microbatches=NUM_MICROBATCHES,
         epochs=None,
         max_steps=ARGS.steps,
     )

@@ -2,7 +2,7 @@
 
 Everything here depends only on the number of global batches so far. An epoch is one order of the
 samples. A global batch is the next `global_batch_size` samples in this order, and it is cut into
-`num_parts` equal microbatches. The number of ranks only determines which rank computes a
+`num_microbatches` equal microbatches. The number of ranks only determines which rank computes a
 microbatch: each rank gets a run of neighbouring microbatches, and if they cannot be divided evenly,
 the first ranks get one more. So a world of another size trains on the same microbatches, and no
 sample is skipped or repeated.
@@ -23,11 +23,12 @@ _MASK_64 = (1 << 64) - 1
 _GOLDEN_GAMMA = 0x9E3779B97F4A7C15
 
 LARGEST_SHARE = 1.5
-"""A fast rank gets at most this many times as many samples as without `Deal.rebalance`. Its device
-may not have enough memory for more."""
+"""A fast rank gets at most this many times as many samples as without `BatchSchedule.rebalance`.
+Its device may not have enough memory for more."""
 
 MIN_GAIN = 0.05
-"""`Deal.rebalance` changes nothing if a step would become shorter by less than this part."""
+"""`BatchSchedule.rebalance` changes nothing if a step would become shorter by less than this
+part."""
 
 
 class Microbatch(NamedTuple):
@@ -64,24 +65,25 @@ class Span(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Deal:
+class BatchSchedule:
     """The division of a data set into global batches and microbatches, for the whole job.
 
     Attributes:
         num_samples: number of samples in the data set.
         global_batch_size: number of samples in a step, over all ranks.
-        num_parts: number of microbatches in a full global batch.
+        num_microbatches: number of microbatches in a full global batch.
         epochs: number of passes over the data set; None: until max_steps.
         max_steps: number of global batches after which the data ends; None: only the epochs count.
         drop_last: leave out the shorter batch at the end of an epoch.
-        even: give every rank the same number of microbatches, even if `num_parts` is not a multiple
-            of the number of ranks. Then the size of a microbatch depends on the world size. This is
-            needed if each backward pass of a rank takes part in a collective with all other ranks.
+        even: give every rank the same number of microbatches, even if `num_microbatches` is not a
+            multiple of the number of ranks. Then the size of a microbatch depends on the world
+            size. This is needed if each backward pass of a rank takes part in a collective with all
+            other ranks.
         per_rank: if not 0, each rank gets the same number of parts of every batch: this number, or
-            more because of `max_part`. The samples are divided as evenly as possible, and
-            `num_parts` is not used.
-        min_part: with `per_rank`, the smallest part of a batch that has enough samples.
-        max_part: with `per_rank`, the largest part. Ranks get more parts in a smaller world.
+            more because of `max_microbatch`. The samples are divided as evenly as possible, and
+            `num_microbatches` is not used.
+        min_microbatch: with `per_rank`, the smallest part of a batch that has enough samples.
+        max_microbatch: with `per_rank`, the largest part. Ranks get more parts in a smaller world.
         min_last: the last batch of an epoch gets samples of the batch before it, if it has fewer
             than this number.
         shares: with `per_rank`, the number of samples of each rank in a full global batch. Empty:
@@ -90,14 +92,14 @@ class Deal:
 
     num_samples: int
     global_batch_size: int
-    num_parts: int
+    num_microbatches: int
     epochs: int | None = 1
     max_steps: int | None = None
     drop_last: bool = True
     even: bool = False
     per_rank: int = 0
-    min_part: int = 1
-    max_part: int | None = None
+    min_microbatch: int = 1
+    max_microbatch: int | None = None
     min_last: int = 0
     shares: tuple[int, ...] = ()
 
@@ -105,7 +107,7 @@ class Deal:
         """Raise ConfigError if the options do not fit together. The message says what would fit."""
         for name, value in (
             ("global_batch_size", self.global_batch_size),
-            ("num_parts", self.num_parts),
+            ("num_microbatches", self.num_microbatches),
             ("epochs", self.epochs),
             ("max_steps", self.max_steps),
         ):
@@ -117,8 +119,8 @@ class Deal:
             raise ConfigError("epochs=None never ends: give max_steps as well")
         if self.num_samples < 1:
             raise ConfigError("the data set is empty")
-        if self.global_batch_size % self.num_parts:
-            raise ConfigError(_what_fits(self.global_batch_size, self.num_parts))
+        if self.global_batch_size % self.num_microbatches:
+            raise ConfigError(_what_fits(self.global_batch_size, self.num_microbatches))
         if self.drop_last and self.num_samples < self.global_batch_size:
             raise ConfigError(
                 f"the data set has {self.num_samples} samples, fewer than one global batch of "
@@ -126,9 +128,9 @@ class Deal:
             )
 
     @property
-    def part_size(self) -> int:
+    def microbatch_size(self) -> int:
         """The number of samples in a microbatch. The last one of a shorter batch may have fewer."""
-        return self.global_batch_size // self.num_parts
+        return self.global_batch_size // self.num_microbatches
 
     @property
     def steps_per_epoch(self) -> int:
@@ -156,12 +158,12 @@ class Deal:
             start, stop = (middle, stop) if index == last else (start, min(stop, middle))
         return Span(epoch, start, stop)
 
-    def num_parts_of(self, span: Span) -> int:
+    def num_microbatches_of(self, span: Span) -> int:
         """Return the number of microbatches with samples. A shorter batch at the end of an epoch
-        may have fewer than num_parts."""
-        return -(-span.num_samples // self.part_size)
+        may have fewer than num_microbatches."""
+        return -(-span.num_samples // self.microbatch_size)
 
-    def parts(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
+    def microbatches(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
         """Return the microbatches of this rank, in order. There may be none.
 
         Invariant: for every world size, each position of the batch is in exactly one microbatch of
@@ -169,25 +171,27 @@ class Deal:
         positions depend on the world size with `even`.
         """
         if self.per_rank:
-            return self._parts_per_rank(span, rank, world_size)
-        size, num_parts = self.part_size, self.num_parts_of(span)
-        if self.even and (num_parts % world_size or span.num_samples % size):
-            return self._even_parts(span, rank, world_size)
+            return self._microbatches_per_rank(span, rank, world_size)
+        size, num_microbatches = self.microbatch_size, self.num_microbatches_of(span)
+        if self.even and (num_microbatches % world_size or span.num_samples % size):
+            return self._even_microbatches(span, rank, world_size)
         return tuple(
             Microbatch(
                 index, span.start + index * size, min(span.start + (index + 1) * size, span.stop)
             )
-            for index in range(*run_of(rank, world_size, num_parts))
+            for index in range(*run_of(rank, world_size, num_microbatches))
         )
 
-    def num_parts_per_rank(self, world_size: int) -> int:
+    def num_microbatches_per_rank(self, world_size: int) -> int:
         """Return the number of parts that each rank gets of every batch, with `per_rank`."""
-        if self.max_part is None:
+        if self.max_microbatch is None:
             return self.per_rank
         largest_share = -(-self.global_batch_size // world_size)
-        return max(self.per_rank, -(-largest_share // self.max_part))
+        return max(self.per_rank, -(-largest_share // self.max_microbatch))
 
-    def _parts_per_rank(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
+    def _microbatches_per_rank(
+        self, span: Span, rank: int, world_size: int
+    ) -> tuple[Microbatch, ...]:
         """Return the parts of a rank if every rank gets the same number of parts.
 
         Every rank must run the same number of backwards, and BatchNorm cannot train on one sample.
@@ -195,27 +199,29 @@ class Deal:
         that count for nothing, and a rank gets the same samples in several parts, where they count
         for a fraction.
         """
-        num_parts = self.num_parts_per_rank(world_size)
-        num_ranks = min(world_size, max(1, span.num_samples // self.min_part))
+        num_microbatches = self.num_microbatches_per_rank(world_size)
+        num_ranks = min(world_size, max(1, span.num_samples // self.min_microbatch))
         start, stop = run_of(rank, num_ranks, span.num_samples) if rank < num_ranks else (0, 0)
         if self.shares and span.num_samples == self.global_batch_size:
             start = sum(self.shares[:rank])
             stop = start + self.shares[rank]
-        num_samples, first = stop - start, rank * num_parts
+        num_samples, first = stop - start, rank * num_microbatches
         if not num_samples:
-            stop = min(self.min_part, span.num_samples)
-        num_runs = min(num_parts, max(1, num_samples // self.min_part))
-        parts = []
+            stop = min(self.min_microbatch, span.num_samples)
+        num_runs = min(num_microbatches, max(1, num_samples // self.min_microbatch))
+        microbatches = []
         for run in range(num_runs):
             begin, end = run_of(run, num_runs, stop - start)
             positions = span.start + start + begin, span.start + start + end
-            numbers = range(*run_of(run, num_runs, num_parts))
+            numbers = range(*run_of(run, num_runs, num_microbatches))
             weight = (end - begin) / len(numbers) if num_samples else 0.0
             counts_for = None if num_samples and len(numbers) == 1 else weight
-            parts += [Microbatch(first + number, *positions, counts_for) for number in numbers]
-        return tuple(parts)
+            microbatches += [
+                Microbatch(first + number, *positions, counts_for) for number in numbers
+            ]
+        return tuple(microbatches)
 
-    def rebalance(self, times_s: Sequence[float]) -> Deal:
+    def rebalance(self, times_s: Sequence[float]) -> BatchSchedule:
         """Return a division with which all ranks need about the same time for a step.
 
         Only possible with `per_rank`.
@@ -227,30 +233,30 @@ class Deal:
         runs = [run_of(rank, world_size, self.global_batch_size) for rank in range(world_size)]
         even = [stop - start for start, stop in runs]
         shares = self.shares or tuple(even)
-        num_parts = self.num_parts_per_rank(world_size)
-        smallest = num_parts * self.min_part
+        num_microbatches = self.num_microbatches_per_rank(world_size)
+        smallest = num_microbatches * self.min_microbatch
         if even[-1] < smallest:  # there are not enough samples to choose from
             return self
         largest = int(LARGEST_SHARE * even[0])
-        if self.max_part is not None:
-            largest = min(largest, num_parts * self.max_part)
+        if self.max_microbatch is not None:
+            largest = min(largest, num_microbatches * self.max_microbatch)
         speeds = [share / time_s for share, time_s in zip(shares, times_s, strict=True)]
         new = _divide(self.global_batch_size, speeds, smallest, largest)
         expected_s = max(share / speed for share, speed in zip(new, speeds, strict=True))
         return replace(self, shares=new) if expected_s < (1 - MIN_GAIN) * max(times_s) else self
 
-    def _even_parts(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
+    def _even_microbatches(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
         """Return the microbatches of a rank if `even` needs microbatches of another size.
 
         Raises:
             ConfigError: there are fewer samples than microbatches.
         """
-        each = -(-self.num_parts_of(span) // world_size)
+        each = -(-self.num_microbatches_of(span) // world_size)
         num_cuts = each * world_size
         if span.num_samples < num_cuts:
             raise ConfigError(
                 f"a batch of {span.num_samples} samples cannot give each of {world_size} ranks "
-                f"{each} parts: raise global_batch_size, or pass drop_last=True"
+                f"{each} microbatches: raise global_batch_size, or pass drop_last=True"
             )
         return tuple(
             Microbatch(
@@ -262,10 +268,10 @@ class Deal:
         )
 
 
-def run_of(rank: int, world_size: int, num_parts: int) -> tuple[int, int]:
+def run_of(rank: int, world_size: int, num_microbatches: int) -> tuple[int, int]:
     """Return the run start..stop-1 of microbatches that a rank gets. The first rank always has
     one."""
-    each, rest = divmod(num_parts, world_size)
+    each, rest = divmod(num_microbatches, world_size)
     start = rank * each + min(rank, rest)
     return start, start + each + (rank < rest)
 
@@ -298,15 +304,16 @@ def _divide(
     return tuple(shares)
 
 
-def _what_fits(global_batch_size: int, num_parts: int) -> str:
+def _what_fits(global_batch_size: int, num_microbatches: int) -> str:
     """Say which batch sizes and which numbers of microbatches would be possible."""
-    below = global_batch_size // num_parts * num_parts
-    sizes = [str(size) for size in (below, below + num_parts) if size > 0]
-    near = _nearest_divisors(global_batch_size, num_parts)
+    below = global_batch_size // num_microbatches * num_microbatches
+    sizes = [str(size) for size in (below, below + num_microbatches) if size > 0]
+    near = _nearest_divisors(global_batch_size, num_microbatches)
     counts = [str(count) for count in near if count > 0]
     return (
-        f"global_batch_size={global_batch_size} cannot be cut into {num_parts} equal parts: use "
-        f"global_batch_size={' or '.join(sizes)}, or num_parts={' or '.join(counts)}"
+        f"global_batch_size={global_batch_size} cannot be cut into {num_microbatches} equal "
+        f"microbatches: use global_batch_size={' or '.join(sizes)}, or "
+        f"num_microbatches={' or '.join(counts)}"
     )
 
 
@@ -340,18 +347,18 @@ def epoch_seed(seed: int, epoch: int) -> int:
     return mix(0x0DE5, seed, epoch)
 
 
-def part_seed(seed: int, step: int, part: int) -> int:
+def microbatch_seed(seed: int, step: int, microbatch: int) -> int:
     """Return the seed for the random numbers while a microbatch is loaded, for example for random
     crops."""
-    return mix(0xDA7A, seed, step, part)
+    return mix(0xDA7A, seed, step, microbatch)
 
 
-def stream_seed(seed: int, step: int, loop: int, part: int) -> int:
+def stream_seed(seed: int, step: int, loop: int, microbatch: int) -> int:
     """Return the seed for random numbers in the train function, for example for dropout. It does
     not depend on the world size.
 
     Args:
         loop: the number of the loop over the microbatches of this step, from 0.
-        part: the microbatch; -1: after this loop. With loop -1: before the first loop.
+        microbatch: the microbatch; -1: after this loop. With loop -1: before the first loop.
     """
-    return mix(0x57E9, seed, step, loop + 1, part + 1)
+    return mix(0x57E9, seed, step, loop + 1, microbatch + 1)

@@ -5,20 +5,22 @@ mesh. So a job that gets its nodes back also gets its mesh back. The last mesh o
 slot gets which place, so that little state has to be moved. The function to call is `choose`.
 
 **The mesh** is the allowed one with the highest expected throughput. The unit of the throughput is
-what one slot does that has the whole model. m is `micro_batches`, and for each (pp, tp) only the
-best dp is considered:
+what one slot does that has the whole model. m is `pipeline_microbatches`, and for each (pp, tp)
+only the best dp is considered:
 
     throughput   = pp * tp * effective_dp * TENSOR_EFFICIENCY ** log2(tp) * m / (m + pp - 1)
-    effective_dp = num_parts / ceil(num_parts / dp), or dp if num_parts is not known
+    effective_dp = num_microbatches / ceil(num_microbatches / dp), or dp if num_microbatches is not
+    known
 
 The last factor of the throughput is what the bubble of the pipeline leaves, because the bubble
 takes (pp-1)/(m+pp-1) of the time. Each doubling of the tensor-parallel degree costs a tenth of the
 speed inside a node. Across nodes it costs more than it brings, so it is not allowed: a *group*,
 which is the tp slots with the same (p, d), is always on one node. The slowest replica has
-ceil(num_parts / dp) microbatches, and all others wait for it. The cost of data parallelism is left
-out, because its communication overlaps with the backward pass, and all candidates have it. These
-estimates only rank the meshes, and do not predict times. Measured step times (`step_s`) replace the
-estimates. They are converted to the same unit by the median of their ratio to the estimates.
+ceil(num_microbatches / dp) microbatches, and all others wait for it. The cost of data parallelism
+is left out, because its communication overlaps with the backward pass, and all candidates have it.
+These estimates only rank the meshes, and do not predict times. Measured step times (`step_s`)
+replace the estimates. They are converted to the same unit by the median of their ratio to the
+estimates.
 
 If several meshes are equally fast, the one with more replicas is chosen, then the one with the
 smaller tp, and then the one with the smaller pp.
@@ -174,8 +176,8 @@ def fastest(parallel: Parallel, num_slots: Mapping[str, int]) -> tuple[float, Me
 def expected_throughput(parallel: Parallel, mesh: tuple[int, int, int]) -> float:
     """Return the estimated throughput of a mesh, in slots that have the whole model."""
     pp, dp, tp = mesh
-    parts, micro = parallel.num_parts, parallel.micro_batches
-    effective_dp = dp if parts is None else parts / -(-parts // dp)
+    microbatches, micro = parallel.num_microbatches, parallel.pipeline_microbatches
+    effective_dp = dp if microbatches is None else microbatches / -(-microbatches // dp)
     tensor = math.pow(TENSOR_EFFICIENCY, math.log2(tp))
     return pp * tp * effective_dp * tensor * micro / (micro + pp - 1)
 
@@ -215,7 +217,11 @@ def _least_replicas(parallel: Parallel, pp: int, tp: int) -> int | None:
         if not parallel.shard_data:
             return None
         least = max(least, needed)
-    return None if parallel.num_parts is not None and least > parallel.num_parts else least
+    return (
+        None
+        if parallel.num_microbatches is not None and least > parallel.num_microbatches
+        else least
+    )
 
 
 def _fastest(parallel: Parallel, sizes: Mapping[int, int]) -> tuple[float, Mesh] | None:
@@ -230,8 +236,8 @@ def _fastest(parallel: Parallel, sizes: Mapping[int, int]) -> tuple[float, Mesh]
     candidates: list[Mesh] = []
     for pp, tp in _pairs(parallel):
         least, most = _least_replicas(parallel, pp, tp), _num_groups(sizes, tp) // pp
-        if parallel.num_parts is not None:
-            most = min(most, parallel.num_parts)
+        if parallel.num_microbatches is not None:
+            most = min(most, parallel.num_microbatches)
         if least is None or most < least:
             continue
         candidates += [

@@ -78,11 +78,11 @@ def place(
     if len(nodes) == 1 or not needed:
         return ()
     needed.sort()
-    dealer = _Dealer([homes[rank] for rank in ring], first_of, after_of, needed)
-    dealer.deal()
+    assigner = _Assigner([homes[rank] for rank in ring], first_of, after_of, needed)
+    assigner.assign()
     return tuple(
         sorted(
-            PeerCopy(shard, ring[at], ring[dealer.target[shard]], size)
+            PeerCopy(shard, ring[at], ring[assigner.target[shard]], size)
             for at, shard, size in needed
         )
     )
@@ -103,7 +103,7 @@ def _ring(nodes: Sequence[str]) -> tuple[list[int], list[int], list[int], list[i
     return homes, ring, [after - num for after, num in zip(after_of, counts, strict=True)], after_of
 
 
-class _Dealer:
+class _Assigner:
     """Deals copies to positions in the ring. The positions are numbered from 0.
 
     Attributes:
@@ -123,7 +123,7 @@ class _Dealer:
         self._load = [0] * len(homes)
         self.target: dict[int, int] = {}
 
-    def deal(self) -> None:
+    def assign(self) -> None:
         """Give all copies of one source to one target if they fit there. Deal the others singly."""
         level = self._level()
         largest = max(size for *_, size in self._needed)
@@ -207,16 +207,16 @@ class _Dealer:
         by_home: dict[int, list[tuple[int, int, int]]] = {}
         for one in rest:
             by_home.setdefault(self._homes[one[0]], []).append(one)
-        dealt: dict[int, dict[int, tuple[int, int, int]]] = {}  # position -> shard -> what
+        assigned: dict[int, dict[int, tuple[int, int, int]]] = {}  # position -> shard -> what
         for one in self._needed:
             if one[1] in self.target:
-                dealt.setdefault(self.target[one[1]], {})[one[1]] = one
+                assigned.setdefault(self.target[one[1]], {})[one[1]] = one
         for home, waiting in by_home.items():
             waiting.reverse()
             first, after = self._first_of[home], self._after_of[home]
             to = first
             for there in (*range(after, len(self._load)), *range(first)):
-                here = dealt.setdefault(there, {})
+                here = assigned.setdefault(there, {})
                 guests = [one for one in here.values() if self._homes[one[0]] != home]
                 while waiting:
                     if self._load[there] < level:
@@ -230,7 +230,7 @@ class _Dealer:
                         break
                     guest = guests.pop()
                     del here[guest[1]]
-                    dealt.setdefault(to, {})[guest[1]] = guest
+                    assigned.setdefault(to, {})[guest[1]] = guest
                     self._load[there] -= guest[2]
                     self._put(guest, to)
             assert not waiting, "the level has room for all"

@@ -31,13 +31,13 @@ class TreeNode(NamedTuple):
         return (self.start + self.stop + 1) // 2
 
 
-def nodes_of_run(start: int, stop: int, num_parts: int) -> tuple[TreeNode, ...]:
+def nodes_of_run(start: int, stop: int, num_microbatches: int) -> tuple[TreeNode, ...]:
     """Return the largest subtrees that together make up a run of microbatches, in order.
 
-    There are at most 2 * log2(num_parts) of them, and none for an empty run.
+    There are at most 2 * log2(num_microbatches) of them, and none for an empty run.
 
     Args:
-        num_parts: the number of microbatches in the whole tree.
+        num_microbatches: the number of microbatches in the whole tree.
     """
     found: list[TreeNode] = []
 
@@ -51,11 +51,11 @@ def nodes_of_run(start: int, stop: int, num_parts: int) -> tuple[TreeNode, ...]:
         visit(TreeNode(node.middle, node.stop))
 
     if start < stop:
-        visit(TreeNode(0, num_parts))
+        visit(TreeNode(0, num_microbatches))
     return tuple(found)
 
 
-def merges_after(nodes: Sequence[TreeNode], num_parts: int) -> tuple[int, ...]:
+def merges_after(nodes: Sequence[TreeNode], num_microbatches: int) -> tuple[int, ...]:
     """Return how the nodes are added when they arrive in order, with a stack.
 
     Returns:
@@ -64,7 +64,7 @@ def merges_after(nodes: Sequence[TreeNode], num_parts: int) -> tuple[int, ...]:
     Invariant: if the nodes cover all microbatches, the stack ends with the root alone. The
     additions are the same, whichever subtrees the nodes are.
     """
-    halves = _halves(num_parts)
+    halves = _halves(num_microbatches)
     stack: list[TreeNode] = []
     counts = []
     for node in nodes:
@@ -79,10 +79,10 @@ def merges_after(nodes: Sequence[TreeNode], num_parts: int) -> tuple[int, ...]:
 
 
 @functools.lru_cache(maxsize=8)
-def _halves(num_parts: int) -> frozenset[tuple[TreeNode, TreeNode]]:
+def _halves(num_microbatches: int) -> frozenset[tuple[TreeNode, TreeNode]]:
     """Return the two halves of each node of the tree."""
     found = []
-    todo = [TreeNode(0, num_parts)]
+    todo = [TreeNode(0, num_microbatches)]
     while todo:
         node = todo.pop()
         if node.stop - node.start > 1:

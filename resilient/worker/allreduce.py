@@ -76,8 +76,8 @@ class GradientExchange(BackwardHooks):
 
     # ------------------------------------------------------------ in the loop over the microbatches
 
-    def begin_parts(self, num_parts: int, num_ranks: int) -> None:
-        self._is_partial = num_parts > num_ranks
+    def begin_microbatches(self, num_microbatches: int, num_ranks: int) -> None:
+        self._is_partial = num_microbatches > num_ranks
         self._is_settled = self._buffers.is_empty
 
     @property
@@ -91,7 +91,7 @@ class GradientExchange(BackwardHooks):
         self._buffers.launch(self._group)
         self._buffers.wait()
 
-    def part(
+    def microbatch(
         self, index: int, is_last: bool, num_samples: float, num_global: float, num_previous: float
     ) -> None:
         if num_previous and num_previous != num_samples:
@@ -110,17 +110,17 @@ class GradientExchange(BackwardHooks):
                 this rank has no microbatch. It takes part in the exchange with zeros, at the latest
                 in `flush`.
         """
-        self._start_part()
+        self._start_microbatch()
         self._armed = True
         self._weight = weight
 
     def disarm(self) -> None:
         """Only accumulate gradients in the next backward pass, because this rank has further
         microbatches in this batch."""
-        self._start_part()
+        self._start_microbatch()
         self._armed = False
 
-    def _start_part(self) -> None:
+    def _start_microbatch(self) -> None:
         """Prepare the next microbatch."""
         is_first = self._armed or not self._is_batched
         self._is_open = False  # an exception may have interrupted the last backward pass
@@ -393,10 +393,11 @@ class GradientExchange(BackwardHooks):
                 self._base = None  # cleared before this backward
                 return
             raise ConfigError(
-                "gradients were changed between two backward() calls of one part, with several "
-                "parts in this batch: clear or clip them after the loop over the parts"
+                "gradients were changed between two backward() calls of one microbatch, with "
+                "several microbatches in this batch: clear or clip them after the loop over the "
+                "microbatches"
             )
         raise ConfigError(
-            "gradients were cleared or changed between the parts of a global batch, which loses "
-            "those of the parts before: call zero_grad() after optimizer.step()"
+            "gradients were cleared or changed between the microbatches of a global batch, which "
+            "loses those of the microbatches before: call zero_grad() after optimizer.step()"
         )

@@ -99,21 +99,21 @@ class BackwardHooks:
 
     # ------------------------------------------------------------ in the loop over the microbatches
 
-    def begin_parts(self, num_parts: int, num_ranks: int) -> None:
+    def begin_microbatches(self, num_microbatches: int, num_ranks: int) -> None:
         """Handle the beginning of the loop over the microbatches of a batch.
 
         Args:
-            num_parts: number of microbatches in the batch, over all ranks.
+            num_microbatches: number of microbatches in the batch, over all ranks.
             num_ranks: number of ranks that have a microbatch.
         """
 
-    def part(
+    def microbatch(
         self, index: int, is_last: bool, num_samples: float, num_global: float, num_previous: float
     ) -> None:
-        """Prepare the next backward pass. The arguments are those of `data.Hooks.part`."""
+        """Prepare the next backward pass. The arguments are those of `data.Hooks.microbatch`."""
         raise NotImplementedError
 
-    def end_parts(self) -> None:
+    def end_microbatches(self) -> None:
         """Handle the end of the loop."""
 
     def check_untouched(self) -> None:
@@ -129,8 +129,9 @@ class BackwardHooks:
             grad = param.grad
             if old is not None and grad is not None and checksum(grad) != old and bool(grad.any()):
                 raise ConfigError(
-                    f"the gradient of {name} was changed in the loop over the parts, which a rank "
-                    "without a part does not run: clip or unscale gradients after that loop"
+                    f"the gradient of {name} was changed in the loop over the microbatches, which "
+                    "a rank without a microbatch does not run: clip or unscale gradients after "
+                    "that loop"
                 )
 
     def _watch(self) -> None:

@@ -123,21 +123,21 @@ class BatchHooks:
         """Show the agent that this rank does not hang, while it skips data."""
         self._job._page.progress()
 
-    def begin_parts(
-        self, num_parts: int, num_parts_here: int, ranks: list[int] | None = None
+    def begin_microbatches(
+        self, num_microbatches: int, num_microbatches_here: int, ranks: list[int] | None = None
     ) -> None:
         """Handle the beginning of the loop over the microbatches of a batch.
 
         Args:
-            num_parts: number of microbatches in the batch, over all ranks.
-            num_parts_here: number of microbatches on this rank.
+            num_microbatches: number of microbatches in the batch, over all ranks.
+            num_microbatches_here: number of microbatches on this rank.
             ranks: the ranks that have a microbatch. None: as many of the first ranks as there are
                 microbatches.
         """
         if self.trains:
-            self._job._gradients.begin_parts(num_parts, num_parts_here, ranks)
+            self._job._gradients.begin_microbatches(num_microbatches, num_microbatches_here, ranks)
 
-    def part(
+    def microbatch(
         self,
         index: int,
         is_last: bool,
@@ -148,15 +148,15 @@ class BatchHooks:
     ) -> None:
         """Prepare the backward pass of the microbatch that the loop receives now.
 
-        The arguments are those of `data.Hooks.part`.
+        The arguments are those of `data.Hooks.microbatch`.
         """
         if self.trains:
-            self._job._gradients.part(index, is_last, num_samples, num_total, num_previous)
+            self._job._gradients.microbatch(index, is_last, num_samples, num_total, num_previous)
 
-    def end_parts(self) -> None:
+    def end_microbatches(self) -> None:
         """Handle the end of the loop over the microbatches of a batch."""
         if self.trains:
-            self._job._gradients.end_parts()
+            self._job._gradients.end_microbatches()
 
     @property
     def trains(self) -> bool:

@@ -16,12 +16,12 @@ from typing import Any, Protocol
 
 from torch.utils.data import IterableDataset, default_collate
 
-from resilient.core.batches import Deal, Microbatch, Span
+from resilient.core.batches import BatchSchedule, Microbatch, Span
 from resilient.errors import ConfigError
 from resilient.state.rng import RandomState
 from resilient.worker.loader import Loader, LoaderCache, Loading, process_loaders
-from resilient.worker.microbatch_rng import PartRandom
-from resilient.worker.sampling import Dealing, SamplerOrder
+from resilient.worker.microbatch_rng import MicrobatchRandom
+from resilient.worker.sampling import RankSampling, SamplerOrder
 
 
 class Hooks(Protocol):
@@ -33,7 +33,7 @@ class Hooks(Protocol):
         This commits the last step. It raises an exception if the loop must not continue.
         """
 
-    def part(
+    def microbatch(
         self,
         index: int,
         is_last: bool,
@@ -65,16 +65,16 @@ class Batch:
     Attributes:
         step: number of global batches before this one.
         num_samples: number of samples in the global batch, over all ranks.
-        parts: the microbatches of this rank, without their data.
+        microbatches: the microbatches of this rank, without their data.
     """
 
     def __init__(
         self,
-        giver: PartGiver,
+        giver: MicrobatchSource,
         step: int,
         num_samples: float,
-        parts: tuple[Microbatch, ...],
-        num_parts: int,
+        microbatches: tuple[Microbatch, ...],
+        num_microbatches: int,
         first: int,
         ranks: list[int] | None = None,
     ):
@@ -82,7 +82,7 @@ class Batch:
 
         Args:
             giver: the object that yields the microbatches.
-            num_parts: number of microbatches in the batch, over all ranks.
+            num_microbatches: number of microbatches in the batch, over all ranks.
             first: number of the first microbatch that can belong to this rank.
             ranks: the ranks that have a microbatch. None: as many of the first ranks as there are
                 microbatches.
@@ -90,72 +90,80 @@ class Batch:
         self.step = step
         self.num_samples = num_samples
         self._giver = giver
-        self.parts = parts
-        self._num_parts, self._first, self._ranks = num_parts, first, ranks
+        self.microbatches = microbatches
+        self._num_microbatches, self._first, self._ranks = num_microbatches, first, ranks
         self._loaded: list[Any] = []
         self._num_loops = 0
 
     def __len__(self) -> int:
         """Return the number of microbatches on this rank."""
-        return len(self.parts)
+        return len(self.microbatches)
 
     def __iter__(self) -> Iterator[Any]:
         return self._giver._hand_out(self)
 
 
-class PartGiver:
+class MicrobatchSource:
     """Base class of `Batches` and `Stream`: yields the microbatches of a batch, and calls the job's
     hooks for each of them."""
 
-    def __init__(self, job_hooks: Hooks, part_random: PartRandom | None) -> None:
+    def __init__(self, job_hooks: Hooks, microbatch_random: MicrobatchRandom | None) -> None:
         """Create the object.
 
         Args:
-            part_random: sets the random number generators for each microbatch. None: the generators
-                are not changed.
+            microbatch_random: sets the random number generators for each microbatch. None: the
+                generators are not changed.
         """
         self._hooks = job_hooks
-        self._part_random = part_random
+        self._microbatch_random = microbatch_random
         self._handed_out: Callable[[], None] | None = getattr(job_hooks, "handed_out", None)
         self._loaded: Callable[[int, int], None] | None = getattr(job_hooks, "loaded", None)
-        self._begin_parts: Callable[..., None] | None = getattr(job_hooks, "begin_parts", None)
-        self._end_parts: Callable[[], None] | None = getattr(job_hooks, "end_parts", None)
+        self._begin_microbatches: Callable[..., None] | None = getattr(
+            job_hooks, "begin_microbatches", None
+        )
+        self._end_microbatches: Callable[[], None] | None = getattr(
+            job_hooks, "end_microbatches", None
+        )
 
     def _hand_out(self, batch: Batch) -> Iterator[Any]:
-        parts, hooks, part_random = batch.parts, self._hooks, self._part_random
+        microbatches, hooks, microbatch_random = (
+            batch.microbatches,
+            self._hooks,
+            self._microbatch_random,
+        )
         loop, batch._num_loops = batch._num_loops, batch._num_loops + 1
-        if self._begin_parts is not None:
-            self._begin_parts(batch._num_parts, len(parts), batch._ranks)
-        if not parts:
-            hooks.part(0, True, 0, batch.num_samples, 0)
+        if self._begin_microbatches is not None:
+            self._begin_microbatches(batch._num_microbatches, len(microbatches), batch._ranks)
+        if not microbatches:
+            hooks.microbatch(0, True, 0, batch.num_samples, 0)
         previous = 0.0
         try:
-            for index, part in enumerate(parts):
+            for index, microbatch in enumerate(microbatches):
                 if index == len(batch._loaded):
-                    batch._loaded.append(self._load(batch.step, part))
-                num_samples, number = part.num_samples, part.number - batch._first
-                is_last = index == len(parts) - 1
-                hooks.part(number, is_last, num_samples, batch.num_samples, previous)
+                    batch._loaded.append(self._load(batch.step, microbatch))
+                num_samples, number = microbatch.num_samples, microbatch.number - batch._first
+                is_last = index == len(microbatches) - 1
+                hooks.microbatch(number, is_last, num_samples, batch.num_samples, previous)
                 previous = num_samples
-                if part_random is not None:
-                    part_random.at_part(batch.step, loop, part.number)
+                if microbatch_random is not None:
+                    microbatch_random.at_microbatch(batch.step, loop, microbatch.number)
                 yield batch._loaded[index]
-            if self._end_parts is not None:
-                self._end_parts()
+            if self._end_microbatches is not None:
+                self._end_microbatches()
         finally:
-            if part_random is not None:
-                part_random.after_parts(batch.step, loop)
+            if microbatch_random is not None:
+                microbatch_random.after_microbatches(batch.step, loop)
 
-    def _load(self, step: int, part: Microbatch) -> Any:
+    def _load(self, step: int, microbatch: Microbatch) -> Any:
         """Return the data of a microbatch."""
         raise NotImplementedError
 
 
-class Batches(PartGiver):
+class Batches(MicrobatchSource):
     """Iterator over the global batches of a map-style data set.
 
     Attributes:
-        deal: the division of the data set into global batches and microbatches.
+        schedule: the division of the data set into global batches and microbatches.
         consumed: number of global batches that the loop has received.
     """
 
@@ -167,8 +175,8 @@ class Batches(PartGiver):
         rank: int,
         world_size: int,
         global_batch_size: int,
-        num_parts: int | None = None,
-        default_num_parts: int | None = None,
+        num_microbatches: int | None = None,
+        default_num_microbatches: int | None = None,
         epochs: int | None = 1,
         max_steps: int | None = None,
         shuffle: bool = True,
@@ -181,8 +189,8 @@ class Batches(PartGiver):
         exact: bool = False,
         even: bool = False,
         per_rank: int = 0,
-        min_part: int = 1,
-        max_part: int | None = None,
+        min_microbatch: int = 1,
+        max_microbatch: int | None = None,
         worker_options: dict[str, Any] | None = None,
         sampler: Any = None,
     ) -> None:
@@ -190,15 +198,16 @@ class Batches(PartGiver):
 
         Args:
             rank, world_size: number of this replica, and number of all replicas.
-            num_parts: number of microbatches in a global batch. None: the number in the state that
-                is loaded, or else `default_num_parts`.
-            default_num_parts: the default is `world_size`.
+            num_microbatches: number of microbatches in a global batch. None: the number in the
+                state that is loaded, or else `default_num_microbatches`.
+            default_num_microbatches: the default is `world_size`.
             check_interrupted: is called again and again during a wait for data, and ends the wait
                 if it raises an exception. The default is the method of `job_hooks`.
             loaders: keeps the data workers between generations. The default is the cache of the
                 process.
             exact: whether random numbers depend only on the seed, the step and the microbatch.
-            even, per_rank, min_part, max_part: how samples are divided among the ranks, see `Deal`.
+            even, per_rank, min_microbatch, max_microbatch: how samples are divided among the ranks,
+                see `BatchSchedule`.
             worker_options: further arguments of the DataLoader that starts the data workers.
             sampler: determines the order of the samples. None: `shuffle` determines it.
 
@@ -222,19 +231,21 @@ class Batches(PartGiver):
             ) from None
         if not isinstance(num_workers, int) or num_workers < 0:
             raise ConfigError(f"num_workers must be 0 or more, not {num_workers!r}")
-        self._may_adopt_parts = num_parts is None
-        if num_parts is None:
-            num_parts = world_size if default_num_parts is None else default_num_parts
-        self.deal = Deal(
-            num_samples, global_batch_size, num_parts, epochs, max_steps, drop_last, even,
-            per_rank, min_part, max_part,
+        self._may_adopt_microbatches = num_microbatches is None
+        if num_microbatches is None:
+            num_microbatches = (
+                world_size if default_num_microbatches is None else default_num_microbatches
+            )
+        self.schedule = BatchSchedule(
+            num_samples, global_batch_size, num_microbatches, epochs, max_steps, drop_last, even,
+            per_rank, min_microbatch, max_microbatch,
         )  # fmt: skip
         # The default number of microbatches is checked at the first batch, because a state with
         # another number may be loaded before.
-        self._is_checked = not self._may_adopt_parts
-        (self.deal if self._is_checked else replace(self.deal, num_parts=1)).check()
-        super().__init__(job_hooks, PartRandom(seed) if exact else None)
-        self._dealing = Dealing(self.deal, rank, world_size, shuffle, seed, order)
+        self._is_checked = not self._may_adopt_microbatches
+        (self.schedule if self._is_checked else replace(self.schedule, num_microbatches=1)).check()
+        super().__init__(job_hooks, MicrobatchRandom(seed) if exact else None)
+        self._sampling = RankSampling(self.schedule, rank, world_size, shuffle, seed, order)
         self.consumed = 0
         self._fingerprint = {
             "num_samples": num_samples,
@@ -252,12 +263,12 @@ class Batches(PartGiver):
 
     def __len__(self) -> int:
         """Return the number of global batches in the whole job."""
-        return self.deal.num_steps
+        return self.schedule.num_steps
 
     @property
     def steps_per_epoch(self) -> int:
         """Number of global batches in one pass over the data set."""
-        return self.deal.steps_per_epoch
+        return self.schedule.steps_per_epoch
 
     def __iter__(self) -> Batches:
         """Begin a loop. If the batches are not protected, each loop begins at the first batch, as
@@ -269,7 +280,7 @@ class Batches(PartGiver):
     def __next__(self) -> Batch:
         self._hooks.ask()
         if not self._is_checked:
-            self.deal.check()
+            self.schedule.check()
             self._is_checked = True
         step = self.consumed
         if step >= self._end():
@@ -277,25 +288,34 @@ class Batches(PartGiver):
         self.consumed = step + 1
         if self._handed_out is not None:
             self._handed_out()
-        if self._part_random is not None:
-            self._part_random.at_step(step)
-        return self._batch(step, self.deal.batch(step))
+        if self._microbatch_random is not None:
+            self._microbatch_random.at_step(step)
+        return self._batch(step, self.schedule.batch(step))
 
     def _batch(self, step: int, span: Span) -> Batch:
         """Return the global batch with the microbatches of this rank."""
-        parts = self.deal.parts(span, self._dealing.rank, self._dealing.world_size)
-        first = parts[0].number if parts else 0
-        return Batch(self, step, span.num_samples, parts, self.deal.num_parts_of(span), first)
+        microbatches = self.schedule.microbatches(
+            span, self._sampling.rank, self._sampling.world_size
+        )
+        first = microbatches[0].number if microbatches else 0
+        return Batch(
+            self,
+            step,
+            span.num_samples,
+            microbatches,
+            self.schedule.num_microbatches_of(span),
+            first,
+        )
 
     def _end(self) -> int:
         """Return the number of global batches after which the loop ends."""
-        return self.deal.num_steps
+        return self.schedule.num_steps
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in the data, and the options that determine the order of the data."""
         return {
             "consumed": self.consumed,
-            "num_parts": self.deal.num_parts,
+            "num_microbatches": self.schedule.num_microbatches,
             **self._fingerprint,
         }
 
@@ -318,28 +338,28 @@ class Batches(PartGiver):
                 "would be skipped or repeated. Use the same values, or start without the old state"
             )
         self.consumed = int(state["consumed"])
-        num_parts = int(state["num_parts"])
-        if self._may_adopt_parts and num_parts != self.deal.num_parts:
-            self.deal = replace(self.deal, num_parts=num_parts)
-            self._dealing = replace(self._dealing, deal=self.deal)
+        num_microbatches = int(state["num_microbatches"])
+        if self._may_adopt_microbatches and num_microbatches != self.schedule.num_microbatches:
+            self.schedule = replace(self.schedule, num_microbatches=num_microbatches)
+            self._sampling = replace(self._sampling, schedule=self.schedule)
 
     # ------------------------------------------------------------ microbatches
 
-    def _load(self, step: int, part: Microbatch) -> Any:
+    def _load(self, step: int, microbatch: Microbatch) -> Any:
         began_ns = time.perf_counter_ns()
-        data = self._load_samples(step, part)
+        data = self._load_samples(step, microbatch)
         if self._loaded is not None:
-            self._loaded(began_ns, part.stop - part.start)
+            self._loaded(began_ns, microbatch.stop - microbatch.start)
         return data
 
-    def _load_samples(self, step: int, part: Microbatch) -> Any:
+    def _load_samples(self, step: int, microbatch: Microbatch) -> Any:
         if self._loader is None:
-            if self._part_random is not None:
-                self._part_random.at_load(step, part.number)
-            indices = self._dealing.indices(step, part)
-            if step == part.number == 0:
+            if self._microbatch_random is not None:
+                self._microbatch_random.at_load(step, microbatch.number)
+            indices = self._sampling.indices(step, microbatch)
+            if step == microbatch.number == 0:
                 generators = RandomState()
                 now = generators.read()
                 self._loading.check_repeats(indices, lambda: generators.write(now))
             return self._loading.load(indices)
-        return self._loader.get(step, part.number, self._dealing, self._check_interrupted)
+        return self._loader.get(step, microbatch.number, self._sampling, self._check_interrupted)

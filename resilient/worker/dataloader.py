@@ -298,10 +298,13 @@ class FrameworkLoader(JobLoader):
         for batch in self._batches:
             self._batch, self._num_begun = batch, 0
             known: tuple[int, int] | None = None
-            for part in batch.parts:
-                data = self._batches._load(batch.step, part)
-                is_again = not part.num_samples or known == (part.start, part.stop)
-                known = part.start, part.stop
+            for microbatch in batch.microbatches:
+                data = self._batches._load(batch.step, microbatch)
+                is_again = not microbatch.num_samples or known == (
+                    microbatch.start,
+                    microbatch.stop,
+                )
+                known = microbatch.start, microbatch.stop
                 if is_again and self.mask is not None:
                     data = self.mask(data)
                 if not self.is_read_ahead:
@@ -314,14 +317,17 @@ class FrameworkLoader(JobLoader):
         assert batch is not None
         self._num_begun += 1
         if index == 0:
-            self.hooks.begin_parts(batch._num_parts, len(batch), None)
-        weights, total = [part.num_samples for part in batch.parts], batch.num_samples
+            self.hooks.begin_microbatches(batch._num_microbatches, len(batch), None)
+        weights, total = (
+            [microbatch.num_samples for microbatch in batch.microbatches],
+            batch.num_samples,
+        )
         if normalization is Normalization.RANK:
             weights = [sum(weights) / len(batch)] * len(batch)
         elif normalization is Normalization.STEP:
-            weights, total = [1.0] * len(batch), self._batches._dealing.world_size
+            weights, total = [1.0] * len(batch), self._batches._sampling.world_size
         previous = weights[index - 1] if index else 0
-        self.hooks.part(index, index == len(batch) - 1, weights[index], total, previous)
+        self.hooks.microbatch(index, index == len(batch) - 1, weights[index], total, previous)
 
 
 class _Order(NamedTuple):
@@ -380,14 +386,14 @@ class _EpochBatches(Batches):
         batch_size, accumulate, max_batch_size = local_batch
         # BatchNorm cannot train on a single sample, so a local batch has at least two. If it may
         # have at most three, some shares of the samples cannot be divided in this way.
-        self._min_part = 1 if max_batch_size is not None and max_batch_size < 4 else 2
-        self._min_part = min(self._min_part, batch_size)
+        self._min_microbatch = 1 if max_batch_size is not None and max_batch_size < 4 else 2
+        self._min_microbatch = min(self._min_microbatch, batch_size)
         super().__init__(
             dataset,
-            num_parts=1,
+            num_microbatches=1,
             per_rank=accumulate,
-            min_part=self._min_part,
-            max_part=max_batch_size,
+            min_microbatch=self._min_microbatch,
+            max_microbatch=max_batch_size,
             epochs=None,
             max_steps=_ENDLESS,
             **options,
@@ -397,12 +403,12 @@ class _EpochBatches(Batches):
         self._fingerprint |= {"batch_size": batch_size, "accumulate": accumulate}
         # `Batches` checks at the end of the loop over the microbatches that the script has not
         # changed the gradients. But here, the script may clip them in this loop, before step().
-        self._end_parts = None
+        self._end_microbatches = None
 
     @property
     def num_per_step(self) -> int:
         """Number of local batches for each optimizer step, on each rank."""
-        return self.deal.num_parts_per_rank(self._dealing.world_size)
+        return self.schedule.num_microbatches_per_rank(self._sampling.world_size)
 
     def __next__(self) -> Batch:
         self.hooks.is_last_step = self.consumed >= self._end()
@@ -411,19 +417,21 @@ class _EpochBatches(Batches):
     def prepare(self, *, is_evaluation: bool) -> None:
         """Set the smallest size of a local batch. In an evaluation, every rank needs a sample of
         each global batch."""
-        min_part, min_last = (1, self._dealing.world_size) if is_evaluation else (self._min_part, 0)
-        if (min_part, min_last) != (self.deal.min_part, self.deal.min_last):
-            self.deal = replace(self.deal, min_part=min_part, min_last=min_last)
-            self._dealing = replace(self._dealing, deal=self.deal)
+        min_microbatch, min_last = (
+            (1, self._sampling.world_size) if is_evaluation else (self._min_microbatch, 0)
+        )
+        if (min_microbatch, min_last) != (self.schedule.min_microbatch, self.schedule.min_last):
+            self.schedule = replace(self.schedule, min_microbatch=min_microbatch, min_last=min_last)
+            self._sampling = replace(self._sampling, schedule=self.schedule)
 
     def rebalance(self, times_s: Sequence[float]) -> tuple[int, ...]:
         """See `JobLoader.rebalance`."""
-        deal = self.deal.rebalance(times_s)
-        if deal is self.deal:
+        schedule = self.schedule.rebalance(times_s)
+        if schedule is self.schedule:
             return ()
-        self.deal = deal
-        self._dealing = replace(self._dealing, deal=deal)
-        return deal.shares
+        self.schedule = schedule
+        self._sampling = replace(self._sampling, schedule=schedule)
+        return schedule.shares
 
     def take_back(self) -> None:
         """Return to the position before the last batch, because no optimizer step has used it.
@@ -437,33 +445,40 @@ class _EpochBatches(Batches):
     def first_of_epoch(self) -> Any:
         """Return the first batch of the current epoch, without a change of the position."""
         step = self._epochs_of_job.num_ended * self.steps_per_epoch
-        part, *_ = self.deal.parts(
-            self.deal.batch(step), self._dealing.rank, self._dealing.world_size
+        microbatch, *_ = self.schedule.microbatches(
+            self.schedule.batch(step), self._sampling.rank, self._sampling.world_size
         )
-        return self._load(step, part)
+        return self._load(step, microbatch)
 
     def _end(self) -> int:
         num_ended = self._epochs_of_job.num_ended if self.hooks.protected else 0
         return (num_ended + 1) * self.steps_per_epoch
 
     def _batch(self, step: int, span: Span) -> Batch:
-        deal, dealing = self.deal, self._dealing
-        parts = deal.parts(span, dealing.rank, dealing.world_size)
+        schedule, sampling = self.schedule, self._sampling
+        microbatches = schedule.microbatches(span, sampling.rank, sampling.world_size)
         # The gradients are divided by `num_samples`. The script has already divided the loss by
         # `accumulate`, so `num_samples` is smaller by this factor.
-        num_samples = span.num_samples / deal.per_rank
-        num_parts = self.num_per_step * dealing.world_size
-        return Batch(self, step, num_samples, parts, num_parts, self.num_per_step * dealing.rank)
+        num_samples = span.num_samples / schedule.per_rank
+        num_microbatches = self.num_per_step * sampling.world_size
+        return Batch(
+            self,
+            step,
+            num_samples,
+            microbatches,
+            num_microbatches,
+            self.num_per_step * sampling.rank,
+        )
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         # The job may have begun with another number of ranks. The global batch keeps its size.
         size = int(state["global_batch_size"])
-        self.deal = replace(self.deal, global_batch_size=size)
-        self._dealing = replace(self._dealing, deal=self.deal)
+        self.schedule = replace(self.schedule, global_batch_size=size)
+        self._sampling = replace(self._sampling, schedule=self.schedule)
         self._fingerprint["global_batch_size"] = size
         # Many scripts compute `batch_size` from the number of ranks, which may have changed. So
         # another `batch_size` is allowed if it leads to the same global batch.
-        per_sample = int(self._fingerprint["accumulate"]) * self._dealing.world_size
+        per_sample = int(self._fingerprint["accumulate"]) * self._sampling.world_size
         if abs(int(self._fingerprint["batch_size"]) * per_sample - size) < per_sample:
             self._fingerprint["batch_size"] = state["batch_size"]
         super().load_state_dict(state)

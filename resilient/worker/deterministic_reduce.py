@@ -55,15 +55,15 @@ class _ReducePlan:
             of this rank.
     """
 
-    def __init__(self, num_parts: int, rank: int, world_size: int) -> None:
-        runs = [run_of(r, world_size, num_parts) for r in range(world_size)]
-        nodes = [nodes_of_run(*run, num_parts) for run in runs]
-        leaves = [TreeNode(part, part + 1) for part in range(*runs[rank])]
+    def __init__(self, num_microbatches: int, rank: int, world_size: int) -> None:
+        runs = [run_of(r, world_size, num_microbatches) for r in range(world_size)]
+        nodes = [nodes_of_run(*run, num_microbatches) for run in runs]
+        leaves = [TreeNode(microbatch, microbatch + 1) for microbatch in range(*runs[rank])]
         self.num_here = len(leaves)
-        self.merges = merges_after(leaves, num_parts)
+        self.merges = merges_after(leaves, num_microbatches)
         self.num_nodes = [len(of_rank) for of_rank in nodes]
         everything = [node for of_rank in nodes for node in of_rank]
-        self.owner_merges = merges_after(everything, num_parts)
+        self.owner_merges = merges_after(everything, num_microbatches)
 
 
 _plan = functools.lru_cache(maxsize=8)(_ReducePlan)
@@ -87,8 +87,9 @@ class _Stack:
 class ExactExchange(BackwardHooks):
     """Averages the gradients of one module, with the same bits for any number of ranks.
 
-    `backward()`, `part`, `end_parts` and `flush` raise ConfigError if the result cannot be exact,
-    and the error of the collective if it fails. After an error, only `detach` may be called.
+    `backward()`, `microbatch`, `end_microbatches` and `flush` raise ConfigError if the result
+    cannot be exact, and the error of the collective if it fails. After an error, only `detach` may
+    be called.
 
     Attributes:
         is_paused: a `SelfCheck` runs now. Its backward passes do not belong to the training.
@@ -99,17 +100,17 @@ class ExactExchange(BackwardHooks):
             if isinstance(child, nn.SyncBatchNorm):
                 raise ConfigError(
                     f"{name} is a SyncBatchNorm, whose statistics are sums over the ranks of this "
-                    "world: with exact=True use BatchNorm, which takes those of each part"
+                    "world: with exact=True use BatchNorm, which takes those of each microbatch"
                 )
         for name, param in module.named_parameters():
             if param.is_complex():
                 raise ConfigError(
                     f"{name} is complex, which exact=True does not sum: keep real and imaginary "
-                    "parts in one real parameter (torch.view_as_complex), or leave exact out"
+                    "microbatches in one real parameter (torch.view_as_complex), or leave exact out"
                 )
         self._rank = rank
         self._plan: _ReducePlan | None = None  # for the newest loop over microbatches
-        self._part = -1  # number of the microbatch on this rank; -1: outside of the loop
+        self._microbatch = -1  # number of the microbatch on this rank; -1: outside of the loop
         self._is_last = False  # it is the last microbatch of this rank
         self._weight = 0.0
         self._round = 0  # number of complete backward passes of this microbatch
@@ -133,12 +134,12 @@ class ExactExchange(BackwardHooks):
 
     # ------------------------------------------------------------ in the loop over the microbatches
 
-    def begin_parts(self, num_parts: int, num_ranks: int) -> None:
+    def begin_microbatches(self, num_microbatches: int, num_ranks: int) -> None:
         self._check_frozen()
         self.settle()
-        self._plan = _plan(num_parts, self._rank, self._world_size)
+        self._plan = _plan(num_microbatches, self._rank, self._world_size)
         self._is_open = False  # an exception may have interrupted the last backward pass
-        self._part, self._num_rounds, self._num_finished = -1, 0, 0
+        self._microbatch, self._num_rounds, self._num_finished = -1, 0, 0
         self._base, self._is_base_due, self._has_kept = {}, True, False
         self._reducing.clear()
         for stacks in self._stacks:
@@ -147,25 +148,25 @@ class ExactExchange(BackwardHooks):
         if self._plan.num_here > 1:
             self._buffers.keep_start()
 
-    def part(
+    def microbatch(
         self, index: int, is_last: bool, num_samples: float, num_global: float, num_previous: float
     ) -> None:
         if self._is_open:
             raise ConfigError(
-                "a backward() of the part before was broken off: with exact=True let its error "
-                "leave the train function, or skip a part before its backward"
+                "a backward() of the microbatch before was broken off: with exact=True let its "
+                "error leave the train function, or skip a microbatch before its backward"
             )
         if index:
             self._keep_buffers()
             self._buffers.go_to_start()
             self._num_rounds = max(self._num_rounds, self._round)
-        self._part, self._round, self._is_last = index, 0, is_last
+        self._microbatch, self._round, self._is_last = index, 0, is_last
         self._weight = num_samples / num_global
 
-    def end_parts(self) -> None:
-        if self._plan is None or self._part < 0:
+    def end_microbatches(self) -> None:
+        if self._plan is None or self._microbatch < 0:
             return
-        is_whole, self._part = self._is_last, -1
+        is_whole, self._microbatch = self._is_last, -1
         if is_whole and self._num_rounds and not self._num_finished:
             self.exchange_now()  # the last microbatch had no backward pass, but earlier ones had
         if self._num_finished:
@@ -182,10 +183,10 @@ class ExactExchange(BackwardHooks):
         plan = self._plan
         if plan is None or (optimizer is not None and not self.has_any_of(optimizer)):
             return
-        if self._part >= 0 and not self._is_last:
+        if self._microbatch >= 0 and not self._is_last:
             raise ConfigError(
-                "an optimizer stepped between two parts of a global batch: call optimizer.step() "
-                "after the loop over the parts"
+                "an optimizer stepped between two microbatches of a global batch: call "
+                "optimizer.step() after the loop over the microbatches"
             )
         if not self._num_finished:
             self.exchange_now()
@@ -208,12 +209,12 @@ class ExactExchange(BackwardHooks):
     def exchange_now(self) -> None:
         assert self._plan is not None
         self._keep_buffers()  # microbatch 0 may have had no backward pass
-        before = self._part, self._is_last
-        self._part, self._is_last = max(0, self._plan.num_here - 1), True
+        before = self._microbatch, self._is_last
+        self._microbatch, self._is_last = max(0, self._plan.num_here - 1), True
         self._begin()
         self._take_base()
         self._finish()
-        self._part, self._is_last = before
+        self._microbatch, self._is_last = before
 
     def older(self) -> list[int]:
         if self._is_base_due:
@@ -243,8 +244,8 @@ class ExactExchange(BackwardHooks):
             self._take_base()
         elif self._params[index].grad is not None and not (self._is_open and self._seen[index]):
             raise ConfigError(
-                f"the gradient of {self._names[index]} was set between two parts of a global "
-                "batch: change gradients after the loop over the parts"
+                f"the gradient of {self._names[index]} was set between two microbatches of a "
+                "global batch: change gradients after the loop over the microbatches"
             )
 
     def _take_base(self) -> None:
@@ -266,15 +267,16 @@ class ExactExchange(BackwardHooks):
     def _refuse_rounds() -> NoReturn:
         """Raise ConfigError because the microbatches have different numbers of backward passes."""
         raise ConfigError(
-            "backward() was not called equally often for each part of a global batch, so the ranks "
-            "cannot know how many sums there are: call it equally often for each"
+            "backward() was not called equally often for each microbatch of a global batch, so "
+            "the ranks cannot know how many sums there are: call it equally often for each"
         )
 
     def _counts(self, index: int, param: torch.Tensor) -> bool:
-        if self._part < 0:
+        if self._microbatch < 0:
             raise ConfigError(
-                "backward() reached a data-parallel module outside of the parts of a batch: with "
-                "exact=True call it in a loop over the parts that job.batches gives"
+                "backward() reached a data-parallel module outside of the microbatches of a "
+                "batch: with exact=True call it in a loop over the microbatches that job.batches "
+                "gives"
             )
         return True
 
@@ -290,7 +292,7 @@ class ExactExchange(BackwardHooks):
         stack = self._stack(number)
         assert self._plan is not None
         with torch.no_grad():
-            while stack.num_leaves < min(self._part, self._plan.num_here):
+            while stack.num_leaves < min(self._microbatch, self._plan.num_here):
                 self._push(bucket, stack, is_absent=True)  # an earlier one had no backward pass
             if self._plan.num_here:
                 self._push(bucket, stack)
@@ -441,7 +443,7 @@ class ExactExchange(BackwardHooks):
         while self._next < len(self._buckets):
             self._launch(self._buckets[self._next])
         self._is_open = False
-        if self._part == 0:
+        if self._microbatch == 0:
             self._has_kept = False
             self._keep_buffers()
         stacks = self._stacks[self._round]

@@ -172,28 +172,30 @@ class Gradients:
 
     # ------------------------------------------------------------ in the loop over the microbatches
 
-    def begin_parts(self, num_parts: int, num_parts_here: int, ranks: list[int] | None) -> None:
+    def begin_microbatches(
+        self, num_microbatches: int, num_microbatches_here: int, ranks: list[int] | None
+    ) -> None:
         """Handle the beginning of the loop over the microbatches of a batch.
 
-        The arguments are those of `BatchHooks.begin_parts`.
+        The arguments are those of `BatchHooks.begin_microbatches`.
         """
         if self._exchanges is not None:
-            self._exchanges.begin_parts(num_parts, num_parts_here, ranks)
+            self._exchanges.begin_microbatches(num_microbatches, num_microbatches_here, ranks)
 
-    def part(
+    def microbatch(
         self, index: int, is_last: bool, num_samples: float, num_total: float, num_previous: float
     ) -> None:
-        """Prepare the next backward pass. The arguments are those of `data.Hooks.part`."""
+        """Prepare the next backward pass. The arguments are those of `data.Hooks.microbatch`."""
         if self._weights is not None:
             self._weights.weigh(num_samples, num_total)
         if self._exchanges is not None:
-            self._exchanges.part(index, is_last, num_samples, num_total, num_previous)
+            self._exchanges.microbatch(index, is_last, num_samples, num_total, num_previous)
 
-    def end_parts(self) -> None:
+    def end_microbatches(self) -> None:
         """Handle the end of the loop over the microbatches."""
         if self._exchanges is not None:
             self._exchanges.check_untouched()
-            self._exchanges.end_parts()
+            self._exchanges.end_microbatches()
             self._check_self()
 
     def flush(self, optimizer: torch.optim.Optimizer) -> None:

@@ -271,7 +271,7 @@ class Job:
         self,
         dataset: Any,
         global_batch_size: int,
-        num_parts: int | None = None,
+        num_microbatches: int | None = None,
         epochs: int | None = 1,
         max_steps: int | None = None,
         shuffle: bool = True,
@@ -289,10 +289,10 @@ class Job:
         Args:
             dataset: data set with `__len__` and `__getitem__`.
             global_batch_size: number of samples in one step, over all ranks. It must be divisible
-                by `num_parts`.
-            num_parts: number of microbatches in a global batch. It never changes, even if the job
-                is started again with another number of ranks. By default, it is the number of ranks
-                with which the job begins.
+                by `num_microbatches`.
+            num_microbatches: number of microbatches in a global batch. It never changes, even if
+                the job is started again with another number of ranks. By default, it is the number
+                of ranks with which the job begins.
             epochs: number of epochs. None means that `max_steps` ends the loop.
             max_steps: number of global batches after which the loop ends.
             shuffle: whether the order of the samples changes in each epoch.
@@ -314,8 +314,8 @@ class Job:
             world_size=num_replicas,
             even=parallel is not None and bool(parallel.shard_data),
             global_batch_size=global_batch_size,
-            num_parts=num_parts,
-            default_num_parts=self._context.first_world_size,
+            num_microbatches=num_microbatches,
+            default_num_microbatches=self._context.first_world_size,
             epochs=epochs,
             max_steps=max_steps,
             shuffle=shuffle,
@@ -506,7 +506,7 @@ class Job:
         self,
         make: Callable[[int, int, int], Iterable[Any]],
         *,
-        num_parts: int | None = None,
+        num_microbatches: int | None = None,
         epochs: int | None = 1,
         max_steps: int | None = None,
         state_every: int = 100,
@@ -521,8 +521,8 @@ class Job:
         Args:
             make: function that is called as `make(shard, num_shards, epoch)`. It returns an
                 iterable of the microbatches of this shard, and must return the same ones each time.
-            num_parts: number of shards. It never changes. By default, it is the number of ranks
-                with which the job begins.
+            num_microbatches: number of shards. It never changes. By default, it is the number of
+                ranks with which the job begins.
             epochs: number of epochs. None means that `max_steps` ends the loop.
             max_steps: number of global batches after which the loop ends.
             state_every: number of global batches after which the ranks exchange the states of the
@@ -547,8 +547,8 @@ class Job:
             job_hooks=hooks,
             rank=self.rank,
             world_size=self.world_size,
-            num_parts=num_parts,
-            default_num_parts=self._context.first_world_size,
+            num_microbatches=num_microbatches,
+            default_num_microbatches=self._context.first_world_size,
             epochs=epochs,
             max_steps=max_steps,
             state_every=state_every,

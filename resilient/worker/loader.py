@@ -44,7 +44,7 @@ from resilient.torch_private.data_loader import (
     keeping_child_handler,
 )
 from resilient.torch_private.tensors import tree_leaves
-from resilient.worker.sampling import Dealing, LoadRequest
+from resilient.worker.sampling import LoadRequest, RankSampling
 
 log = logging.getLogger("resilient")
 
@@ -127,9 +127,9 @@ class Loading:
         """
         set_seed(request.seed)
         try:
-            if request.step == request.part == 0:
+            if request.step == request.microbatch == 0:
                 self.check_repeats(request.indices, lambda: set_seed(request.seed))
-            answer = request.step, request.part, self.load(request.indices)
+            answer = request.step, request.microbatch, self.load(request.indices)
             return bytes(ForkingPickler.dumps(answer))
         except Exception as error:
             text = traceback.format_exc()
@@ -139,7 +139,7 @@ class Loading:
             except Exception:
                 substitute = RuntimeError(f"{type(error).__qualname__} in a data worker: {error}")
                 data = pickle.dumps(_Raised(substitute, text))
-            return pickle.dumps((request.step, request.part, pickle.loads(data)))
+            return pickle.dumps((request.step, request.microbatch, pickle.loads(data)))
 
 
 def _is_same_leaf(one: Any, other: Any) -> bool:
@@ -200,7 +200,7 @@ class Loader:
         self.num_workers = num_workers
         self.options = options or {}
         self._requests: Iterator[LoadRequest] = iter(())
-        self._dealing: Dealing | None = None  # determines the requests
+        self._sampling: RankSampling | None = None  # determines the requests
         self._outstanding: deque[tuple[int, int]] = deque()  # (step, microbatch), the next first
         self._loader: InterruptibleLoader | None = None
         self._stream: InterruptibleIterator | None = None
@@ -214,16 +214,16 @@ class Loader:
     def get(
         self,
         step: int,
-        part: int,
-        dealing: Dealing,
+        microbatch: int,
+        sampling: RankSampling,
         check_interrupted: Callable[[], object] | None,
     ) -> Any:
         """Return a microbatch, and request the following ones in advance.
 
         Args:
             step: number of the global batch.
-            part: number of the microbatch in it.
-            dealing: determines the next microbatches.
+            microbatch: number of the microbatch in it.
+            sampling: determines the next microbatches.
             check_interrupted: is called often during the wait, and can end it by raising an
                 exception.
 
@@ -233,25 +233,25 @@ class Loader:
         """
         for attempt in range(1, MAX_DEATHS + 1):
             try:
-                if self._dealing is not dealing or not self._is_next(step, part):
-                    self._restart(step, part, dealing, check_interrupted)
+                if self._sampling is not sampling or not self._is_next(step, microbatch):
+                    self._restart(step, microbatch, sampling, check_interrupted)
                 answer = self._next(check_interrupted)
                 if not isinstance(answer, _Raised):
                     return answer
                 if type(answer.error) not in (OSError, RuntimeError):
                     raise answer.error from _DataWorkerTraceback(answer.text)
                 # torch raises a RuntimeError if /dev/shm has no space for the microbatch.
-                return self._load_here(next(dealing.requests(step, part)), answer.error)
+                return self._load_here(next(sampling.requests(step, microbatch)), answer.error)
             except _CannotStart as error:
                 self.close()
-                return self._load_here(next(dealing.requests(step, part)), error)
+                return self._load_here(next(sampling.requests(step, microbatch)), error)
             except DataWorkerDied as died:
                 self.close()
                 if attempt == MAX_DEATHS:
                     raise RuntimeError(
-                        f"data workers died {attempt} times while loading part {part} of step "
-                        f"{step}; the last one: {died}. Try num_workers=0 to see what happens, and "
-                        "look for a lack of memory"
+                        f"data workers died {attempt} times while loading microbatch {microbatch} "
+                        f"of step {step}; the last one: {died}. Try num_workers=0 to see what "
+                        "happens, and look for a lack of memory"
                     ) from None
                 log.warning("%s; it is replaced, and loading goes on at step %d", str(died), step)
         raise AssertionError("unreachable")
@@ -267,36 +267,36 @@ class Loader:
         before = generators.read()
         set_seed(request.seed)
         try:
-            part = self.loading.load(request.indices)
+            microbatch = self.loading.load(request.indices)
         finally:
             generators.write(before)
         if not self._has_warned:
             self._has_warned = True
             say(f"data workers cannot load the data ({why}): this rank loads it itself")
-        return part
+        return microbatch
 
     def close(self) -> None:
         """Kill the data workers."""
         stream, self._stream, self._loader = self._stream, None, None
-        self._dealing = None
+        self._sampling = None
         self._requests = iter(())
         self._outstanding.clear()
         if stream is not None:
             stream.kill()
 
-    def _is_next(self, step: int, part: int) -> bool:
-        return bool(self._outstanding) and self._outstanding[0] == (step, part)
+    def _is_next(self, step: int, microbatch: int) -> bool:
+        return bool(self._outstanding) and self._outstanding[0] == (step, microbatch)
 
     def _restart(
         self,
         step: int,
-        part: int,
-        dealing: Dealing,
+        microbatch: int,
+        sampling: RankSampling,
         check_interrupted: Callable[[], object] | None,
     ) -> None:
         """Begin the requests with this microbatch."""
-        self._dealing = None  # stays None if an exception ends this method
-        self._requests = dealing.requests(step, part)
+        self._sampling = None  # stays None if an exception ends this method
+        self._requests = sampling.requests(step, microbatch)
         self._outstanding.clear()
         if self._stream is None:
             self._start()
@@ -310,7 +310,7 @@ class Loader:
             except BaseException:
                 self.close()  # the next answers could belong to the old requests
                 raise
-        self._dealing = dealing
+        self._sampling = sampling
 
     def _start(self) -> None:
         """Start the data workers.
@@ -351,7 +351,7 @@ class Loader:
     def __iter__(self) -> Iterator[LoadRequest]:
         """Yield the requests. This object is the sampler of the DataLoader."""
         for request in self._requests:
-            self._outstanding.append((request.step, request.part))
+            self._outstanding.append((request.step, request.microbatch))
             yield request
 
     def _next(self, check_interrupted: Callable[[], object] | None) -> Any:
@@ -360,17 +360,17 @@ class Loader:
         with self._stream.interruptible(check_interrupted):
             answer = next(self._stream)
         try:
-            step, part, data = ForkingPickler.loads(answer)
+            step, microbatch, data = ForkingPickler.loads(answer)
         except (OSError, EOFError):
             # To read a tensor, this process needs its data worker, which may have died.
             self._stream.raise_if_dead(timeout_ms=1000)
             raise
-        assert (step, part) == self._outstanding.popleft()
+        assert (step, microbatch) == self._outstanding.popleft()
         return data
 
 
-def _identity(part: Any) -> Any:
-    return part
+def _identity(microbatch: Any) -> Any:
+    return microbatch
 
 
 def _init_data_worker(

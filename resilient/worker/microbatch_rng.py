@@ -8,11 +8,11 @@ microbatch are equal on all ranks.
 
 from __future__ import annotations
 
-from resilient.core.batches import part_seed, stream_seed
+from resilient.core.batches import microbatch_seed, stream_seed
 from resilient.state.rng import set_seed
 
 
-class PartRandom:
+class MicrobatchRandom:
     """Sets the seed of all random number generators of the process.
 
     Args:
@@ -26,18 +26,18 @@ class PartRandom:
         """Set the seed at the beginning of a step, before the loop over its microbatches."""
         set_seed(stream_seed(self._seed, step, -1, -1))
 
-    def at_load(self, step: int, part: int) -> None:
+    def at_load(self, step: int, microbatch: int) -> None:
         """Set the seed before this process loads a microbatch. A data worker uses the same seed."""
-        set_seed(part_seed(self._seed, step, part))
+        set_seed(microbatch_seed(self._seed, step, microbatch))
 
-    def at_part(self, step: int, loop: int, part: int) -> None:
+    def at_microbatch(self, step: int, loop: int, microbatch: int) -> None:
         """Set the seed before the script receives a microbatch.
 
         Args:
             loop: number of the loop over the microbatches of this step.
         """
-        set_seed(stream_seed(self._seed, step, loop, part))
+        set_seed(stream_seed(self._seed, step, loop, microbatch))
 
-    def after_parts(self, step: int, loop: int) -> None:
+    def after_microbatches(self, step: int, loop: int) -> None:
         """Set the seed after a loop over the microbatches."""
         set_seed(stream_seed(self._seed, step, loop, -1))

@@ -24,15 +24,15 @@ class DeferredExchange(GradientExchange):
         self._after: dict[int, tuple[int, int] | None] = {}
         super().__init__(*args, **kwargs)
 
-    def part(
+    def microbatch(
         self, index: int, is_last: bool, num_samples: float, num_global: float, num_previous: float
     ) -> None:
         if num_previous:
             self._check_unchanged()
-        super().part(index, is_last, num_samples, num_global, num_previous)
+        super().microbatch(index, is_last, num_samples, num_global, num_previous)
         self._after.clear()
 
-    def end_parts(self) -> None:
+    def end_microbatches(self) -> None:
         if self._is_batched and self._armed and not self._exchanged:
             self.exchange_now()
 
@@ -50,7 +50,7 @@ class DeferredExchange(GradientExchange):
         for index, mark in self._after.items():
             if mark != mark_of(self._params[index]):
                 raise ConfigError(
-                    f"the gradient of {self._names[index]} was changed between two parts of a "
-                    "batch: give the pipeline's schedule scale_grads=False, and let its loss_fn "
-                    "divide by the number of microbatches"
+                    f"the gradient of {self._names[index]} was changed between two microbatches "
+                    "of a batch: give the pipeline's schedule scale_grads=False, and let its "
+                    "loss_fn divide by the number of microbatches"
                 )

@@ -59,7 +59,7 @@ class Exchanges:
         self._group: Any = dist.group.WORLD if group is None and world_size > 1 else group
         self._exchanges: list[BackwardHooks] = []
         self._is_uneven = False
-        self._has_part = True
+        self._has_microbatch = True
         self._announcer = 0
         self._announced: set[BackwardHooks] = set()
         self._clock = clock
@@ -125,49 +125,49 @@ class Exchanges:
                     )
         return ""
 
-    def begin_parts(
-        self, num_parts: int, num_parts_here: int, ranks: Sequence[int] | None = None
+    def begin_microbatches(
+        self, num_microbatches: int, num_microbatches_here: int, ranks: Sequence[int] | None = None
     ) -> None:
         """Handle the beginning of the loop over the microbatches of a batch.
 
         Args:
-            num_parts: number of microbatches in the batch, over all ranks.
-            num_parts_here: number of microbatches on this rank.
+            num_microbatches: number of microbatches in the batch, over all ranks.
+            num_microbatches_here: number of microbatches on this rank.
             ranks: the ranks that have a microbatch. None: as many of the first ranks as there are
                 microbatches.
         """
-        self.end_parts()
+        self.end_microbatches()
         if ranks is None:
-            ranks = range(min(num_parts, self._world_size))
+            ranks = range(min(num_microbatches, self._world_size))
         for exchange in self._exchanges:
             exchange.watched = None
-            exchange.begin_parts(num_parts, len(ranks))
+            exchange.begin_microbatches(num_microbatches, len(ranks))
         if len(ranks) == self._world_size or not self._exchanges:
             return
         self._announcer = ranks[0]
-        self._is_uneven, self._has_part = True, num_parts_here > 0
+        self._is_uneven, self._has_microbatch = True, num_microbatches_here > 0
         self._announced = set()
         for exchange in self._exchanges:
-            exchange._announce = self._announce if self._has_part else None
+            exchange._announce = self._announce if self._has_microbatch else None
             exchange._end_uneven = self._end_uneven
 
-    def part(
+    def microbatch(
         self, index: int, is_last: bool, num_samples: float, num_global: float, previous: float
     ) -> None:
-        """Prepare the next backward pass. The arguments are those of `data.Hooks.part`."""
+        """Prepare the next backward pass. The arguments are those of `data.Hooks.microbatch`."""
         for exchange in self._exchanges:
-            exchange.part(index, is_last, num_samples, num_global, previous)
+            exchange.microbatch(index, is_last, num_samples, num_global, previous)
 
     def check_untouched(self) -> None:
         """Check at the end of the loop that the script has not changed the averaged gradients."""
         for exchange in self._exchanges:
             exchange.check_untouched()
 
-    def end_parts(self) -> None:
+    def end_microbatches(self) -> None:
         """Handle the end of the loop over the microbatches."""
         self._end_uneven()
         for exchange in self._exchanges:
-            exchange.end_parts()
+            exchange.end_microbatches()
 
     def _end_uneven(self) -> None:
         """Let the ranks without a microbatch take part in the exchanges of an uneven batch."""
@@ -176,7 +176,7 @@ class Exchanges:
         self._is_uneven = False
         for exchange in self._exchanges:
             exchange._announce = exchange._end_uneven = None
-        if self._has_part:
+        if self._has_microbatch:
             self._agree_on_next(_END)
         else:
             while (number := self._agree_on_next(None)) != _END:
@@ -194,7 +194,7 @@ class Exchanges:
     def settle(self) -> None:
         """Make the buffers equal on all ranks, before a commit. A loop that the script has left
         early ends here, too."""
-        self.end_parts()
+        self.end_microbatches()
         for exchange in self._exchanges:
             exchange.settle()
 
@@ -224,12 +224,12 @@ class Exchanges:
         run.
         """
         self._announced.add(exchange)
-        if self._has_part:
+        if self._has_microbatch:
             kinds = torch.tensor(exchange.older(), dtype=torch.uint8)
         else:
             kinds = torch.empty(len(exchange.named_params()), dtype=torch.uint8)
         kinds = self._broadcast(kinds)
-        if not self._has_part:
+        if not self._has_microbatch:
             exchange.take_older(kinds.tolist())
 
     def _agree_on_next(self, number: int | None) -> int:
@@ -247,7 +247,7 @@ class Exchanges:
         if number is not None and announced != number:
             raise ConfigError(
                 "the ranks' backwards reach different modules in a batch that not every rank has a "
-                "part of: make them reach the same, or pass drop_last=True"
+                "microbatch of: make them reach the same, or pass drop_last=True"
             )
         return announced
 

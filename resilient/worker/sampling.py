@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from resilient.core.batches import Deal, Microbatch, epoch_seed, part_seed
+from resilient.core.batches import BatchSchedule, Microbatch, epoch_seed, microbatch_seed
 from resilient.errors import ConfigError
 from resilient.state.rng import RandomState, set_seed
 
@@ -22,53 +22,59 @@ class LoadRequest(NamedTuple):
     """A request to load one microbatch.
 
     Attributes:
-        part: number of the microbatch in its global batch.
+        microbatch: number of the microbatch in its global batch.
         seed: seed for the random numbers that are drawn while it is loaded.
         indices: indices of its samples in the data set.
     """
 
     step: int
-    part: int
+    microbatch: int
     seed: int
     indices: list[int]
 
 
 @dataclass(frozen=True)
-class Dealing:
+class RankSampling:
     """Determines what one rank loads in one generation, and in which order.
 
     The object does not refer to its `Batches`, because the data workers keep it for longer than
     the `Batches` exist.
     """
 
-    deal: Deal
+    schedule: BatchSchedule
     rank: int
     world_size: int
     shuffle: bool
     seed: int
     sampler: SamplerOrder | None = None
 
-    def requests(self, step: int, first_part: int) -> Iterator[LoadRequest]:
+    def requests(self, step: int, first_microbatch: int) -> Iterator[LoadRequest]:
         """Yield the requests for all microbatches of this rank from this step on.
 
         Args:
-            first_part: number of the first microbatch to load in this step.
+            first_microbatch: number of the first microbatch to load in this step.
         """
-        for later in range(step, self.deal.num_steps):
-            for part in self.deal.parts(self.deal.batch(later), self.rank, self.world_size):
-                if later > step or part.number >= first_part:
-                    seed = part_seed(self.seed, later, part.number)
-                    yield LoadRequest(later, part.number, seed, self.indices(later, part))
+        for later in range(step, self.schedule.num_steps):
+            for microbatch in self.schedule.microbatches(
+                self.schedule.batch(later), self.rank, self.world_size
+            ):
+                if later > step or microbatch.number >= first_microbatch:
+                    seed = microbatch_seed(self.seed, later, microbatch.number)
+                    yield LoadRequest(
+                        later, microbatch.number, seed, self.indices(later, microbatch)
+                    )
 
-    def indices(self, step: int, part: Microbatch) -> list[int]:
+    def indices(self, step: int, microbatch: Microbatch) -> list[int]:
         """Return the indices of the samples of a microbatch."""
         if self.sampler is not None:
-            order = self.sampler.of_epoch(self.seed, self.deal.batch(step).epoch)
+            order = self.sampler.of_epoch(self.seed, self.schedule.batch(step).epoch)
         elif self.shuffle:
-            order = order_of_epoch(self.deal.num_samples, self.seed, self.deal.batch(step).epoch)
+            order = order_of_epoch(
+                self.schedule.num_samples, self.seed, self.schedule.batch(step).epoch
+            )
         else:
-            return list(range(part.start, part.stop))
-        return order[part.start : part.stop].tolist()
+            return list(range(microbatch.start, microbatch.stop))
+        return order[microbatch.start : microbatch.stop].tolist()
 
 
 class SamplerOrder:

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from resilient.core.batches import mix, part_seed
+from resilient.core.batches import microbatch_seed, mix
 from resilient.errors import CheckpointCorrupt, ConfigError, Interrupted
 from resilient.state.encoding import check_tensor, decode, encode, pack, unpack
 from resilient.state.rng import RandomState, set_seed
@@ -158,7 +158,7 @@ class Shards:
                     raise
                 if attempt == MAX_DEATHS:
                     raise RuntimeError(
-                        f"data workers of shard {number} died {attempt} times at part "
+                        f"data workers of shard {number} died {attempt} times at microbatch "
                         f"{position.taken} of epoch {position.epoch} (the last one: {died}): look "
                         "for a lack of memory"
                     ) from error
@@ -221,7 +221,7 @@ class OpenShard:
         self.epoch = position.epoch
         self.taken = base.taken if base.state else 0
         self.saved = base
-        self._last_part: _LastPart | None = None
+        self._last_microbatch: _LastMicrobatch | None = None
         self._has_ended = False
         self._check_interrupted: Callable[[], object] = _no_check
         self._waiting_since_s = 0.0
@@ -231,7 +231,7 @@ class OpenShard:
         if not hasattr(self.source, "__iter__"):
             raise ConfigError(
                 f"job.stream: make() gave a {type(self.source).__name__} for shard {number}: give "
-                "an iterable of parts"
+                "an iterable of microbatches"
             )
         self._is_stateful = hasattr(self.source, "state_dict") and hasattr(
             self.source, "load_state_dict"
@@ -255,7 +255,7 @@ class OpenShard:
         if self.epoch != position.epoch:
             return False
         if self.taken == position.taken + 1:
-            return self._last_part is not None and self._last_part.is_unchanged()
+            return self._last_microbatch is not None and self._last_microbatch.is_unchanged()
         return (base.taken if base.state else 0) <= self.taken <= position.taken
 
     def read(self, position: ShardPosition, context: ReadContext, is_saved: bool) -> Any:
@@ -264,21 +264,21 @@ class OpenShard:
         `can_reach` must be true for the position.
         """
         if self.taken == position.taken + 1:
-            assert self._last_part is not None
-            return self._last_part.again()
+            assert self._last_microbatch is not None
+            return self._last_microbatch.again()
         while self.taken < position.taken:
             context.check_interrupted()
             if self._read_next(position, context) is _END:
                 raise RuntimeError(
-                    f"job.stream: shard {self.number} ended after {self.taken} parts of epoch "
-                    f"{position.epoch}, but gave {position.taken} before: make(shard, num_shards, "
-                    "epoch) must give the same parts each time"
+                    f"job.stream: shard {self.number} ended after {self.taken} microbatches of "
+                    f"epoch {position.epoch}, but gave {position.taken} before: make(shard, "
+                    "num_shards, epoch) must give the same microbatches each time"
                 )
             context.progress()
         if is_saved:
             self._save()
-        part = self._read_next(position, context)
-        return None if part is _END else part
+        microbatch = self._read_next(position, context)
+        return None if microbatch is _END else microbatch
 
     def _save(self) -> None:
         """Save the state of the source, if it has one."""
@@ -292,7 +292,7 @@ class OpenShard:
     def close(self) -> None:
         """Kill the data workers of the source, and release it."""
         iterator, self._iterator = self._iterator, None
-        source, self.source, self._last_part = self.source, None, None
+        source, self.source, self._last_microbatch = self.source, None, None
         if iterator is not None:
             kill_data_workers(iterator, source)
 
@@ -305,22 +305,22 @@ class OpenShard:
         """Return the next microbatch of the source, or `_END`."""
         if self._has_ended:
             return _END
-        set_seed(part_seed(context.seed, position.first_step + self.taken, self.number))
-        self._last_part = None
+        set_seed(microbatch_seed(context.seed, position.first_step + self.taken, self.number))
+        self._last_microbatch = None
         self._check_interrupted = context.check_interrupted
         self._waiting_since_s = time.monotonic()
         try:
-            part = next(self._iterator, _END)
+            microbatch = next(self._iterator, _END)
         finally:
             self._check_interrupted = _no_check  # the context belongs to one generation
-        if part is _END:
+        if microbatch is _END:
             # Do not close the source: `make` may return the same loader, with its data workers, in
             # the next epoch.
             self._has_ended, self._iterator, self.source = True, None, None
         else:
             self.taken += 1
-            self._last_part = _LastPart(part)
-        return part
+            self._last_microbatch = _LastMicrobatch(microbatch)
+        return microbatch
 
     # ------------------------------------------------------------ torch's data workers
 
@@ -373,11 +373,11 @@ def _no_check() -> None:
     pass
 
 
-class _LastPart:
+class _LastMicrobatch:
     """The newest microbatch of a shard. The script has it, too, and may have changed it."""
 
-    def __init__(self, part: Any) -> None:
-        self._leaves, self._spec = tree_flatten(part)
+    def __init__(self, microbatch: Any) -> None:
+        self._leaves, self._spec = tree_flatten(microbatch)
         self._versions: list[int] | None = None
         if all(_shows_changes(leaf) for leaf in self._leaves):
             self._versions = self._read_versions()

@@ -29,8 +29,8 @@ from resilient.errors import ConfigError
 from resilient.state.encoding import decode, encode
 from resilient.state.rng import RandomState
 from resilient.torch_private.tensors import tree_leaves
-from resilient.worker.data import Batch, Hooks, PartGiver
-from resilient.worker.microbatch_rng import PartRandom
+from resilient.worker.data import Batch, Hooks, MicrobatchSource
+from resilient.worker.microbatch_rng import MicrobatchRandom
 from resilient.worker.shards import BEGINNING, ReadContext, Saved, ShardPosition, Shards, set_apart
 
 _UNKNOWN = 1 << 62  # the length of a shard that has not ended
@@ -42,7 +42,7 @@ Snapshot = tuple[Saved, ...]
 """For each shard, the newest saved state of its source."""
 
 
-class Stream(PartGiver):
+class Stream(MicrobatchSource):
     """Iterator over the global batches of iterable data."""
 
     def __init__(
@@ -52,8 +52,8 @@ class Stream(PartGiver):
         job_hooks: Hooks,
         rank: int,
         world_size: int,
-        num_parts: int | None = None,
-        default_num_parts: int | None = None,
+        num_microbatches: int | None = None,
+        default_num_microbatches: int | None = None,
         epochs: int | None = 1,
         max_steps: int | None = None,
         state_every: int = 100,
@@ -68,7 +68,7 @@ class Stream(PartGiver):
         """Create the iterator. `Job.stream` describes the arguments that are not described here.
 
         Args:
-            num_parts, default_num_parts, exact: see `Batches`.
+            num_microbatches, default_num_microbatches, exact: see `Batches`.
             group: process group of the ranks. None: the default group.
             device: device of the tensors that the ranks exchange. None: the CPU.
             claim: returns the shards that this process has already open. It is called only if the
@@ -82,12 +82,14 @@ class Stream(PartGiver):
             raise ConfigError(
                 f"job.stream needs make(shard, num_shards, epoch), not a {type(make).__name__}"
             )
-        self._may_adopt_parts = num_parts is None
-        if num_parts is None:
-            num_parts = world_size if default_num_parts is None else default_num_parts
-        _check_numbers(num_parts, epochs, max_steps, state_every)
-        self.num_parts = num_parts
-        super().__init__(job_hooks, PartRandom(seed) if exact else None)
+        self._may_adopt_microbatches = num_microbatches is None
+        if num_microbatches is None:
+            num_microbatches = (
+                world_size if default_num_microbatches is None else default_num_microbatches
+            )
+        _check_numbers(num_microbatches, epochs, max_steps, state_every)
+        self.num_microbatches = num_microbatches
+        super().__init__(job_hooks, MicrobatchRandom(seed) if exact else None)
         self._make, self._seed = make, seed
         self._rank, self._world_size = rank, world_size
         self._epochs, self._max_steps, self._state_every = epochs, max_steps, state_every
@@ -99,7 +101,7 @@ class Stream(PartGiver):
         self._context: ReadContext | None = None
         self._consumed = 0
         self._epoch, self._first_step = 0, 0
-        self._ended = bytes(num_parts)  # for each shard, 1 if it has ended in this epoch
+        self._ended = bytes(num_microbatches)  # for each shard, 1 if it has ended in this epoch
         self._snapshot: Snapshot | None = None  # the newest one of this epoch
         self._encoded: tuple[Snapshot | None, bytes] = (None, b"")  # a snapshot, and its bytes
 
@@ -111,10 +113,10 @@ class Stream(PartGiver):
         if self._shards is None:
             self._open()
         while not self._is_over():
-            parts = self._read()
-            sizes = self._exchange_sizes(parts)
+            microbatches = self._read()
+            sizes = self._exchange_sizes(microbatches)
             if any(sizes):
-                return self._batch(parts, sizes)
+                return self._batch(microbatches, sizes)
             self._end_epoch()
         assert self._shards is not None
         self._shards.close_all()
@@ -127,7 +129,7 @@ class Stream(PartGiver):
         snapshot = self._snapshot
         return {
             "consumed": self._consumed,
-            "num_parts": self.num_parts,
+            "num_microbatches": self.num_microbatches,
             "seed": self._seed,
             "epoch": self._epoch,
             "first_step": self._first_step,
@@ -147,19 +149,20 @@ class Stream(PartGiver):
                 "job.stream cannot continue, because the saved position in the data is not a "
                 "stream's: use the same kind of batches as before, or start without the old state"
             )
-        num_parts = int(state["num_parts"])
-        if num_parts != self.num_parts and not self._may_adopt_parts:
+        num_microbatches = int(state["num_microbatches"])
+        if num_microbatches != self.num_microbatches and not self._may_adopt_microbatches:
             raise ConfigError(
-                f"job.stream cannot continue from the saved position: num_parts was {num_parts} "
-                f"and is {self.num_parts}, and each part is a shard of its own: use "
-                f"num_parts={num_parts}, or start without the old state"
+                "job.stream cannot continue from the saved position: num_microbatches was "
+                f"{num_microbatches} and is {self.num_microbatches}, and each microbatch is a "
+                f"shard of its own: use num_microbatches={num_microbatches}, or start without the "
+                "old state"
             )
         if state["seed"] != self._seed:
             raise ConfigError(
                 f"job.stream cannot continue from the saved position: seed was {state['seed']!r} "
                 f"and is {self._seed!r}"
             )
-        self.num_parts = num_parts
+        self.num_microbatches = num_microbatches
         self._consumed = int(state["consumed"])
         self._epoch, self._first_step = int(state["epoch"]), int(state["first_step"])
         self._ended = bytes(state["ended"])
@@ -186,12 +189,12 @@ class Stream(PartGiver):
         hooks: Any = self._hooks
         self._context = ReadContext(
             self._make,
-            self.num_parts,
+            self.num_microbatches,
             self._seed,
             getattr(hooks, "check_interrupted", _nothing),
             getattr(hooks, "progress", _nothing),
         )
-        self._my_shards = range(*run_of(self._rank, self._world_size, self.num_parts))
+        self._my_shards = range(*run_of(self._rank, self._world_size, self.num_microbatches))
         shards.keep_only(self._my_shards)
         self._shards = shards
         self._exchange_lengths(shards)
@@ -203,7 +206,7 @@ class Stream(PartGiver):
         that have seen the ends of the shards tell the others, which then need not read the shards
         again to find out.
         """
-        keys = [(self._epoch, number) for number in range(self.num_parts)]
+        keys = [(self._epoch, number) for number in range(self.num_microbatches)]
         known = [shards.lengths.get(key, _UNKNOWN) for key in keys]
         at_most = [self._num_taken if ended else _UNKNOWN for ended in self._ended]
         known = [min(both) for both in zip(known, at_most, strict=True)]
@@ -239,9 +242,9 @@ class Stream(PartGiver):
             for number in self._my_shards:
                 base = self._base(number)
                 is_saved = self._is_snapshot_due
-                part = self._shards.read(number, position, base, self._context, is_saved)
-                if part is not None:
-                    found[number] = (part, self._size_of(part, number))
+                microbatch = self._shards.read(number, position, base, self._context, is_saved)
+                if microbatch is not None:
+                    found[number] = (microbatch, self._size_of(microbatch, number))
         if self._loaded is not None:
             self._loaded(began_ns, sum(size for _, size in found.values()))
         return found
@@ -250,31 +253,31 @@ class Stream(PartGiver):
         """Return the newest saved state of this shard."""
         return BEGINNING if self._snapshot is None else self._snapshot[number]
 
-    def _size_of(self, part: Any, number: int) -> int:
-        size = self._num_samples(part)
+    def _size_of(self, microbatch: Any, number: int) -> int:
+        size = self._num_samples(microbatch)
         if not isinstance(size, int) or size < 1:
             raise ConfigError(
-                f"job.stream: shard {number} gave a part of {size!r} samples: a part has at least "
-                "one; num_samples= says how they are counted"
+                f"job.stream: shard {number} gave a microbatch of {size!r} samples: a microbatch "
+                "has at least one; num_samples= says how they are counted"
             )
         return size
 
-    def _exchange_sizes(self, parts: dict[int, tuple[Any, int]]) -> list[int]:
+    def _exchange_sizes(self, microbatches: dict[int, tuple[Any, int]]) -> list[int]:
         """Exchange the sizes of the microbatches, and a snapshot if it is due.
 
         Returns:
             The number of samples in each microbatch of the global batch; 0 if its shard has ended.
         """
         assert self._shards is not None
-        num_parts, taken = self.num_parts, self._num_taken
+        num_microbatches, taken = self.num_microbatches, self._num_taken
         is_due = self._is_snapshot_due
-        words = [0] * (2 * num_parts if is_due else num_parts)
-        for number, (_, size) in parts.items():
+        words = [0] * (2 * num_microbatches if is_due else num_microbatches)
+        for number, (_, size) in microbatches.items():
             words[number] = size
             if is_due:
-                words[num_parts + number] = len(self._shards.saved(number, taken))
+                words[num_microbatches + number] = len(self._shards.saved(number, taken))
         words = self._reduce(words, dist.ReduceOp.SUM)
-        sizes, lengths = words[:num_parts], words[num_parts:]
+        sizes, lengths = words[:num_microbatches], words[num_microbatches:]
         for number, size in enumerate(sizes):
             if not size:
                 self._shards.lengths.setdefault((self._epoch, number), taken)
@@ -314,59 +317,61 @@ class Stream(PartGiver):
         dist.all_reduce(tensor, op=operation, group=self._group)
         return tensor.tolist()
 
-    def _batch(self, parts: dict[int, tuple[Any, int]], sizes: list[int]) -> Batch:
+    def _batch(self, microbatches: dict[int, tuple[Any, int]], sizes: list[int]) -> Batch:
         """Return the next global batch, and move the position behind it."""
         step = self._consumed
         self._consumed = step + 1
         self._ended = bytes(0 if size else 1 for size in sizes)
         if self._handed_out is not None:
             self._handed_out()
-        if self._part_random is not None:
-            self._part_random.at_step(step)
+        if self._microbatch_random is not None:
+            self._microbatch_random.at_step(step)
         ranks = [
             rank
             for rank in range(self._world_size)
-            if any(sizes[slice(*run_of(rank, self._world_size, self.num_parts))])
+            if any(sizes[slice(*run_of(rank, self._world_size, self.num_microbatches))])
         ]
-        mine = tuple(Microbatch(number, 0, size) for number, (_, size) in parts.items())
-        batch = Batch(self, step, sum(sizes), mine, self.num_parts, self._my_shards.start, ranks)
-        batch._loaded = [part for part, _ in parts.values()]
+        mine = tuple(Microbatch(number, 0, size) for number, (_, size) in microbatches.items())
+        batch = Batch(
+            self, step, sum(sizes), mine, self.num_microbatches, self._my_shards.start, ranks
+        )
+        batch._loaded = [microbatch for microbatch, _ in microbatches.values()]
         return batch
 
     def _end_epoch(self) -> None:
         assert self._shards is not None
         if self._num_taken == 0:
-            raise ConfigError(f"job.stream: no shard gave a part in epoch {self._epoch}")
+            raise ConfigError(f"job.stream: no shard gave a microbatch in epoch {self._epoch}")
         # Keep the lengths of this epoch, because a fault may lead back to its end.
         self._shards.forget_before(self._epoch)
         self._epoch += 1
         self._first_step = self._consumed
-        self._ended = bytes(self.num_parts)
+        self._ended = bytes(self.num_microbatches)
         self._snapshot = None
 
 
-def num_samples_of(part: Any) -> int:
+def num_samples_of(microbatch: Any) -> int:
     """Return the number of samples in a microbatch: the first dimension of its first tensor.
 
     Raises:
         ConfigError: there is no such dimension.
     """
-    for leaf in tree_leaves(part):
+    for leaf in tree_leaves(microbatch):
         if isinstance(leaf, Tensor):
             if leaf.dim() == 0:
                 break
             return leaf.shape[0]
     raise ConfigError(
-        f"job.stream: the number of samples in a part of type {type(part).__name__} is unknown, "
-        "because its first tensor has no dimension for them: pass num_samples="
+        f"job.stream: the number of samples in a microbatch of type {type(microbatch).__name__} "
+        "is unknown, because its first tensor has no dimension for them: pass num_samples="
     )
 
 
 def _check_numbers(
-    num_parts: int, epochs: int | None, max_steps: int | None, state_every: int
+    num_microbatches: int, epochs: int | None, max_steps: int | None, state_every: int
 ) -> None:
     numbers: dict[str, Any] = {
-        "num_parts": num_parts,
+        "num_microbatches": num_microbatches,
         "epochs": epochs,
         "max_steps": max_steps,
         "state_every": state_every,

@@ -138,13 +138,13 @@ def test_no_rank_gets_more_than_a_share_and_one_shard(seed: int) -> None:
 def test_room_that_is_left_at_home_only_is_exchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     """The properties above were tried on such patterns too, also on ones where all sizes differ."""
     exchanges = []
-    original = peer_placement._Dealer._exchange
+    original = peer_placement._Assigner._exchange
 
     def spy(self, rest, level) -> None:
         exchanges.append(len(rest))
         original(self, rest, level)
 
-    monkeypatch.setattr(peer_placement._Dealer, "_exchange", spy)
+    monkeypatch.setattr(peer_placement._Assigner, "_exchange", spy)
     for seed in range(3000):
         Pattern(seed).place()
     assert len(exchanges) >= 30 and max(exchanges) > 1

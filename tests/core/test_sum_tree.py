@@ -20,9 +20,9 @@ def whole(node: TreeNode) -> Expression:
     return f"({whole(first)}+{whole(second)})"
 
 
-def added(items: list[tuple[TreeNode, Expression]], num_parts: int) -> list[Expression]:
+def added(items: list[tuple[TreeNode, Expression]], num_microbatches: int) -> list[Expression]:
     stack: list[Expression] = []
-    merges = merges_after([node for node, _ in items], num_parts)
+    merges = merges_after([node for node, _ in items], num_microbatches)
     for (_, item), count in zip(items, merges, strict=True):
         stack.append(item)
         for _ in range(count):
@@ -32,26 +32,29 @@ def added(items: list[tuple[TreeNode, Expression]], num_parts: int) -> list[Expr
 
 
 @given(st.integers(1, 70), st.integers(1, 20))
-def test_the_same_pairs_are_added_in_every_world(num_parts: int, world_size: int) -> None:
+def test_the_same_pairs_are_added_in_every_world(num_microbatches: int, world_size: int) -> None:
     arriving: list[tuple[TreeNode, Expression]] = []
     for rank in range(world_size):
-        start, stop = run_of(rank, world_size, num_parts)
-        leaves = [(TreeNode(part, part + 1), str(part)) for part in range(start, stop)]
-        sums = added(leaves, num_parts)
-        nodes = nodes_of_run(start, stop, num_parts)
+        start, stop = run_of(rank, world_size, num_microbatches)
+        leaves = [
+            (TreeNode(microbatch, microbatch + 1), str(microbatch))
+            for microbatch in range(start, stop)
+        ]
+        sums = added(leaves, num_microbatches)
+        nodes = nodes_of_run(start, stop, num_microbatches)
         assert len(nodes) == len(sums)
-        assert len(nodes) <= 2 * max(1, math.ceil(math.log2(num_parts)))
+        assert len(nodes) <= 2 * max(1, math.ceil(math.log2(num_microbatches)))
         arriving += zip(nodes, sums, strict=True)
-    assert added(arriving, num_parts) == [whole(TreeNode(0, num_parts))]
+    assert added(arriving, num_microbatches) == [whole(TreeNode(0, num_microbatches))]
 
 
 @given(st.integers(0, 6), st.integers(1, 9))
 def test_even_runs_of_two_to_the_n_ranks_are_one_subtree_each(power: int, each: int) -> None:
     world_size = 2**power
-    num_parts = world_size * each
+    num_microbatches = world_size * each
     for rank in range(world_size):
-        run = run_of(rank, world_size, num_parts)
-        assert nodes_of_run(*run, num_parts) == (TreeNode(*run),)
+        run = run_of(rank, world_size, num_microbatches)
+        assert nodes_of_run(*run, num_microbatches) == (TreeNode(*run),)
 
 
 def test_the_order_itself() -> None:

@@ -29,7 +29,7 @@ OUT = Path(os.environ["OUT"])
 TOY = os.environ.get("TOY", "").split()
 STEPS = int(os.environ.get("STEPS", "12"))
 WIDTH = int(os.environ.get("WIDTH", "64"))
-NUM_INPUTS, NUM_CLASSES, BATCH, NUM_PARTS = 20, 5, 48, 4
+NUM_INPUTS, NUM_CLASSES, BATCH, NUM_MICROBATCHES = 20, 5, 48, 4
 DRAW = torch.Generator().manual_seed(7)
 INPUTS = torch.randn(48 * 1000, NUM_INPUTS, generator=DRAW)
 SAMPLES = torch.utils.data.TensorDataset(INPUTS, INPUTS[:, :NUM_CLASSES].argmax(dim=1))
@@ -140,13 +140,15 @@ def main(job: resilient.Job) -> None:
     model: nn.Module = job.data_parallel(net)
     call: Any = model
     if "graph" in TOY:
-        sample = torch.randn(BATCH // NUM_PARTS, NUM_INPUTS, device=device)
+        sample = torch.randn(BATCH // NUM_MICROBATCHES, NUM_INPUTS, device=device)
         call = torch.cuda.make_graphed_callables(Around(net), (sample,))
     if "compile" in TOY:
         call = torch.compile(net, backend=os.environ.get("COMPILER", "eager"))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     scaler = torch.amp.GradScaler(device.type, enabled="amp" in TOY)
-    batches = job.batches(SAMPLES, BATCH, num_parts=NUM_PARTS, epochs=None, max_steps=STEPS)
+    batches = job.batches(
+        SAMPLES, BATCH, num_microbatches=NUM_MICROBATCHES, epochs=None, max_steps=STEPS
+    )
     objects = {"scaler": scaler} if "amp" in TOY else {}
     job.protect(model=model, optimizer=optimizer, batches=batches, **objects)
     is_first = True

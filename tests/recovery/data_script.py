@@ -48,9 +48,9 @@ def drawn() -> tuple[float, ...]:
 
 def augmented(shard: int, num_shards: int, epoch: int):
     """A stream that draws in this process."""
-    for part in make_source("generator", shard, epoch):
-        numbers = torch.tensor([drawn() for _ in part], dtype=torch.float64)
-        yield torch.cat([part.double(), numbers], dim=1)
+    for microbatch in make_source("generator", shard, epoch):
+        numbers = torch.tensor([drawn() for _ in microbatch], dtype=torch.float64)
+        yield torch.cat([microbatch.double(), numbers], dim=1)
 
 
 def make(shard: int, num_shards: int, epoch: int):
@@ -68,7 +68,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--source", default="", help="of a stream; else map-style")
     parser.add_argument("--samples", type=int, default=203)
-    parser.add_argument("--parts", type=int, default=12)
+    parser.add_argument("--microbatches", type=int, default=12)
     parser.add_argument("--epochs", type=int, default=0, help="0: until --steps")
     parser.add_argument("--steps", type=int, default=0)
     parser.add_argument("--keep-last", action="store_true", help="drop_last=False")
@@ -101,10 +101,10 @@ def text_of(item: torch.Tensor) -> str:
     return "/".join([names, *(value.hex() for value in item[WIDTH:].double().tolist())])
 
 
-def part_numbers(job: resilient.Job, batch, num_here: int) -> list[int]:
+def microbatch_numbers(job: resilient.Job, batch, num_here: int) -> list[int]:
     """Of the map-style parts here; said anew, and not taken from where it is decided."""
-    num_parts = -(-batch.num_samples // (GLOBAL_BATCH // ARGS.parts))
-    start, stop = run_of(job.rank, job.world_size, num_parts)
+    num_microbatches = -(-batch.num_samples // (GLOBAL_BATCH // ARGS.microbatches))
+    start, stop = run_of(job.rank, job.world_size, num_microbatches)
     assert stop - start == num_here
     return list(range(start, stop))
 
@@ -116,10 +116,12 @@ def main(job: resilient.Job) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-9)
     limits = {"epochs": ARGS.epochs or None, "max_steps": ARGS.steps or None}
     if ARGS.source:
-        batches = job.stream(make, num_parts=ARGS.parts, state_every=ARGS.state_every, **limits)
+        batches = job.stream(
+            make, num_microbatches=ARGS.microbatches, state_every=ARGS.state_every, **limits
+        )
     else:
         batches = job.batches(
-            SAMPLES, GLOBAL_BATCH, num_parts=ARGS.parts, drop_last=not ARGS.keep_last,
+            SAMPLES, GLOBAL_BATCH, num_microbatches=ARGS.microbatches, drop_last=not ARGS.keep_last,
             num_workers=ARGS.num_workers, **limits,
         )  # fmt: skip
     random.seed(job.rank)
@@ -129,15 +131,15 @@ def main(job: resilient.Job) -> None:
     used = open(ARGS.out / f"parts-{os.getpid()}.txt", "a", buffering=1)
     for batch in batches:
         assert batch.step == job.step
-        numbers = [] if ARGS.source else part_numbers(job, batch, len(batch))
-        for place, part in enumerate(batch):
+        numbers = [] if ARGS.source else microbatch_numbers(job, batch, len(batch))
+        for place, microbatch in enumerate(batch):
             if told_to_raise:
                 raise RuntimeError(f"told to raise {told_to_raise.pop()}")
-            number = int(part[0, 0]) if ARGS.source else numbers[place]
-            items = " ".join(map(text_of, part))
+            number = int(microbatch[0, 0]) if ARGS.source else numbers[place]
+            items = " ".join(map(text_of, microbatch))
             where = f"{job.step} {job.generation} {job.rank} {job.world_size} {number}"
             used.write(f"{where} {items}\n")
-            model(part.float() / 256).square().mean().backward()
+            model(microbatch.float() / 256).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
         if ARGS.pause_s:

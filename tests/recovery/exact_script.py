@@ -76,7 +76,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--net", choices=["transformer", "convolutional"], default="convolutional")
     parser.add_argument("--steps", type=int, default=40, help="0: until the test says so")
-    parser.add_argument("--parts", type=int, default=4)
+    parser.add_argument("--microbatches", type=int, default=4)
     parser.add_argument("--pause-s", type=float, default=0.0, help="made longer by this a step")
     parser.add_argument("--num-workers", type=int, default=0)
     parser.add_argument("--plain", action="store_true", help="nothing that is drawn at random")
@@ -106,7 +106,7 @@ def main(job: resilient.Job) -> None:
     batches = job.batches(
         DIGITS,
         global_batch_size=48,
-        num_parts=ARGS.parts,
+        num_microbatches=ARGS.microbatches,
         epochs=None,
         max_steps=ARGS.steps or ENDLESS,
         drop_last=False,

@@ -17,11 +17,11 @@ class Given(NamedTuple):
     generation: int
     rank: int
     world_size: int
-    part: int
+    microbatch: int
     items: tuple[str, ...]
 
 
-Parts = dict[int, list[tuple[int, tuple[str, ...]]]]
+Microbatches = dict[int, list[tuple[int, tuple[str, ...]]]]
 """By step: (part, items) in order; of the newest generation that made it."""
 
 
@@ -36,7 +36,7 @@ def read(*outs: Path) -> list[Given]:
     return found
 
 
-def parts_of(given: Iterable[Given]) -> Parts:
+def microbatches_of(given: Iterable[Given]) -> Microbatches:
     """Of runs that go on from one another: a later one's steps count. Checks on the way that
 
     * no part was given twice in one generation;
@@ -46,29 +46,38 @@ def parts_of(given: Iterable[Given]) -> Parts:
     attempts: dict[tuple[int, int], dict[int, Given]] = {}
     items_of: dict[tuple[int, int], tuple[str, ...]] = {}
     for one in given:
-        parts = attempts.setdefault((one.step, one.generation), {})
-        assert one.part not in parts, f"given twice: {one} and {parts[one.part]}"
-        parts[one.part] = one
-        known = items_of.setdefault((one.step, one.part), one.items)
+        microbatches = attempts.setdefault((one.step, one.generation), {})
+        assert one.microbatch not in microbatches, (
+            f"given twice: {one} and {microbatches[one.microbatch]}"
+        )
+        microbatches[one.microbatch] = one
+        known = items_of.setdefault((one.step, one.microbatch), one.items)
         assert known == one.items, f"another part than before: {one}, before {known}"
-    found: Parts = {}
-    for (step, _), parts in sorted(attempts.items()):  # the newest generation of a step is the last
-        found[step] = [(number, parts[number].items) for number in sorted(parts)]
-    for parts in attempts.values():
-        worlds = {one.world_size for one in parts.values()}
-        assert len(worlds) == 1, parts
+    found: Microbatches = {}
+    for (step, _), microbatches in sorted(
+        attempts.items()
+    ):  # the newest generation of a step is the last
+        found[step] = [(number, microbatches[number].items) for number in sorted(microbatches)]
+    for microbatches in attempts.values():
+        worlds = {one.world_size for one in microbatches.values()}
+        assert len(worlds) == 1, microbatches
     return found
 
 
-def assert_dealt_in_runs(given: Iterable[Given], num_parts: int) -> None:
+def assert_assigned_in_runs(given: Iterable[Given], num_microbatches: int) -> None:
     """Whole batches (of a stream: every batch, by shard)."""
     for one in given:
-        assert one.part in range(*run_of(one.rank, one.world_size, num_parts)), one
+        assert one.microbatch in range(*run_of(one.rank, one.world_size, num_microbatches)), one
 
 
-def assert_each_once(parts: Parts, steps: Iterable[int], everything: Iterable[str]) -> None:
+def assert_each_once(
+    microbatches: Microbatches, steps: Iterable[int], everything: Iterable[str]
+) -> None:
     """The items of these steps, say of one epoch, without what was drawn for them."""
     seen = Counter(
-        item.partition("/")[0] for step in steps for _, items in parts[step] for item in items
+        item.partition("/")[0]
+        for step in steps
+        for _, items in microbatches[step]
+        for item in items
     )
     assert seen == Counter(everything)

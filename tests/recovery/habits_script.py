@@ -169,7 +169,7 @@ def main(job: resilient.Job) -> None:
         nn.init.constant_(model.head.weight, 0.01)
     if has("loaded-again"):  # the same bits: nothing has happened
         model.load_state_dict(copy.deepcopy(model.state_dict()))
-    seen = job.batches(data, 26, num_parts=2, shuffle=False)
+    seen = job.batches(data, 26, num_microbatches=2, shuffle=False)
     for batch in batches:
         if has("new-group") and job.step == 4:
             optimizer.add_param_group({"params": list(model.more.parameters())})

@@ -50,7 +50,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--variant", choices=VARIANTS, default="usual")
     parser.add_argument("--steps", type=int, default=30)
-    parser.add_argument("--parts", type=int, default=6)
+    parser.add_argument("--microbatches", type=int, default=6)
     parser.add_argument("--pause-s", type=float, default=0.0, help="made longer by this a step")
     parser.add_argument("--exact", action="store_true")
     parser.add_argument("--fault", action="append", default=[])
@@ -209,7 +209,7 @@ def main(job: resilient.Job) -> None:
     model = job.data_parallel(net)
     optimizer = make_optimizer(net)
     batches = job.batches(
-        SAMPLES, 24, num_parts=ARGS.parts, epochs=None, max_steps=ARGS.steps
+        SAMPLES, 24, num_microbatches=ARGS.microbatches, epochs=None, max_steps=ARGS.steps
     )  # 8 steps an epoch
     kept = {"model": model, "optimizer": optimizer, "batches": batches}
     scheduler = None
@@ -260,7 +260,7 @@ def main(job: resilient.Job) -> None:
                 optimizer.zero_grad()
                 total = backward(batch, made)
                 dist.all_reduce(total)
-                return total / ARGS.parts
+                return total / ARGS.microbatches
 
             moments.at("before-optimizer")
             optimizer.step(closure)

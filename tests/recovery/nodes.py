@@ -187,7 +187,7 @@ class Nodes:
         return [agent for agent in self.agents if agent.status is None]
 
 
-def parts_of(out: Path) -> dict[int, list[str]]:
+def microbatches_of(out: Path) -> dict[int, list[str]]:
     """By step: what the scripts wrote of their parts."""
     lines = []
     for path in out.glob("parts-*.txt"):

@@ -27,14 +27,14 @@ parser.add_argument("--out")
 parser.add_argument("--batch-size", type=int, default=16)
 args = parser.parse_args()
 is_first = int(os.environ["RANK"]) == 0
-num_parts = 4
+num_microbatches = 4
 torch.manual_seed(int(os.environ["RANK"]))
 
 
 @resilient.train
 def main(job):
-    global num_parts
-    num_parts //= job.world_size
+    global num_microbatches
+    num_microbatches //= job.world_size
     args.batch_size = args.batch_size // job.world_size
     data = torch.randn(64, 4)
     model = DDP(torch.nn.Linear(4, 8))
@@ -42,7 +42,7 @@ def main(job):
     job.protect(model=model, optimizer=optimizer)
     best, total, weights = 9e9, 0.0, None
     for step in range(job.step, 12):
-        for _ in range(num_parts):
+        for _ in range(num_microbatches):
             inputs = data[torch.randint(64, (args.batch_size,))]
             loss = (model(inputs) - 1).square().mean()
             loss.backward()
@@ -56,7 +56,7 @@ def main(job):
     norms = [
         sum(w.square().sum().item() for w in of.values()) for of in (weights, model.state_dict())
     ]
-    line = (job.rank, is_first, num_parts, args.batch_size, total, best, *norms)
+    line = (job.rank, is_first, num_microbatches, args.batch_size, total, best, *norms)
     assert progress.total >= (5 if job.generation and job.rank else 12)
     sys.stdout.write(f"{line}\n")  # in one piece
 

@@ -173,7 +173,7 @@ def main(job: resilient.Job) -> None:
     net = job.build(lambda: Slice(index, ARGS.shards))
     optimizer = Noisy(net.parameters(), lr=0.05)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.8)
-    batches = job.batches(DATA, 16, num_parts=1, epochs=None, max_steps=ARGS.steps)
+    batches = job.batches(DATA, 16, num_microbatches=1, epochs=None, max_steps=ARGS.steps)
     more = {"average": Average(net)} if ARGS.average else {}
     if job.generation == 0:
         torch.manual_seed(50 + index)
@@ -185,8 +185,8 @@ def main(job: resilient.Job) -> None:
     for batch in batches:
         note(f"begun-{job.rank}", f"{job.step}")
         fault(job, "batch")
-        parts = list(batch)
-        x = parts[0] if parts else torch.empty(0, WIDTH)
+        microbatches = list(batch)
+        x = microbatches[0] if microbatches else torch.empty(0, WIDTH)
         whole = torch.zeros(16, WIDTH)
         whole[: len(x)] = x
         dist.broadcast(whole, 0)

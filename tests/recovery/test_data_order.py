@@ -19,34 +19,34 @@ from tests.recovery import given
 from tests.recovery.harness import Launch, Run
 from tests.recovery.nodes import Nodes
 from tests.warm import WarmServer
-from tests.worker.sources import PART, num_items
+from tests.worker.sources import MICROBATCH, num_items
 
 SCRIPT = Path(__file__).with_name("data_script.py")
-PARTS = 12
-Unbroken = Callable[..., given.Parts]
+MICROBATCHES = 12
+Unbroken = Callable[..., given.Microbatches]
 
 
 @pytest.fixture(scope="session")
-def unbroken_parts(warm: WarmServer, tmp_path_factory: pytest.TempPathFactory) -> Unbroken:
+def unbroken_microbatches(warm: WarmServer, tmp_path_factory: pytest.TempPathFactory) -> Unbroken:
     """What 4 ranks are given that nothing happens to; once for each set of arguments."""
     launcher = Launcher(warm, tmp_path_factory.mktemp("given"))
-    found: dict[tuple[str, ...], given.Parts] = {}
+    found: dict[tuple[str, ...], given.Microbatches] = {}
 
-    def get(*arguments: str) -> given.Parts:
+    def get(*arguments: str) -> given.Microbatches:
         if arguments not in found:
             run = Launch(launcher, script=SCRIPT, arguments=arguments).wait()
             assert run.code == 0 and run.generations == 1, run.text()
-            found[arguments] = parts_of(run.out, arguments=arguments)
+            found[arguments] = microbatches_of(run.out, arguments=arguments)
         return found[arguments]
 
     return get
 
 
-def parts_of(*outs: Path, arguments: tuple[str, ...]) -> given.Parts:
+def microbatches_of(*outs: Path, arguments: tuple[str, ...]) -> given.Microbatches:
     everything = given.read(*outs)
     if "--keep-last" not in arguments:
-        given.assert_dealt_in_runs(everything, PARTS)
-    return given.parts_of(everything)
+        given.assert_assigned_in_runs(everything, MICROBATCHES)
+    return given.microbatches_of(everything)
 
 
 def map_style(*more: str) -> tuple[str, ...]:
@@ -80,54 +80,58 @@ def worlds(run: Run) -> list[int]:
 
 
 @pytest.mark.parametrize("arguments", often(MAPS[0], MAPS[3], of=MAPS), ids=ids)
-def test_map_style_data_each_sample_once_an_epoch(unbroken_parts, arguments):
-    parts = unbroken_parts(*arguments)
+def test_map_style_data_each_sample_once_an_epoch(unbroken_microbatches, arguments):
+    microbatches = unbroken_microbatches(*arguments)
     steps = 9 if "--keep-last" in arguments else 8
-    assert sorted(parts) == list(range(6 * steps))
+    assert sorted(microbatches) == list(range(6 * steps))
     orders = set()
     for epoch in range(6):
         of_epoch = range(epoch * steps, (epoch + 1) * steps)
-        order = [item for step in of_epoch for _, items in parts[step] for item in items]
+        order = [item for step in of_epoch for _, items in microbatches[step] for item in items]
         assert len(order) == len(set(order)) == (203 if steps == 9 else 192)
         orders.add(tuple(order))
     assert len(orders) == 6
-    assert parts == unbroken_parts(*map_style("--num-workers", "0", *arguments[4:]))
+    assert microbatches == unbroken_microbatches(*map_style("--num-workers", "0", *arguments[4:]))
 
 
 @pytest.mark.parametrize("arguments", often(STREAMS[0], STREAMS[2], of=STREAMS), ids=ids)
-def test_streams_each_item_once_an_epoch(unbroken_parts, arguments):
-    parts, step = unbroken_parts(*arguments), 0
+def test_streams_each_item_once_an_epoch(unbroken_microbatches, arguments):
+    microbatches, step = unbroken_microbatches(*arguments), 0
     for epoch in range(6):
-        shards = [num_items(shard, epoch) for shard in range(PARTS)]
+        shards = [num_items(shard, epoch) for shard in range(MICROBATCHES)]
         everything = [f"{s}:{epoch}:{n}" for s, count in enumerate(shards) for n in range(count)]
-        steps = range(step, step + -(-max(shards) // PART))
+        steps = range(step, step + -(-max(shards) // MICROBATCH))
         if arguments[1] == "stateful-2":  # each data worker has an odd part at its end
             steps = range(
-                step, step + max(-(-(c // 2) // PART) - (-((c + 1) // 2) // PART) for c in shards)
+                step,
+                step
+                + max(-(-(c // 2) // MICROBATCH) - (-((c + 1) // 2) // MICROBATCH) for c in shards),
             )
-        given.assert_each_once(parts, steps, everything)
+        given.assert_each_once(microbatches, steps, everything)
         step = steps.stop
-    assert sorted(parts) == list(range(step))
+    assert sorted(microbatches) == list(range(step))
     if arguments[1] in ("object", "stateful-0", "loader-1"):
-        assert parts == unbroken_parts(*streamed("generator"))
+        assert microbatches == unbroken_microbatches(*streamed("generator"))
 
 
 # ---------------------------------------------------------------- faults on one machine
 
 
 @pytest.mark.parametrize("arguments", often(MAPS[0], STREAMS[0], of=[*MAPS, *STREAMS]), ids=ids)
-def test_four_ranks_become_three_two_and_one(launch, unbroken_parts, arguments):
+def test_four_ranks_become_three_two_and_one(launch, unbroken_microbatches, arguments):
     injections = [
         f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 6), (2, 16), (0, 27))
     ]
     run = launch("--replace=no", *injections, script=SCRIPT, arguments=arguments).wait()
     assert run.code == 0, run.text()
     assert worlds(run) == [4, 3, 2, 1]
-    assert parts_of(run.out, arguments=arguments) == unbroken_parts(*arguments)
+    assert microbatches_of(run.out, arguments=arguments) == unbroken_microbatches(*arguments)
 
 
 @pytest.mark.parametrize("arguments", often(MAPS[3], of=[MAPS[3], *STREAMS]), ids=ids)
-def test_ranks_that_are_killed_frozen_or_raise_are_replaced(launch, unbroken_parts, arguments):
+def test_ranks_that_are_killed_frozen_or_raise_are_replaced(
+    launch, unbroken_microbatches, arguments
+):
     """At every kind of place: first step, an epoch's first and last, in the optimizer, in pairs."""
     injections = (
         "kill:rank=3,step=0",
@@ -148,7 +152,7 @@ def test_ranks_that_are_killed_frozen_or_raise_are_replaced(launch, unbroken_par
     run = launch(*options, script=SCRIPT, arguments=arguments).wait()
     assert run.code == 0, run.text()
     assert run.generations >= 7, run.text()
-    assert parts_of(run.out, arguments=arguments) == unbroken_parts(*arguments)
+    assert microbatches_of(run.out, arguments=arguments) == unbroken_microbatches(*arguments)
 
 
 # ---------------------------------------------------------------- nodes that come back
@@ -165,7 +169,9 @@ def test_ranks_that_are_killed_frozen_or_raise_are_replaced(launch, unbroken_par
     ],
     ids=ids,
 )
-def test_four_nodes_become_one_and_four_again(launcher, etcd, tmp_path, unbroken_parts, arguments):
+def test_four_nodes_become_one_and_four_again(
+    launcher, etcd, tmp_path, unbroken_microbatches, arguments
+):
     nodes = Nodes(
         launcher, etcd.endpoint, tmp_path / "out", *arguments, "--pause-s", "0.05",
         script=SCRIPT,
@@ -187,7 +193,7 @@ def test_four_nodes_become_one_and_four_again(launcher, etcd, tmp_path, unbroken
     assert codes == [0, 0, 0, 0], nodes.seen()
     sizes = {one.world_size for one in given.read(nodes.out)}
     assert sizes == {1, 2, 3, 4}
-    assert parts_of(nodes.out, arguments=arguments) == unbroken_parts(*arguments)
+    assert microbatches_of(nodes.out, arguments=arguments) == unbroken_microbatches(*arguments)
 
 
 # ---------------------------------------------------------------- stopped and started again
@@ -202,7 +208,7 @@ def test_four_nodes_become_one_and_four_again(launcher, etcd, tmp_path, unbroken
     ids=lambda value: ids(map(str, value)),
 )
 def test_stopped_anywhere_and_started_with_other_numbers_of_ranks(
-    launch, unbroken_parts, tmp_path, arguments, worlds
+    launch, unbroken_microbatches, tmp_path, arguments, worlds
 ):
     """By SIGTERM, and by SIGKILL of everything at once, in turns."""
     outs: list[Path] = []
@@ -231,27 +237,29 @@ def test_stopped_anywhere_and_started_with_other_numbers_of_ranks(
         if turn % 2:  # the run before was asked to stop, and lost no step
             assert done <= kept <= done + 1, (kept, done)
     # Each run writes generations from 0 on: the later run of a step counts.
-    parts: given.Parts = {}
+    microbatches: given.Microbatches = {}
     for out in outs:
-        parts.update(parts_of(out, arguments=arguments))
-    assert parts == unbroken_parts(*arguments)
+        microbatches.update(microbatches_of(out, arguments=arguments))
+    assert microbatches == unbroken_microbatches(*arguments)
     for out in outs:  # what was made in vain was the same, too
-        for step, made in parts_of(out, arguments=arguments).items():
-            assert set(made) <= set(parts[step])
+        for step, made in microbatches_of(out, arguments=arguments).items():
+            assert set(made) <= set(microbatches[step])
 
 
 def reached(out: Path) -> int:
     return max((one.step for one in given.read(out)), default=-1)
 
 
-def test_a_stream_of_another_number_of_parts_is_refused_in_one_line(launch, tmp_path):
+def test_a_stream_of_another_number_of_microbatches_is_refused_in_one_line(launch, tmp_path):
     option = f"--checkpoint-dir={tmp_path / 'c'}"
     arguments = streamed("generator", "--steps", "7")
     run = launch(option, "--checkpoint-every=2", script=SCRIPT, arguments=arguments).wait()
     assert run.code == 0, run.text()
-    run = launch(option, script=SCRIPT, arguments=(*arguments, "--parts", "6")).wait()
+    run = launch(option, script=SCRIPT, arguments=(*arguments, "--microbatches", "6")).wait()
     assert run.code == 2, run.text()
-    (line,) = [line for line in run.stderr.splitlines() if "num_parts was 12 and is 6" in line]
+    (line,) = [
+        line for line in run.stderr.splitlines() if "num_microbatches was 12 and is 6" in line
+    ]
     assert "data_script.py" in line
 
 
@@ -259,15 +267,17 @@ def test_a_stream_of_another_number_of_parts_is_refused_in_one_line(launch, tmp_
 
 
 @pytest.mark.parametrize("harm", [slow("kill,1"), slow("exit,2")])
-def test_a_data_worker_of_a_stream_that_dies_ends_no_generation(launch, unbroken_parts, harm):
+def test_a_data_worker_of_a_stream_that_dies_ends_no_generation(
+    launch, unbroken_microbatches, harm
+):
     arguments = streamed("stateful-1")
     run = launch(script=SCRIPT, arguments=(*arguments, "--harm", harm)).wait()
     assert run.code == 0 and run.generations == 1, run.text()
-    assert parts_of(run.out, arguments=arguments) == unbroken_parts(*arguments)
+    assert microbatches_of(run.out, arguments=arguments) == unbroken_microbatches(*arguments)
 
 
 @pytest.mark.parametrize("source", ["stateful-0", slow("loader-1")])
-def test_a_source_that_hangs_holds_no_recovery_up(launch, unbroken_parts, source):
+def test_a_source_that_hangs_holds_no_recovery_up(launch, unbroken_microbatches, source):
     """In a data worker the wait is left; in the rank's own process, that is killed and replaced."""
     arguments = streamed(source)
     job = launch(
@@ -277,14 +287,14 @@ def test_a_source_that_hangs_holds_no_recovery_up(launch, unbroken_parts, source
     run = job.wait()
     assert run.code == 0, run.text()
     assert run.generations == 2, run.text()
-    assert parts_of(run.out, arguments=arguments) == unbroken_parts(*arguments)
+    assert microbatches_of(run.out, arguments=arguments) == unbroken_microbatches(*arguments)
 
 
-def test_a_source_that_raises_once_is_made_anew(launch, unbroken_parts):
+def test_a_source_that_raises_once_is_made_anew(launch, unbroken_microbatches):
     arguments = streamed("stateful-0")
     run = launch(script=SCRIPT, arguments=(*arguments, "--harm", "raise,1")).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    assert parts_of(run.out, arguments=arguments) == unbroken_parts(*arguments)
+    assert microbatches_of(run.out, arguments=arguments) == unbroken_microbatches(*arguments)
 
 
 # ---------------------------------------------------------------- what is drawn at random
@@ -307,21 +317,21 @@ REPLACE = ("--inject=kill:rank=1,step=6", "--inject=raise:rank=2,step=16")
         "shrink" if value is SHRINK else "replace" if value is REPLACE else ids(value)
     ),
 )
-def test_augmentations_are_drawn_again_as_they_were(launch, unbroken_parts, faults, more):
+def test_augmentations_are_drawn_again_as_they_were(launch, unbroken_microbatches, faults, more):
     """Alone with num_workers=0 and without exact they are those of each rank, not of each part."""
     arguments = ("--epochs", "4", "--augment", *more)
     run = launch(*faults, script=SCRIPT, arguments=arguments).wait()
     assert run.code == 0 and run.generations == 3, run.text()
-    expected = unbroken_parts(*arguments)
-    assert parts_of(run.out, arguments=arguments) == expected
+    expected = unbroken_microbatches(*arguments)
+    assert microbatches_of(run.out, arguments=arguments) == expected
     numbers: list[Any] = [
         number
-        for parts in expected.values()
-        for _, items in parts
+        for microbatches in expected.values()
+        for _, items in microbatches
         for item in items
         for number in item.split("/")[1:]
     ]
     assert len(numbers) > 1000 and len(set(numbers)) > 0.99 * len(numbers)
     if "--num-workers" in more and "--exact" in more:  # where they are drawn makes no difference
         other = [word if word not in "02" else "20"["02".index(word)] for word in more]
-        assert expected == unbroken_parts("--epochs", "4", "--augment", *other)
+        assert expected == unbroken_microbatches("--epochs", "4", "--augment", *other)

@@ -13,12 +13,12 @@ import pytest
 from tests.forms import slow
 from tests.launcher.harness import Launcher
 from tests.recovery.harness import Run, assert_same_state, launched
-from tests.recovery.nodes import Nodes, newest, parts_of
+from tests.recovery.nodes import Nodes, microbatches_of, newest
 from tests.rendezvous import etcd_server
 
 
 def assert_same(run: Run, expected: Run) -> None:
-    assert parts_of(run.out) == parts_of(expected.out)
+    assert microbatches_of(run.out) == microbatches_of(expected.out)
     assert_same_state(run, expected)
 
 
@@ -37,10 +37,10 @@ def test_four_ranks_become_three_two_and_one(launch, exact_unbroken, net):
 
 
 @pytest.mark.parametrize(
-    ("num_ranks", "parts"), [(3, 4), slow(1, 4), slow(5, 4), slow(2, 12), slow(4, 12)]
+    ("num_ranks", "microbatches"), [(3, 4), slow(1, 4), slow(5, 4), slow(2, 12), slow(4, 12)]
 )
-def test_launched_on_another_number_of_ranks(launch, exact_unbroken, num_ranks, parts):
-    arguments = ("--parts", str(parts))
+def test_launched_on_another_number_of_ranks(launch, exact_unbroken, num_ranks, microbatches):
+    arguments = ("--microbatches", str(microbatches))
     run = launched(launch, arguments=arguments, num_ranks=num_ranks)
     assert_same(run, exact_unbroken(*arguments))
 
@@ -63,8 +63,8 @@ def test_stopped_and_started_again_on_other_ranks(launch, exact_unbroken, tmp_pa
     assert_same_state(outs[-1], expected)
     seen: dict[int, list[str]] = {}
     for run in outs:
-        seen.update(parts_of(run.out))
-    assert seen == parts_of(expected.out)
+        seen.update(microbatches_of(run.out))
+    assert seen == microbatches_of(expected.out)
 
 
 TOLERANCE = 2e-4
@@ -82,7 +82,10 @@ def test_without_exact_the_batches_are_the_same_and_the_sums_in_another_order(la
     run = launched(launch, "--replace=no", *injections, arguments=arguments)
     assert run.generations == 4
     samples = [
-        {step: [part.split(" ", 1)[1] for part in parts] for step, parts in parts_of(out).items()}
+        {
+            step: [microbatch.split(" ", 1)[1] for microbatch in microbatches]
+            for step, microbatches in microbatches_of(out).items()
+        }
         for out in (run.out, unbroken.out)
     ]
     for by_step in samples:
@@ -131,7 +134,7 @@ def test_random_faults(launcher, etcd, exact_unbroken, tmp_path, num_faults, net
     assert codes and set(codes) == {0}, nodes.seen()
     print(dict(done), f"in {nodes.step + 1} steps")
     expected = exact_unbroken("--net", net, "--steps", str(nodes.step + 1))
-    assert newest(nodes.lines()) == parts_of(expected.out)
+    assert newest(nodes.lines()) == microbatches_of(expected.out)
     run = Run(0, "", "", nodes.out, [], 0)
     assert_same_state(run, expected)
 
@@ -173,7 +176,7 @@ def test_a_scale_up_beside_a_checkpoint_directory(launcher, etcd, exact_unbroken
     assert not nodes.ended(), nodes.seen()
     assert set(nodes.finish()) == {0}, nodes.seen()
     expected = exact_unbroken("--steps", str(nodes.step + 1))
-    assert newest(nodes.lines()) == parts_of(expected.out)
+    assert newest(nodes.lines()) == microbatches_of(expected.out)
     assert_same_state(Run(0, "", "", nodes.out, [], 0), expected)
 
 

@@ -140,7 +140,7 @@ def test_the_command_that_a_page_begins_with(tmp_path: Path, page: str, printed:
 
 
 SMALL = (
-    "--width=16", "--heads=2", "--layers=2", "--context=16", "--batch=8", "--parts=2",
+    "--width=16", "--heads=2", "--layers=2", "--context=16", "--batch=8", "--microbatches=2",
     "--chars=20000", "--steps=24",
 )  # fmt: skip
 MESHES = {

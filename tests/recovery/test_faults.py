@@ -385,7 +385,7 @@ def test_with_data_workers(launch, unbroken):
 
 def test_a_job_of_four_ranks_goes_on_with_three(launch, unbroken, tmp_path):
     """The global batch of 64 cannot be cut into three: the parts stay those of the first start."""
-    base = ("--no-dropout", "--no-batch-norm", "--default-parts")
+    base = ("--no-dropout", "--no-batch-norm", "--default-microbatches")
     options = (f"--checkpoint-dir={tmp_path / 'c'}",)
     first = launch(*options, arguments=(*base, "--steps", "10")).wait()
     assert first.code == 0, first.text()

@@ -228,7 +228,7 @@ REFUSED = {
     "forgets-batches": "the batches of the training loop are not protected",
     "forgets-optimizer": "AdamW trains protected parameters",
     "two-tasks": "body.weight is also in a module that job.data_parallel() was given before",
-    "clipped-early": "was changed in the loop over the parts",
+    "clipped-early": "was changed in the loop over the microbatches",
     "trained-loss": "optimizer trains loss.temperature, which is in no module given to",
     "own-generator": "the data set Data returns other values for the same index",
     "initialised-late": "parameters were changed between job.protect() and the first batch",

@@ -13,7 +13,7 @@ import pytest
 
 from tests.launcher.harness import Launcher, is_alive
 from tests.recovery.harness import Run, assert_same_state
-from tests.recovery.nodes import Nodes, newest, parts_of
+from tests.recovery.nodes import Nodes, microbatches_of, newest
 from tests.waiting import wait_until
 from tests.warm import ROOT
 
@@ -102,7 +102,7 @@ def test_a_slot_that_is_not_fit_gets_no_rank_until_it_is_clean(
     (out / "hurry").touch()
     assert job.wait() == 0, job.stderr
     expected = exact_unbroken(*ARGUMENTS)
-    assert parts_of(out) == parts_of(expected.out)
+    assert microbatches_of(out) == microbatches_of(expected.out)
     assert_same_state(Run(0, "", "", out, [], 0), expected)
 
 
@@ -171,7 +171,7 @@ def test_a_node_that_is_not_fit_any_more_leaves_and_nothing_is_lost(
     (nodes.out / "hurry").touch()
     assert nodes.agents[0].wait() == 0, nodes.seen()
     expected = exact_unbroken(*ARGUMENTS)
-    assert newest(nodes.lines()) == parts_of(expected.out)
+    assert newest(nodes.lines()) == microbatches_of(expected.out)
     assert_same_state(Run(0, "", "", nodes.out, [], 0), expected)
 
 
@@ -194,4 +194,4 @@ def test_a_node_that_is_not_fit_waits_beside_the_others_until_it_is_clean(
     nodes.wait_world(2)
     assert set(nodes.finish()) == {0}, nodes.seen()
     expected = exact_unbroken(*ARGUMENTS)
-    assert newest(nodes.lines()) == parts_of(expected.out)
+    assert newest(nodes.lines()) == microbatches_of(expected.out)

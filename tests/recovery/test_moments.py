@@ -14,7 +14,7 @@ import pytest
 from tests.forms import slow
 from tests.launcher.harness import Launcher
 from tests.recovery.harness import Launch, Run, assert_same_state
-from tests.recovery.nodes import Nodes, newest, parts_of
+from tests.recovery.nodes import Nodes, microbatches_of, newest
 from tests.warm import WarmServer
 
 SCRIPT = Path(__file__).with_name("moments_script.py")
@@ -83,7 +83,7 @@ def struck(
     missed = [fault for fault in faults if not (run.out / f"struck-{fault}").exists()]
     assert run.code == 0, f"{missed} did not strike\n{run.text()}"
     assert not missed, run.text()
-    assert parts_of(run.out) == parts_of(expected.out)
+    assert microbatches_of(run.out) == microbatches_of(expected.out)
     assert_same_state(run, expected)
     job.assert_nothing_left()
     return run
@@ -136,7 +136,7 @@ def test_two_ranks_are_lost_at_two_moments_of_one_step(launch, reference, varian
     run = job.wait(150)
     assert run.code == 0, run.text()
     assert len(list(run.out.glob("struck-*"))) >= len(pairs), "one of each pair at least"
-    assert parts_of(run.out) == parts_of(expected.out)
+    assert microbatches_of(run.out) == microbatches_of(expected.out)
     assert_same_state(run, expected)
 
 
@@ -179,7 +179,7 @@ def test_exact_refuses_a_forward_that_moves_parameters(launch):
 def test_exact_on_nodes_that_come_and_go(warm, etcd, reference, tmp_path, variant):
     """Faults at moments, a node that is lost in between and one that comes back."""
     faults = spread(IN_LOOP, ("kill", "raise"))
-    arguments = ("--variant", variant, "--exact", "--steps", "120", "--parts", "6")
+    arguments = ("--variant", variant, "--exact", "--steps", "120", "--microbatches", "6")
     launcher = Launcher(warm, tmp_path)
     nodes = Nodes(
         launcher, etcd.endpoint, tmp_path / "out", *arguments, "--pause-s", "0.05",
@@ -199,6 +199,6 @@ def test_exact_on_nodes_that_come_and_go(warm, etcd, reference, tmp_path, varian
     assert codes and set(codes) == {0}, nodes.seen()
     assert len(list(nodes.out.glob("struck-*"))) >= len(faults) // 2, nodes.seen()
     expected = reference(*arguments, num_ranks=4)
-    assert newest(nodes.lines()) == parts_of(expected.out)
+    assert newest(nodes.lines()) == microbatches_of(expected.out)
     assert_same_state(Run(0, "", "", nodes.out, [], 0), expected)
     assert launcher.clean_up() == {}

@@ -61,7 +61,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--late-kill-rank", type=int, default=-1, help="dies after its last step")
     parser.add_argument("--flip-at", type=int, default=-1, help="a bit of a weight, in that step")
     parser.add_argument("--flip-rank", type=int, default=-1, help="there alone")
-    parser.add_argument("--default-parts", action="store_true", help="of a global batch of 64")
+    parser.add_argument(
+        "--default-microbatches", action="store_true", help="of a global batch of 64"
+    )
     return parser.parse_args()
 
 
@@ -80,8 +82,8 @@ def main(job: resilient.Job) -> None:
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=7, gamma=0.9)
     batches = job.batches(
         SAMPLES,
-        global_batch_size=64 if ARGS.default_parts else 48,
-        num_parts=None if ARGS.default_parts else 12,
+        global_batch_size=64 if ARGS.default_microbatches else 48,
+        num_microbatches=None if ARGS.default_microbatches else 12,
         epochs=None,
         max_steps=ARGS.steps or ENDLESS,
         num_workers=ARGS.num_workers,

@@ -155,7 +155,12 @@ _resume_point = st.builds(
 )
 _degrees = st.sets(st.integers(1, 8), min_size=1).map(sorted).map(tuple)
 _parallel = st.builds(
-    Parallel, _degrees, _degrees, st.booleans(), st.integers(1, 8), micro_batches=st.integers(1, 9)
+    Parallel,
+    _degrees,
+    _degrees,
+    st.booleans(),
+    st.integers(1, 8),
+    pipeline_microbatches=st.integers(1, 9),
 )
 _members = st.lists(st.tuples(_slot, _worker), max_size=12).map(
     lambda pairs: tuple(Member(rank, *pair) for rank, pair in enumerate(pairs))

@@ -35,7 +35,7 @@ STEPS = int(os.environ.get("STEPS", "10"))
 TOY = os.environ.get("TOY", "").split()
 PARALLEL = eval(f"resilient.Parallel({os.environ.get('PARALLEL', '')})")
 WIDTH, HIDDEN, NUM_BLOCKS, BATCH = 12, 20, 4, 24
-NUM_PARTS = int(os.environ.get("NUM_PARTS", "4"))
+NUM_MICROBATCHES = int(os.environ.get("NUM_MICROBATCHES", "4"))
 DATA = torch.randn(480, WIDTH, generator=torch.Generator().manual_seed(3))
 
 
@@ -225,7 +225,9 @@ def main(job: resilient.Job) -> None:
     state: Any = job._context.protected
     state.restored, state.optimizer = dict(model.named_parameters()), optimizer  # for mistakes
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.8)
-    batches = job.batches(DATA, BATCH, num_parts=NUM_PARTS, epochs=None, max_steps=STEPS)
+    batches = job.batches(
+        DATA, BATCH, num_microbatches=NUM_MICROBATCHES, epochs=None, max_steps=STEPS
+    )
     if job.generation:
         inject_while_restoring(job)
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, batches=batches)
@@ -242,20 +244,20 @@ def main(job: resilient.Job) -> None:
         schedule = ScheduleGPipe(stage, n_microbatches=2, loss_fn=halved, scale_grads=False)
     for batch in batches:
         total = 0.0
-        for part in batch:
-            part = part.to(job.device)
+        for microbatch in batch:
+            microbatch = microbatch.to(job.device)
             fault(job, "forward")
             if schedule is None:
-                loss = loss_of(model(part), part)
+                loss = loss_of(model(microbatch), microbatch)
                 loss.backward()
                 losses = [loss]
             else:
                 losses = []
                 first = mesh.get_local_rank("pp") == 0
-                inputs = (part,) if first else ()
-                schedule.step(*inputs, target=part if is_last else None, losses=losses)
+                inputs = (microbatch,) if first else ()
+                schedule.step(*inputs, target=microbatch if is_last else None, losses=losses)
             if is_last:
-                total += sum(float(x.detach()) for x in losses) * len(part) / BATCH
+                total += sum(float(x.detach()) for x in losses) * len(microbatch) / BATCH
         if is_last:
             tell(f"losses-{job.rank}", f"{job.generation} {batch.step} {total.hex()} {sizes}")
         tell(f"parts-{os.getpid()}.txt", f"{batch.step} {job.generation} {job.rank}")

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 ITEMS = (14, 9, 11, 13, 5, 12)  # of each shard; parts have 2
-PART = 2
+MICROBATCH = 2
 
 
 def num_items(shard: int, epoch: int) -> int:
@@ -51,7 +51,7 @@ class StatefulItems(Items):
         self.next = state["next"]
 
 
-class ReadyParts(StatefulItems):
+class ReadyMicrobatches(StatefulItems):
     def __iter__(self) -> Iterator[torch.Tensor]:
         for item in super().__iter__():
             yield item[None]
@@ -81,17 +81,17 @@ def do_harm(how: str, marker: str, times: int, number: int) -> None:
         time.sleep(0.005)
 
 
-class Parts:
+class Microbatches:
     """Its own iterator, with a state: as the loaders of some libraries are."""
 
     def __init__(self, shard: int, epoch: int) -> None:
         self.items, self.given = list(Items(shard, epoch)), 0
 
-    def __iter__(self) -> Parts:
+    def __iter__(self) -> Microbatches:
         return self
 
     def __next__(self) -> torch.Tensor:
-        items = self.items[PART * self.given : PART * (self.given + 1)]
+        items = self.items[MICROBATCH * self.given : MICROBATCH * (self.given + 1)]
         if not items:
             raise StopIteration
         self.given += 1
@@ -105,7 +105,7 @@ class Parts:
 
 
 def generated(shard: int, epoch: int) -> Iterator[torch.Tensor]:
-    yield from Parts(shard, epoch)
+    yield from Microbatches(shard, epoch)
 
 
 def make_source(kind: str, shard: int, epoch: int, harm: Any = None) -> Any:
@@ -115,14 +115,14 @@ def make_source(kind: str, shard: int, epoch: int, harm: Any = None) -> Any:
     if kind == "generator":
         return generated(shard, epoch)
     if kind == "object":
-        return Parts(shard, epoch)
+        return Microbatches(shard, epoch)
     name, _, num_workers = kind.partition("-")
     if name == "ready":
-        dataset = ReadyParts(shard, epoch, harm)
+        dataset = ReadyMicrobatches(shard, epoch, harm)
         return StatefulDataLoader(dataset, batch_size=None, num_workers=int(num_workers))
     dataset = (StatefulItems if name == "stateful" else Items)(shard, epoch, harm)
     loader = DataLoader if name == "loader" else StatefulDataLoader
-    return loader(dataset, batch_size=PART, num_workers=int(num_workers))
+    return loader(dataset, batch_size=MICROBATCH, num_workers=int(num_workers))
 
 
 KINDS = ("generator", "object", "loader-0", "stateful-0", "plain-0", "ready-0")

@@ -38,7 +38,7 @@ class Hooks:
     def ask(self) -> None:
         self.calls.append("ask")
 
-    def part(self, *what: Any) -> None:
+    def microbatch(self, *what: Any) -> None:
         self.calls.append(what)
 
 
@@ -134,7 +134,7 @@ def make(dataset: Any, hooks: Hooks | None = None, **options: Any) -> Batches:
 
 
 def flat(batches: Batches) -> list[Any]:
-    return [sample for batch in batches for part in batch for sample in part]
+    return [sample for batch in batches for microbatch in batch for sample in microbatch]
 
 
 wait_until = partial(waiting.wait_until, timeout_s=10.0)
@@ -169,8 +169,8 @@ def test_every_sample_once_an_epoch(cache, num_workers, drop_last):
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_a_world_that_changes_sees_the_same_global_batches(cache, num_workers):
     whole = [
-        sorted(sample for part in batch for sample in part)
-        for batch in make(Numbers(50), num_parts=4, epochs=2, drop_last=False)
+        sorted(sample for microbatch in batch for sample in microbatch)
+        for batch in make(Numbers(50), num_microbatches=4, epochs=2, drop_last=False)
     ]
     cursor, seen = 0, []
     for world_size, num_steps in ((4, 3), (3, 2), (1, 1), (5, 4), (2, 4)):
@@ -181,7 +181,7 @@ def test_a_world_that_changes_sees_the_same_global_batches(cache, num_workers):
                 Numbers(50),
                 rank=rank,
                 world_size=world_size,
-                num_parts=4,
+                num_microbatches=4,
                 epochs=2,
                 drop_last=False,
                 num_workers=num_workers,
@@ -190,7 +190,7 @@ def test_a_world_that_changes_sees_the_same_global_batches(cache, num_workers):
             batches.load_state_dict({**batches.state_dict(), "consumed": cursor})
             for step, batch in zip(range(num_steps), batches, strict=False):
                 assert batch.step == cursor + step
-                shares[step] += [sample for part in batch for sample in part]
+                shares[step] += [sample for microbatch in batch for sample in microbatch]
             states.append(batches.state_dict()["consumed"])
             cache.close()
         assert states == [cursor + num_steps] * world_size
@@ -212,7 +212,9 @@ def test_the_default_order_is_the_one_it_always_was():
 def test_what_the_hooks_are_told_and_when():
     hooks = Hooks()
     # 11 samples: one batch of 4 parts of 2, and a short one of parts of 2 and 1
-    batches = make(Numbers(11), hooks, world_size=3, rank=0, num_parts=4, drop_last=False, epochs=1)
+    batches = make(
+        Numbers(11), hooks, world_size=3, rank=0, num_microbatches=4, drop_last=False, epochs=1
+    )
     for batch in batches:
         for _ in batch:
             hooks.calls.append("trained")
@@ -229,7 +231,7 @@ def test_what_the_hooks_are_told_and_when():
     ]
     hooks = Hooks()
     for batch in make(
-        Numbers(11), hooks, world_size=3, rank=2, num_parts=4, drop_last=False, epochs=1
+        Numbers(11), hooks, world_size=3, rank=2, num_microbatches=4, drop_last=False, epochs=1
     ):
         assert len(list(batch)) == len(batch)
     assert hooks.calls == ["ask", (0, True, 2, 8, 0), "ask", (0, True, 0, 3, 0), "ask"]
@@ -237,7 +239,7 @@ def test_what_the_hooks_are_told_and_when():
 
 def test_a_batch_can_be_iterated_again_and_gives_the_same():
     hooks = Hooks()
-    batches = make(Random(32), hooks, num_parts=2)
+    batches = make(Random(32), hooks, num_microbatches=2)
     for batch in batches:
         hooks.calls.clear()
         first, second = list(batch), list(batch)
@@ -256,7 +258,7 @@ def test_default_collate_and_getitems():
             return [-index for index in indices]
 
     [batch] = list(make(Many(8), shuffle=False, collate_fn=None))
-    assert [part.tolist() for part in batch] == [[0, -1, -2, -3, -4, -5, -6, -7]]
+    assert [microbatch.tolist() for microbatch in batch] == [[0, -1, -2, -3, -4, -5, -6, -7]]
 
 
 def test_a_batch_that_is_not_looked_at_is_passed_over(cache):
@@ -264,7 +266,7 @@ def test_a_batch_that_is_not_looked_at_is_passed_over(cache):
     got = []
     for batch in batches:
         if batch.step != 1:
-            got += [sample for part in batch for sample in part]
+            got += [sample for microbatch in batch for sample in microbatch]
     assert got == [*range(8), *range(16, 32)]
 
 
@@ -323,9 +325,9 @@ def test_tensors_and_messages_larger_than_the_pipe_arrive_whole(cache):
     assert [row[0].item() for row in flat(batches)] == list(range(16))
 
 
-def test_what_is_drawn_in_data_workers_depends_on_the_part_only(cache):
+def test_what_is_drawn_in_data_workers_depends_on_the_microbatch_only(cache):
     def drawn(**options: Any) -> list[Any]:
-        batches = make(Random(32), num_parts=4, loaders=cache, **options)
+        batches = make(Random(32), num_microbatches=4, loaders=cache, **options)
         samples = [tuple(sample.tolist()) for sample in flat(batches)]
         cache.close()
         return sorted(samples)
@@ -342,8 +344,8 @@ def test_what_is_drawn_in_data_workers_depends_on_the_part_only(cache):
 def test_a_rank_loads_its_data_itself_if_no_data_worker_can_be_started(cache, capfd):
     """The samples are the same, and data workers are started as soon as that is possible."""
 
-    def rows(parts: Iterator[Any]) -> list[list[int]]:
-        return [row.tolist() for part in parts for row in part]
+    def rows(microbatches: Iterator[Any]) -> list[list[int]]:
+        return [row.tolist() for microbatch in microbatches for row in microbatch]
 
     torch.manual_seed(3)
     expected = [rows(batch) for batch in make(Random(32), num_workers=2, loaders=cache)]
@@ -365,7 +367,7 @@ def test_a_rank_loads_its_data_itself_if_no_data_worker_can_be_started(cache, ca
     assert capfd.readouterr().err.count("data workers cannot load the data") == 1
 
 
-def test_a_part_that_does_not_fit_into_shared_memory_is_loaded_by_the_rank(cache, capfd):
+def test_a_microbatch_that_does_not_fit_into_shared_memory_is_loaded_by_the_rank(cache, capfd):
     rank = os.getpid()
 
     def collate(samples: list[int]) -> list[int]:
@@ -393,9 +395,9 @@ def test_data_workers_are_used_again_by_the_next_generation(cache):
     pids = batches._loader.pids
     state = batches.state_dict()
     del batches
-    again = make(dataset, num_workers=2, loaders=cache, world_size=2, rank=1, num_parts=4)
+    again = make(dataset, num_workers=2, loaders=cache, world_size=2, rank=1, num_microbatches=4)
     again.load_state_dict(state)
-    expected = make(dataset, world_size=2, rank=1, num_parts=4)
+    expected = make(dataset, world_size=2, rank=1, num_microbatches=4)
     expected.load_state_dict(state)
     assert flat(again) == flat(expected)
     assert again._loader.pids == pids
@@ -437,7 +439,7 @@ def test_a_dead_data_worker_is_replaced_at_the_cursor(cache, tmp_path, how, capl
     counter.touch()
     before = signal.getsignal(signal.SIGCHLD)
     batches = make(
-        Deadly(64, counter, 1, how), shuffle=False, num_parts=4, num_workers=2, loaders=cache
+        Deadly(64, counter, 1, how), shuffle=False, num_microbatches=4, num_workers=2, loaders=cache
     )
     assert flat(batches) == list(range(64))
     assert counter.read_bytes() == b"x"
@@ -449,7 +451,7 @@ def test_idle_data_workers_that_are_killed_are_replaced(cache):
     batches = make(Numbers(640), shuffle=False, num_workers=2, loaders=cache)
     samples = []
     for batch in batches:
-        samples += [sample for part in batch for sample in part]
+        samples += [sample for microbatch in batch for sample in microbatch]
         if batch.step in (3, 7):
             for pid in batches._loader.pids:
                 os.kill(pid, signal.SIGKILL)
@@ -458,11 +460,11 @@ def test_idle_data_workers_that_are_killed_are_replaced(cache):
 
 def test_a_data_worker_killed_half_way_through_a_message_is_replaced(cache):
     """It holds the lock of the pipe then, and the message never ends."""
-    batches = make(BigTexts(64), shuffle=False, num_parts=8, num_workers=2, loaders=cache)
+    batches = make(BigTexts(64), shuffle=False, num_microbatches=8, num_workers=2, loaders=cache)
     seen = []
     for batch in batches:
-        for part in batch:
-            seen += [int(text.split(":")[0]) for text in part]
+        for microbatch in batch:
+            seen += [int(text.split(":")[0]) for text in microbatch]
         if batch.step == 1:
             # The next ones are on their way and fill the pipe; nobody reads.
             fd = batches._loader._stream._result_fd
@@ -513,7 +515,14 @@ def test_what_cannot_be_pickled_is_an_error_and_no_hang(cache):
     with pytest.raises(Local, match="lost"):  # the rank loads the part again, and raises it itself
         flat(make(Dataset(16), num_workers=1, loaders=cache))
     with pytest.raises(Exception, match="pickle"):
-        flat(make(Numbers(16), num_workers=1, loaders=cache, collate_fn=lambda part: lambda: part))
+        flat(
+            make(
+                Numbers(16),
+                num_workers=1,
+                loaders=cache,
+                collate_fn=lambda microbatch: lambda: microbatch,
+            )
+        )
 
 
 @pytest.mark.usefixtures("torch_never_looks")
@@ -595,7 +604,7 @@ def test_data_workers_die_with_their_rank():
             def __getitem__(self, index): return index
         class Hooks:
             def ask(self): pass
-            def part(self, *what): pass
+            def microbatch(self, *what): pass
         batches = Batches(Numbers(), job_hooks=Hooks(), rank=0, world_size=1, global_batch_size=8,
                           num_workers=2)
         list(next(batches))
@@ -651,7 +660,7 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
                 return index if index < 8 else hang()  # beyond the first batch: read ahead
         class Hooks:
             def ask(self): pass
-            def part(self, *what): pass
+            def microbatch(self, *what): pass
         batches = Batches(Numbers(), job_hooks=Hooks(), rank=0, world_size=1, global_batch_size=8,
                           num_workers=2, shuffle=False)
         list(next(batches))

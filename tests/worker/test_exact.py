@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from resilient.core.batches import Deal
+from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
 from resilient.state.rng import set_seed
 from resilient.worker import buckets
@@ -56,31 +56,40 @@ class Scenario:
         seen: tensors that have to be the same in every world, in order.
     """
 
-    def __init__(self, rank: int, world_size: int, deal: Deal, *modules: nn.Module) -> None:
-        self.rank, self.world_size, self.deal = rank, world_size, deal
+    def __init__(
+        self, rank: int, world_size: int, schedule: BatchSchedule, *modules: nn.Module
+    ) -> None:
+        self.rank, self.world_size, self.schedule = rank, world_size, schedule
         self.exchanges = Exchanges(group=None, world_size=world_size, rank=rank, exact=True)
         self.modules = modules
         for module in modules:
             self.exchanges.add(module)
         self.seen: list[Any] = []
         draw = torch.Generator().manual_seed(2)
-        self.x = torch.randn(deal.num_samples, 6, generator=draw)
-        self.y = torch.randint(0, 4, (deal.num_samples,), generator=draw)
+        self.x = torch.randn(schedule.num_samples, 6, generator=draw)
+        self.y = torch.randint(0, 4, (schedule.num_samples,), generator=draw)
 
-    def parts(self, step: int, loop: int = 0) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        span = self.deal.batch(step)
-        parts = self.deal.parts(span, self.rank, self.world_size)
-        self.exchanges.begin_parts(self.deal.num_parts_of(span), len(parts))
-        if not parts:
-            self.exchanges.part(0, True, 0, span.num_samples, 0)
+    def microbatches(self, step: int, loop: int = 0) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        span = self.schedule.batch(step)
+        microbatches = self.schedule.microbatches(span, self.rank, self.world_size)
+        self.exchanges.begin_microbatches(
+            self.schedule.num_microbatches_of(span), len(microbatches)
+        )
+        if not microbatches:
+            self.exchanges.microbatch(0, True, 0, span.num_samples, 0)
         previous = 0
-        for index, part in enumerate(parts):
-            is_last = index == len(parts) - 1
-            self.exchanges.part(index, is_last, part.num_samples, span.num_samples, previous)
-            previous = part.num_samples
-            set_seed(1000 * step + 100 * loop + part.number)
-            yield self.x[part.start : part.stop], self.y[part.start : part.stop]
-        self.exchanges.end_parts()
+        for index, microbatch in enumerate(microbatches):
+            is_last = index == len(microbatches) - 1
+            self.exchanges.microbatch(
+                index, is_last, microbatch.num_samples, span.num_samples, previous
+            )
+            previous = microbatch.num_samples
+            set_seed(1000 * step + 100 * loop + microbatch.number)
+            yield (
+                self.x[microbatch.start : microbatch.stop],
+                self.y[microbatch.start : microbatch.stop],
+            )
+        self.exchanges.end_microbatches()
 
     def see(self, *modules: nn.Module) -> None:
         for module in modules or self.modules:
@@ -113,12 +122,14 @@ def same_in_every_world(
 # ---------------------------------------------------------------- one backward a part
 
 
-def train(rank: int, world_size: int, deal: Deal, dtype: torch.dtype, set_to_none: bool) -> Any:
+def train(
+    rank: int, world_size: int, schedule: BatchSchedule, dtype: torch.dtype, set_to_none: bool
+) -> Any:
     model = Net(dtype)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    run = Scenario(rank, world_size, deal, model)
-    for step in range(deal.num_steps):
-        for x, y in run.parts(step):
+    run = Scenario(rank, world_size, schedule, model)
+    for step in range(schedule.num_steps):
+        for x, y in run.microbatches(step):
             F.cross_entropy(model(x.to(dtype)), y).backward()
         run.seen.append(nn.utils.clip_grad_norm_(model.parameters(), 0.5))
         run.step(optimizer)
@@ -128,7 +139,7 @@ def train(rank: int, world_size: int, deal: Deal, dtype: torch.dtype, set_to_non
 
 
 @pytest.mark.parametrize(
-    ("num_parts", "dtype", "set_to_none"),
+    ("num_microbatches", "dtype", "set_to_none"),
     [
         (4, torch.float32, True),
         slow(12, torch.float32, True),
@@ -139,32 +150,35 @@ def train(rank: int, world_size: int, deal: Deal, dtype: torch.dtype, set_to_non
     ],
     ids=str,
 )
-def test_the_same_bits_in_every_world(tmp_path, num_parts, dtype, set_to_none):
+def test_the_same_bits_in_every_world(tmp_path, num_microbatches, dtype, set_to_none):
     # Three whole batches and a short one, whose parts are fewer and uneven.
-    deal = Deal(84, 24, num_parts, epochs=2, drop_last=False)
-    seen = same_in_every_world(tmp_path, train, deal, dtype, set_to_none)
+    schedule = BatchSchedule(84, 24, num_microbatches, epochs=2, drop_last=False)
+    seen = same_in_every_world(tmp_path, train, schedule, dtype, set_to_none)
     assert any(value is None for value in seen)  # the gradient of the parameter that nobody uses
 
 
-def by_parts(rank: int, world_size: int, deal: Deal) -> Any:
+def by_microbatches(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     model = Net(torch.float64)
     model.body[3].p = 0.0
-    run = Scenario(rank, world_size, deal, model)
-    for x, y in run.parts(0):
+    run = Scenario(rank, world_size, schedule, model)
+    for x, y in run.microbatches(0):
         F.cross_entropy(model(x.double()), y).backward()
     return [p.grad for p in model.parameters()]
 
 
 def test_it_is_the_gradient_of_the_mean_over_the_batch(tmp_path):
-    deal = Deal(22, 24, 6, drop_last=False)
-    found = same_in_every_world(tmp_path, by_parts, deal, worlds=(3,))
+    schedule = BatchSchedule(22, 24, 6, drop_last=False)
+    found = same_in_every_world(tmp_path, by_microbatches, schedule, worlds=(3,))
     model = Net(torch.float64)
     model.body[3].p = 0.0
-    run = Scenario(0, 1, deal)
-    span = deal.batch(0)
-    for part in deal.parts(span, 0, 1):
-        x, y = run.x[part.start : part.stop].double(), run.y[part.start : part.stop]
-        (F.cross_entropy(model(x), y) * part.num_samples / span.num_samples).backward()
+    run = Scenario(0, 1, schedule)
+    span = schedule.batch(0)
+    for microbatch in schedule.microbatches(span, 0, 1):
+        x, y = (
+            run.x[microbatch.start : microbatch.stop].double(),
+            run.y[microbatch.start : microbatch.stop],
+        )
+        (F.cross_entropy(model(x), y) * microbatch.num_samples / span.num_samples).backward()
     for a, param in zip(found, model.parameters(), strict=True):
         assert (a is None) == (param.grad is None)
         if a is not None:
@@ -174,13 +188,13 @@ def test_it_is_the_gradient_of_the_mean_over_the_batch(tmp_path):
 # ---------------------------------------------------------------- other loops
 
 
-def two_losses(rank: int, world_size: int, deal: Deal) -> Any:
+def two_losses(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     """Two backwards a part, of one forward; gradients are cleared only every other step."""
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    run = Scenario(rank, world_size, deal, model)
-    for step in range(deal.num_steps):
-        for x, y in run.parts(step):
+    run = Scenario(rank, world_size, schedule, model)
+    for step in range(schedule.num_steps):
+        for x, y in run.microbatches(step):
             out = model(x)
             F.cross_entropy(out, y).backward(retain_graph=True)
             (out.square().mean() + model(x.flip(0)).abs().mean()).backward()
@@ -191,7 +205,7 @@ def two_losses(rank: int, world_size: int, deal: Deal) -> Any:
     return run.seen
 
 
-def gan(rank: int, world_size: int, deal: Deal) -> Any:
+def gan(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     """Two modules, two loops over the same parts; the generator's loss reaches both."""
     torch.manual_seed(3)
     maker = nn.Sequential(nn.Linear(6, 20), nn.BatchNorm1d(20), nn.Dropout(0.2), nn.Linear(20, 6))
@@ -200,14 +214,14 @@ def gan(rank: int, world_size: int, deal: Deal) -> Any:
     )
     makers = torch.optim.Adam(maker.parameters(), lr=1e-3)
     critics = torch.optim.Adam(critic.parameters(), lr=1e-3)
-    run = Scenario(rank, world_size, deal, maker, critic)
-    for step in range(deal.num_steps):
-        for x, _ in run.parts(step):
+    run = Scenario(rank, world_size, schedule, maker, critic)
+    for step in range(schedule.num_steps):
+        for x, _ in run.microbatches(step):
             made = maker(torch.randn_like(x)).detach()
             (critic(made).mean() - critic(x).mean()).backward()
         run.step(critics)
         makers.zero_grad()
-        for x, _ in run.parts(step, loop=1):
+        for x, _ in run.microbatches(step, loop=1):
             (-critic(maker(torch.randn_like(x))).mean()).backward()
         run.step(makers)
         run.see()
@@ -215,17 +229,17 @@ def gan(rank: int, world_size: int, deal: Deal) -> Any:
     return run.seen
 
 
-def accumulated_in_the_loop(rank: int, world_size: int, deal: Deal) -> Any:
+def accumulated_in_the_loop(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     """zero_grad() at the top of the loop over the parts, and clipping inside of it.
 
     (Not with a short batch: a rank without a part of it clips nothing.)
     """
-    deal = replace(deal, drop_last=True)
+    schedule = replace(schedule, drop_last=True)
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    run = Scenario(rank, world_size, deal, model)
-    for step in range(deal.num_steps):
-        for x, y in run.parts(step):
+    run = Scenario(rank, world_size, schedule, model)
+    for step in range(schedule.num_steps):
+        for x, y in run.microbatches(step):
             optimizer.zero_grad()
             F.cross_entropy(model(x), y).backward()
             nn.utils.clip_grad_norm_(model.parameters(), 0.1)
@@ -247,12 +261,12 @@ class Checkpointed(nn.Module):
         return self.last(checkpoint(self.body, self.first(x), use_reentrant=self.reentrant))
 
 
-def checkpointed(rank: int, world_size: int, deal: Deal, reentrant: bool) -> Any:
+def checkpointed(rank: int, world_size: int, schedule: BatchSchedule, reentrant: bool) -> Any:
     model = Checkpointed(reentrant)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    run = Scenario(rank, world_size, deal, model)
-    for step in range(deal.num_steps):
-        for x, y in run.parts(step):
+    run = Scenario(rank, world_size, schedule, model)
+    for step in range(schedule.num_steps):
+        for x, y in run.microbatches(step):
             F.cross_entropy(model(x), y).backward()
         run.step(optimizer)
         run.see()
@@ -260,13 +274,13 @@ def checkpointed(rank: int, world_size: int, deal: Deal, reentrant: bool) -> Any
     return run.seen
 
 
-def kept_gradients(rank: int, world_size: int, deal: Deal) -> Any:
+def kept_gradients(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     """A script that keeps gradients of older steps finds them as they were."""
     model = Net()
-    run = Scenario(rank, world_size, deal, model)
+    run = Scenario(rank, world_size, schedule, model)
     kept = []
-    for step in range(deal.num_steps):
-        for x, y in run.parts(step):
+    for step in range(schedule.num_steps):
+        for x, y in run.microbatches(step):
             F.cross_entropy(model(x), y).backward()
         kept.append([p.grad for p in model.parameters()])
         run.see()
@@ -275,14 +289,14 @@ def kept_gradients(rank: int, world_size: int, deal: Deal) -> Any:
     return [*run.seen, *flat]
 
 
-def scaled(rank: int, world_size: int, deal: Deal) -> Any:
+def scaled(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     """A GradScaler with a batch whose gradients overflow."""
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10, growth_interval=2)
-    run = Scenario(rank, world_size, deal, model)
-    for step in range(deal.num_steps):
-        for x, y in run.parts(step):
+    run = Scenario(rank, world_size, schedule, model)
+    for step in range(schedule.num_steps):
+        for x, y in run.microbatches(step):
             with torch.autocast("cpu", dtype=torch.bfloat16):
                 out = model(x)
             loss = F.cross_entropy(out.float(), y) * (float("inf") if step == 2 else 1)
@@ -313,10 +327,10 @@ def scaled(rank: int, world_size: int, deal: Deal) -> Any:
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-@pytest.mark.parametrize("num_parts", [slow(4), 6])
-def test_other_loops(tmp_path, fn, args, num_parts):
-    deal = Deal(84, 24, num_parts, epochs=1, drop_last=False)
-    same_in_every_world(tmp_path, fn, deal, *args, worlds=(1, 3, 4))
+@pytest.mark.parametrize("num_microbatches", [slow(4), 6])
+def test_other_loops(tmp_path, fn, args, num_microbatches):
+    schedule = BatchSchedule(84, 24, num_microbatches, epochs=1, drop_last=False)
+    same_in_every_world(tmp_path, fn, schedule, *args, worlds=(1, 3, 4))
 
 
 # ---------------------------------------------------------------- refused
@@ -328,54 +342,54 @@ def refused(text: str) -> Iterator[None]:
         yield
 
 
-def alone(num_parts: int = 3, *modules: nn.Module) -> Scenario:
-    return Scenario(0, 1, Deal(24, 12, num_parts), *modules)
+def alone(num_microbatches: int = 3, *modules: nn.Module) -> Scenario:
+    return Scenario(0, 1, BatchSchedule(24, 12, num_microbatches), *modules)
 
 
-def test_an_optimizer_that_steps_between_parts_is_refused():
+def test_an_optimizer_that_steps_between_microbatches_is_refused():
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     run = alone(3, model)
-    with refused("between two parts of a global batch: call optimizer.step"):
-        for x, y in run.parts(0):
+    with refused("between two microbatches of a global batch: call optimizer.step"):
+        for x, y in run.microbatches(0):
             F.cross_entropy(model(x), y).backward()
             run.step(optimizer)
 
 
-def test_a_backward_outside_of_the_parts_is_refused():
+def test_a_backward_outside_of_the_microbatches_is_refused():
     model = Net()
     run = alone(3, model)
-    for x, y in run.parts(0):
+    for x, y in run.microbatches(0):
         F.cross_entropy(model(x), y).backward()
-    with refused("outside of the parts of a batch"):
+    with refused("outside of the microbatches of a batch"):
         model.head.weight.square().sum().backward()
 
 
-def test_gradients_that_are_set_between_parts_are_refused():
+def test_gradients_that_are_set_between_microbatches_are_refused():
     model = Net()
     run = alone(3, model)
-    with refused("was set between two parts"):
-        for x, y in run.parts(0):
+    with refused("was set between two microbatches"):
+        for x, y in run.microbatches(0):
             F.cross_entropy(model(x), y).backward()
             for param in model.parameters():
                 param.grad = torch.zeros_like(param)
 
 
-def test_more_backwards_for_an_earlier_part_are_refused():
+def test_more_backwards_for_an_earlier_microbatch_are_refused():
     model = Net()
     run = alone(3, model)
-    with refused("equally often for each part"):
-        for number, (x, y) in enumerate(run.parts(0)):
+    with refused("equally often for each microbatch"):
+        for number, (x, y) in enumerate(run.microbatches(0)):
             for _ in range(2 if number == 0 else 1):
                 F.cross_entropy(model(x), y).backward()
 
 
-def test_more_backwards_for_the_last_part_are_refused():
+def test_more_backwards_for_the_last_microbatch_are_refused():
     """Which part is a rank's last depends on the world."""
     model = Net()
     run = alone(3, model)
     with refused("equally often for each"):
-        for number, (x, y) in enumerate(run.parts(0)):
+        for number, (x, y) in enumerate(run.microbatches(0)):
             for _ in range(2 if number == 2 else 1):
                 F.cross_entropy(model(x), y).backward()
 
@@ -395,7 +409,7 @@ def test_a_backward_that_is_broken_off_and_passed_over_is_refused():
     model = Net()
     run = alone(3, model)
     with refused("was broken off"):
-        for number, (x, y) in enumerate(run.parts(0)):
+        for number, (x, y) in enumerate(run.microbatches(0)):
             hidden = model.body(x)
             if number == 1:
                 hidden = BreaksOff.apply(hidden)
@@ -403,16 +417,16 @@ def test_a_backward_that_is_broken_off_and_passed_over_is_refused():
                 F.cross_entropy(model.head(hidden), y).backward()
 
 
-def left_early(rank: int, world_size: int, deal: Deal) -> Any:
+def left_early(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     """A loop that is left at its last part: it has ended when the step is committed."""
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    run = Scenario(rank, world_size, deal, model)
-    for step in range(deal.num_steps):
-        num_parts = len(deal.parts(deal.batch(step), rank, world_size))
-        for number, (x, y) in enumerate(run.parts(step)):
+    run = Scenario(rank, world_size, schedule, model)
+    for step in range(schedule.num_steps):
+        num_microbatches = len(schedule.microbatches(schedule.batch(step), rank, world_size))
+        for number, (x, y) in enumerate(run.microbatches(step)):
             F.cross_entropy(model(x), y).backward()
-            if number == num_parts - 1:
+            if number == num_microbatches - 1:
                 break
         run.step(optimizer)
         run.exchanges.settle()
@@ -422,8 +436,8 @@ def left_early(rank: int, world_size: int, deal: Deal) -> Any:
 
 
 def test_a_loop_that_is_left_early(tmp_path):
-    deal = Deal(84, 24, 4, epochs=1, drop_last=False)
-    same_in_every_world(tmp_path, left_early, deal)
+    schedule = BatchSchedule(84, 24, 4, epochs=1, drop_last=False)
+    same_in_every_world(tmp_path, left_early, schedule)
 
 
 def test_sync_batch_norm_and_sparse_gradients_are_refused():
@@ -434,14 +448,14 @@ def test_sync_batch_norm_and_sparse_gradients_are_refused():
     model = nn.Embedding(10, 3, sparse=True)
     run = alone(1, model)
     with refused("sparse"):
-        for _ in run.parts(0):
+        for _ in run.microbatches(0):
             model(torch.tensor([1, 2])).sum().backward()
 
 
-def test_a_part_without_a_backward_counts_as_zeros():
+def test_a_microbatch_without_a_backward_counts_as_zeros():
     model = Net(torch.float64)
     run = alone(4, model)
-    for number, (x, y) in enumerate(run.parts(0)):
+    for number, (x, y) in enumerate(run.microbatches(0)):
         if number != 1:
             F.cross_entropy(model(x.double()), y).backward()
     assert model.body[0].weight.grad is not None and model.body[0].weight.grad.any()
@@ -450,7 +464,7 @@ def test_a_part_without_a_backward_counts_as_zeros():
 def test_a_look_at_gradients_by_autograd_takes_none_away():
     net = nn.Linear(6, 2)
     scenario = alone(2, net)
-    for x, _ in scenario.parts(0):
+    for x, _ in scenario.microbatches(0):
         net(x).square().mean().backward()
     before = [param.grad.clone() for param in net.parameters()]
     torch.autograd.grad(net(scenario.x).sum(), list(net.parameters()))
@@ -458,14 +472,14 @@ def test_a_look_at_gradients_by_autograd_takes_none_away():
         assert torch.equal(param.grad, grad)
 
 
-def test_a_last_part_without_a_backward_loses_none_of_the_others():
+def test_a_last_microbatch_without_a_backward_loses_none_of_the_others():
     net = nn.Linear(6, 2)
     scenario = alone(2, net)
     for step in range(2):  # accumulated over two batches, no step in between
-        for number, (x, _) in enumerate(scenario.parts(step)):
+        for number, (x, _) in enumerate(scenario.microbatches(step)):
             if step == 1 or number == 0:
                 net(x).sum().backward()
-        scenario.exchanges.end_parts()
+        scenario.exchanges.end_microbatches()
         sums = [param.grad.clone() for param in net.parameters()]
         if step == 0:
             first = sums

@@ -16,7 +16,7 @@ from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from resilient.core.batches import Deal
+from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
 from resilient.state.snapshot import AlternatingCopies
 from resilient.worker import buckets
@@ -69,21 +69,27 @@ def assert_close(actual: list[Any], expected: list[Any], **tolerance: float) -> 
         torch.testing.assert_close(a, b, **tolerance)
 
 
-def parts_of(
-    exchanges: Exchanges, rank: int, world_size: int, deal: Deal, step: int = 0
+def microbatches_of(
+    exchanges: Exchanges, rank: int, world_size: int, schedule: BatchSchedule, step: int = 0
 ) -> Iterator[slice]:
     """What a Batch does in a loop over its parts."""
-    span = deal.batch(step)
-    parts = deal.parts(span, rank, world_size)
-    exchanges.begin_parts(deal.num_parts_of(span), len(parts))
-    if not parts:
-        exchanges.part(0, True, 0, span.num_samples, 0)
+    span = schedule.batch(step)
+    microbatches = schedule.microbatches(span, rank, world_size)
+    exchanges.begin_microbatches(schedule.num_microbatches_of(span), len(microbatches))
+    if not microbatches:
+        exchanges.microbatch(0, True, 0, span.num_samples, 0)
     previous = 0
-    for index, part in enumerate(parts):
-        exchanges.part(index, index == len(parts) - 1, part.num_samples, span.num_samples, previous)
-        previous = part.num_samples
-        yield slice(part.start, part.stop)
-    exchanges.end_parts()
+    for index, microbatch in enumerate(microbatches):
+        exchanges.microbatch(
+            index,
+            index == len(microbatches) - 1,
+            microbatch.num_samples,
+            span.num_samples,
+            previous,
+        )
+        previous = microbatch.num_samples
+        yield slice(microbatch.start, microbatch.stop)
+    exchanges.end_microbatches()
 
 
 @contextlib.contextmanager
@@ -146,24 +152,26 @@ def test_same_training_as_ddp_and_same_bits_in_every_generation(tmp_path, dtype,
 # ---------------------------------------------------------------- parts
 
 
-def whole_gradient(deal: Deal, step: int = 0) -> list[torch.Tensor | None]:
+def whole_gradient(schedule: BatchSchedule, step: int = 0) -> list[torch.Tensor | None]:
     """Sum over the parts of (n_p / N) * grad_p, in one process and in float64."""
     model = mlp(torch.float64)
-    span = deal.batch(step)
-    x, y = samples(deal.num_samples, dtype=torch.float64)
-    for part in deal.parts(span, 0, 1):
-        piece = slice(part.start, part.stop)
-        (loss_of(model, x[piece], y[piece]) * part.num_samples / span.num_samples).backward()
+    span = schedule.batch(step)
+    x, y = samples(schedule.num_samples, dtype=torch.float64)
+    for microbatch in schedule.microbatches(span, 0, 1):
+        piece = slice(microbatch.start, microbatch.stop)
+        (loss_of(model, x[piece], y[piece]) * microbatch.num_samples / span.num_samples).backward()
     return grads_of(model)
 
 
-def gradient_by_parts(rank: int, world_size: int, deal: Deal, set_to_none: bool) -> list[Any]:
+def gradient_by_microbatches(
+    rank: int, world_size: int, schedule: BatchSchedule, set_to_none: bool
+) -> list[Any]:
     model = mlp(torch.float64)
-    x, y = samples(deal.num_samples, dtype=torch.float64)
+    x, y = samples(schedule.num_samples, dtype=torch.float64)
     results: list[Any] = []
     with exchanging(model, world_size=world_size) as exchanges:
-        for step in range(deal.num_steps):
-            for piece in parts_of(exchanges, rank, world_size, deal, step):
+        for step in range(schedule.num_steps):
+            for piece in microbatches_of(exchanges, rank, world_size, schedule, step):
                 loss_of(model, x[piece], y[piece]).backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1e9)  # looks before flush()
             results += grads_of(model)
@@ -174,15 +182,21 @@ def gradient_by_parts(rank: int, world_size: int, deal: Deal, set_to_none: bool)
 
 @pytest.mark.parametrize("set_to_none", [True, False])
 @pytest.mark.parametrize(
-    ("world_size", "num_parts"),
+    ("world_size", "num_microbatches"),
     [(1, 1), (1, 4), (2, 4), (3, 4), (4, 4), (4, 2), (3, 1)],
     ids=lambda value: str(value),
 )
-def test_weighted_by_samples_whatever_the_world(tmp_path, world_size, num_parts, set_to_none):
+def test_weighted_by_samples_whatever_the_world(
+    tmp_path, world_size, num_microbatches, set_to_none
+):
     # 8 + 8 + 8 + 5: the last batch has unequal parts, and not always one for every rank
-    deal = Deal(29, 8, num_parts, drop_last=False)
-    expected = [grad for step in range(deal.num_steps) for grad in whole_gradient(deal, step)]
-    results = run_ranks(tmp_path, world_size, gradient_by_parts, world_size, deal, set_to_none)
+    schedule = BatchSchedule(29, 8, num_microbatches, drop_last=False)
+    expected = [
+        grad for step in range(schedule.num_steps) for grad in whole_gradient(schedule, step)
+    ]
+    results = run_ranks(
+        tmp_path, world_size, gradient_by_microbatches, world_size, schedule, set_to_none
+    )
     assert_all_equal(results)
     assert_close(results[0], expected)
 
@@ -208,10 +222,12 @@ def flush_alone(rank: int) -> list[Any]:
     return result
 
 
-def test_a_rank_without_a_part_takes_part_at_flush(tmp_path):
+def test_a_rank_without_a_microbatch_takes_part_at_flush(tmp_path):
     results = run_ranks(tmp_path, 3, flush_alone)
     assert_all_equal(results)
-    assert_close(results[0], [g.float() for g in whole_gradient(Deal(8, 8, 2)) if g is not None])
+    assert_close(
+        results[0], [g.float() for g in whole_gradient(BatchSchedule(8, 8, 2)) if g is not None]
+    )
 
 
 class Gan:
@@ -224,27 +240,27 @@ class Gan:
 
 
 def train_gan(
-    rank: int, world_size: int, deal: Deal, clear_late: bool, set_to_none: bool
+    rank: int, world_size: int, schedule: BatchSchedule, clear_late: bool, set_to_none: bool
 ) -> list[Any]:
     """Two modules, two loops over each batch, two backwards for the discriminator, and its
     gradients left uncleared while the generator's backward runs through it."""
     gan = Gan()
-    x, _ = samples(deal.num_samples, dtype=torch.float64)
+    x, _ = samples(schedule.num_samples, dtype=torch.float64)
     noise = x[:, :3].flip(1)
     with exchanging(gan.g, gan.d, world_size=world_size) as exchanges:
         gan.opt_g.register_step_pre_hook(lambda optimizer, *_: exchanges.flush(optimizer))
         gan.opt_d.register_step_pre_hook(lambda optimizer, *_: exchanges.flush(optimizer))
-        for step in range(deal.num_steps):
+        for step in range(schedule.num_steps):
             if clear_late:
                 gan.opt_d.zero_grad(set_to_none)
-            for piece in parts_of(exchanges, rank, world_size, deal, step):
+            for piece in microbatches_of(exchanges, rank, world_size, schedule, step):
                 F.softplus(-gan.d(x[piece])).mean().backward()
                 F.softplus(gan.d(gan.g(noise[piece]).detach())).mean().backward()
             gan.opt_d.step()
             if not clear_late:
                 gan.opt_d.zero_grad(set_to_none)
             gan.opt_g.zero_grad(set_to_none)
-            for piece in parts_of(exchanges, rank, world_size, deal, step):
+            for piece in microbatches_of(exchanges, rank, world_size, schedule, step):
                 F.softplus(-gan.d(gan.g(noise[piece]))).mean().backward()
             gan.opt_g.step()
             if not clear_late:
@@ -255,23 +271,23 @@ def train_gan(
 @pytest.mark.parametrize("set_to_none", [True, slow(False)])
 @pytest.mark.parametrize("clear_late", [True, False])
 def test_a_gan_in_worlds_of_every_size(tmp_path, clear_late, set_to_none):
-    deal = Deal(52, 8, 4, drop_last=False)  # the last batch has two parts
-    alone = run_ranks(tmp_path, 1, train_gan, 1, deal, clear_late, set_to_none)
+    schedule = BatchSchedule(52, 8, 4, drop_last=False)  # the last batch has two parts
+    alone = run_ranks(tmp_path, 1, train_gan, 1, schedule, clear_late, set_to_none)
     for world_size in (3, 4, 5):
         results = run_ranks(
-            tmp_path, world_size, train_gan, world_size, deal, clear_late, set_to_none
+            tmp_path, world_size, train_gan, world_size, schedule, clear_late, set_to_none
         )
         assert_all_equal(results)
         assert_close(results[0], alone[0])
 
 
-def accumulate(rank: int, world_size: int, deal: Deal) -> list[Any]:
+def accumulate(rank: int, world_size: int, schedule: BatchSchedule) -> list[Any]:
     """zero_grad() only after two batches: the gradients of both add up."""
     model = mlp(torch.float64)
-    x, y = samples(deal.num_samples, dtype=torch.float64)
+    x, y = samples(schedule.num_samples, dtype=torch.float64)
     with exchanging(model, world_size=world_size) as exchanges:
         for step in range(2):
-            for piece in parts_of(exchanges, rank, world_size, deal, step):
+            for piece in microbatches_of(exchanges, rank, world_size, schedule, step):
                 loss_of(model, x[piece], y[piece]).backward()
             exchanges.flush()
     return grads_of(model)
@@ -279,27 +295,30 @@ def accumulate(rank: int, world_size: int, deal: Deal) -> list[Any]:
 
 @pytest.mark.parametrize("world_size", [1, 2, 3, 4])
 def test_gradients_that_are_not_cleared_add_up_once(tmp_path, world_size):
-    deal = Deal(14, 8, 4, drop_last=False)
-    first, second = whole_gradient(deal, 0), whole_gradient(deal, 1)
-    results = run_ranks(tmp_path, world_size, accumulate, world_size, deal)
+    schedule = BatchSchedule(14, 8, 4, drop_last=False)
+    first, second = whole_gradient(schedule, 0), whole_gradient(schedule, 1)
+    results = run_ranks(tmp_path, world_size, accumulate, world_size, schedule)
     assert_all_equal(results)
     assert_close(results[0], [a + b for a, b in zip(first, second, strict=True)])
 
 
-def clear_between_parts(rank: int, set_to_none: bool) -> str:
+def clear_between_microbatches(rank: int, set_to_none: bool) -> str:
     model = mlp()
     x, y = samples(8)
     with exchanging(model, world_size=2) as exchanges, pytest.raises(ConfigError) as raised:
-        for piece in parts_of(exchanges, rank, 2, Deal(8, 8, 4)):
+        for piece in microbatches_of(exchanges, rank, 2, BatchSchedule(8, 8, 4)):
             model.zero_grad(set_to_none)
             loss_of(model, x[piece], y[piece]).backward()
     return str(raised.value)
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_clearing_between_parts_is_refused(tmp_path, set_to_none):
-    for message in run_ranks(tmp_path, 2, clear_between_parts, set_to_none):
-        assert "between the parts" in message and "zero_grad() after optimizer.step()" in message
+def test_clearing_between_microbatches_is_refused(tmp_path, set_to_none):
+    for message in run_ranks(tmp_path, 2, clear_between_microbatches, set_to_none):
+        assert (
+            "between the microbatches" in message
+            and "zero_grad() after optimizer.step()" in message
+        )
 
 
 # ---------------------------------------------------------------- kinds of modules
@@ -352,7 +371,7 @@ def unfreeze(rank: int) -> str:
     with exchanging(model, world_size=2) as exchanges:
         model.frozen.requires_grad_(True)
         with pytest.raises(ConfigError) as raised:
-            exchanges.part(0, True, 4, 8, 0)
+            exchanges.microbatch(0, True, 4, 8, 0)
     return str(raised.value)
 
 
@@ -379,7 +398,7 @@ def norms(rank: int) -> Any:
     x, y = samples(32)
     local = Normed()
     with exchanging(model) as exchanges:
-        for piece in parts_of(exchanges, rank, WORLD_SIZE, Deal(32, 32, 8)):
+        for piece in microbatches_of(exchanges, rank, WORLD_SIZE, BatchSchedule(32, 32, 8)):
             # Two forwards before two backwards: what the first saved must still be usable.
             one, two = loss_of(model, x[piece], y[piece]), loss_of(model, x[piece], y[piece])
             if rank == 0:
@@ -391,27 +410,27 @@ def norms(rank: int) -> Any:
     return [b.clone() for b in model.buffers()], [b.clone() for b in local.buffers()]
 
 
-def looked_at(rank: int, world_size: int, num_parts: int) -> Any:
+def looked_at(rank: int, world_size: int, num_microbatches: int) -> Any:
     """A second loop over the parts, without a backward, before the optimizer steps."""
-    deal = Deal(24, 8, num_parts)
+    schedule = BatchSchedule(24, 8, num_microbatches)
     model = mlp()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     x, y = samples(24)
     with exchanging(model, world_size=world_size) as exchanges:
-        for part in parts_of(exchanges, rank, world_size, deal):
-            loss_of(model, x[part], y[part]).backward()
+        for microbatch in microbatches_of(exchanges, rank, world_size, schedule):
+            loss_of(model, x[microbatch], y[microbatch]).backward()
         exchanges.flush()
         before = grads_of(model)
-        for part in parts_of(exchanges, rank, world_size, deal):
-            model(x[part])
+        for microbatch in microbatches_of(exchanges, rank, world_size, schedule):
+            model(x[microbatch])
         exchanges.flush(optimizer)
         return before, grads_of(model)
 
 
-@pytest.mark.parametrize("num_parts", [1, 3, 4, 8])
+@pytest.mark.parametrize("num_microbatches", [1, 3, 4, 8])
 @pytest.mark.parametrize("world_size", [1, 4])
-def test_gradients_stay_through_a_loop_without_a_backward(tmp_path, world_size, num_parts):
-    results = run_ranks(tmp_path, world_size, looked_at, world_size, num_parts)
+def test_gradients_stay_through_a_loop_without_a_backward(tmp_path, world_size, num_microbatches):
+    results = run_ranks(tmp_path, world_size, looked_at, world_size, num_microbatches)
     for before, after in results:
         assert_all_equal([before, after])
         assert all(grad.any() for grad in after)
@@ -419,7 +438,7 @@ def test_gradients_stay_through_a_loop_without_a_backward(tmp_path, world_size, 
 
 def pass_without_backward(rank: int) -> Any:
     """A critic's loop over the parts, behind the generator's own: both move its statistics."""
-    deal = Deal(24, 8, 3)  # fewer parts than ranks
+    schedule = BatchSchedule(24, 8, 3)  # fewer parts than ranks
     torch.manual_seed(3)
     generator = nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Linear(6, 4))
     critic = nn.Linear(4, 1)
@@ -427,12 +446,12 @@ def pass_without_backward(rank: int) -> Any:
     x, _ = samples(24)
     seen = []
     with exchanging(generator, critic) as exchanges:
-        for step in range(deal.num_steps):
-            for part in parts_of(exchanges, rank, WORLD_SIZE, deal, step):
-                critic(generator(x[part])).sum().backward()
+        for step in range(schedule.num_steps):
+            for microbatch in microbatches_of(exchanges, rank, WORLD_SIZE, schedule, step):
+                critic(generator(x[microbatch])).sum().backward()
             exchanges.flush(optimizers[0])
-            for part in parts_of(exchanges, rank, WORLD_SIZE, deal, step):
-                critic(generator(x[part]).detach()).sum().backward()
+            for microbatch in microbatches_of(exchanges, rank, WORLD_SIZE, schedule, step):
+                critic(generator(x[microbatch]).detach()).sum().backward()
             moved = [b.clone() for b in generator.buffers()]
             exchanges.flush(optimizers[1])
             exchanges.settle()
@@ -482,7 +501,7 @@ def large_and_replaced_buffers(rank: int) -> Any:
     copies, kept = AlternatingCopies(), []
     with exchanging(model) as exchanges:
         for step in range(3):
-            for piece in parts_of(exchanges, rank, WORLD_SIZE, Deal(32, 32, 4)):
+            for piece in microbatches_of(exchanges, rank, WORLD_SIZE, BatchSchedule(32, 32, 4)):
                 if rank == 0:
                     model.history += 1
                 loss_of(model, x[piece], y[piece]).backward()

@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import nn
 
-from resilient.core.batches import Deal
+from resilient.core.batches import BatchSchedule
 from resilient.worker.reducers import Exchanges
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
@@ -21,7 +21,7 @@ from tests.worker.ranks import run_ranks
 NUM_STEPS = 3
 
 
-class Part(NamedTuple):
+class Microbatch(NamedTuple):
     x: torch.Tensor
     weight: float  # in the global batch
     is_first: bool  # of this rank's
@@ -31,64 +31,66 @@ class Loop:
     """What a script sees of one run.
 
     Args:
-        num_parts: of each global batch.
+        num_microbatches: of each global batch.
         exact: None: all parts in this process, without an exchange.
-        dealt: by rank, its parts; None: as usual.
+        assigned: by rank, its parts; None: as usual.
     """
 
     def __init__(
         self,
-        num_parts: int,
+        num_microbatches: int,
         rank: int,
         world_size: int,
         exact: bool | None,
-        dealt: list[list[int]] | None = None,
+        assigned: list[list[int]] | None = None,
     ) -> None:
         torch.manual_seed(3)
         self.body, self.head = nn.Linear(8, 4), nn.Linear(4, 1)
         self.params = [*self.body.parameters(), *self.head.parameters()]
         self.optimizer = torch.optim.SGD(self.params, lr=0.1)
         # Twelve samples, then seven, in parts of uneven sizes, then twelve.
-        self._deal = Deal(19, 12, num_parts, epochs=2, drop_last=False)
+        self._schedule = BatchSchedule(19, 12, num_microbatches, epochs=2, drop_last=False)
         self._x = torch.randn(19, 8, generator=torch.Generator().manual_seed(1))
-        self._rank, self._world_size, self._dealt = rank, world_size, dealt
+        self._rank, self._world_size, self._assigned = rank, world_size, assigned
         self._exchanges: Exchanges | None = None
         if exact is not None:
             self._exchanges = Exchanges(group=None, world_size=world_size, rank=rank, exact=exact)
             self._exchanges.add(self.body)
             self._exchanges.add(self.head)
 
-    def parts(self, step: int) -> Iterator[Part]:
-        span = self._deal.batch(step)
-        every = self._deal.parts(span, 0, 1)
+    def microbatches(self, step: int) -> Iterator[Microbatch]:
+        span = self._schedule.batch(step)
+        every = self._schedule.microbatches(span, 0, 1)
         exchanges, ranks = self._exchanges, None
         if exchanges is None:
             mine = every
-        elif self._dealt is None:
-            mine = self._deal.parts(span, self._rank, self._world_size)
+        elif self._assigned is None:
+            mine = self._schedule.microbatches(span, self._rank, self._world_size)
         else:
-            mine = [every[number] for number in self._dealt[self._rank] if number < len(every)]
-            dealt = enumerate(self._dealt)
-            ranks = [r for r, numbers in dealt if any(n < len(every) for n in numbers)]
+            mine = [every[number] for number in self._assigned[self._rank] if number < len(every)]
+            assigned = enumerate(self._assigned)
+            ranks = [r for r, numbers in assigned if any(n < len(every) for n in numbers)]
         if exchanges is not None:
-            exchanges.begin_parts(self._deal.num_parts_of(span), len(mine), ranks)
+            exchanges.begin_microbatches(self._schedule.num_microbatches_of(span), len(mine), ranks)
             if not mine:
-                exchanges.part(0, True, 0, span.num_samples, 0)
+                exchanges.microbatch(0, True, 0, span.num_samples, 0)
         previous = 0
-        for index, part in enumerate(mine):
+        for index, microbatch in enumerate(mine):
             if exchanges is not None:
                 is_last = index == len(mine) - 1
-                exchanges.part(index, is_last, part.num_samples, span.num_samples, previous)
-            previous = part.num_samples
-            rows = self._x[[i % 19 for i in range(part.start, part.stop)]]
-            yield Part(rows, part.num_samples / span.num_samples, index == 0)
+                exchanges.microbatch(
+                    index, is_last, microbatch.num_samples, span.num_samples, previous
+                )
+            previous = microbatch.num_samples
+            rows = self._x[[i % 19 for i in range(microbatch.start, microbatch.stop)]]
+            yield Microbatch(rows, microbatch.num_samples / span.num_samples, index == 0)
         if exchanges is not None:
-            exchanges.end_parts()
+            exchanges.end_microbatches()
 
-    def backward(self, part: Part, *, twice: bool = False) -> None:
-        outputs = self.head(self.body(part.x))
+    def backward(self, microbatch: Microbatch, *, twice: bool = False) -> None:
+        outputs = self.head(self.body(microbatch.x))
         loss = outputs.square().sum() if twice else outputs.sum()
-        (loss * part.weight if self._exchanges is None else loss).backward()
+        (loss * microbatch.weight if self._exchanges is None else loss).backward()
 
     def step(self) -> None:
         if self._exchanges is not None:
@@ -103,37 +105,37 @@ class Loop:
 
 
 def cleared_after_the_step(loop: Loop, step: int) -> None:
-    for part in loop.parts(step):
-        loop.backward(part)
+    for microbatch in loop.microbatches(step):
+        loop.backward(microbatch)
     loop.step()
     loop.optimizer.zero_grad()
 
 
 def set_to_zero(loop: Loop, step: int) -> None:
-    for part in loop.parts(step):
-        loop.backward(part)
+    for microbatch in loop.microbatches(step):
+        loop.backward(microbatch)
     loop.step()
     loop.optimizer.zero_grad(set_to_none=False)
 
 
 def never_cleared(loop: Loop, step: int) -> None:
-    for part in loop.parts(step):
-        loop.backward(part)
+    for microbatch in loop.microbatches(step):
+        loop.backward(microbatch)
     loop.step()
 
 
 def cleared_in_the_loop(loop: Loop, step: int) -> None:
-    for part in loop.parts(step):
-        if part.is_first:
+    for microbatch in loop.microbatches(step):
+        if microbatch.is_first:
             loop.optimizer.zero_grad()
-        loop.backward(part)
+        loop.backward(microbatch)
     loop.step()
 
 
-def two_backwards_a_part(loop: Loop, step: int) -> None:
-    for part in loop.parts(step):
-        loop.backward(part)
-        loop.backward(part, twice=True)
+def two_backwards_a_microbatch(loop: Loop, step: int) -> None:
+    for microbatch in loop.microbatches(step):
+        loop.backward(microbatch)
+        loop.backward(microbatch, twice=True)
     loop.step()
     if step != 1:
         loop.optimizer.zero_grad()
@@ -141,19 +143,19 @@ def two_backwards_a_part(loop: Loop, step: int) -> None:
 
 def two_loops(loop: Loop, step: int) -> None:
     for twice in (False, True):
-        for part in loop.parts(step):
-            loop.backward(part, twice=twice)
+        for microbatch in loop.microbatches(step):
+            loop.backward(microbatch, twice=twice)
     loop.step()
     if step != 1:
         loop.optimizer.zero_grad()
 
 
 def a_look_before_the_step(loop: Loop, step: int) -> None:
-    for part in loop.parts(step):
-        loop.backward(part)
+    for microbatch in loop.microbatches(step):
+        loop.backward(microbatch)
     with torch.no_grad():
-        for part in loop.parts(step):
-            loop.head(loop.body(part.x))
+        for microbatch in loop.microbatches(step):
+            loop.head(loop.body(microbatch.x))
     loop.step()
     if step != 1:
         loop.optimizer.zero_grad()
@@ -161,21 +163,21 @@ def a_look_before_the_step(loop: Loop, step: int) -> None:
 
 def cleared_in_a_loop_without_a_backward(loop: Loop, step: int) -> None:
     """As where a batch's loss is not finite, and is passed over."""
-    for part in loop.parts(step):
-        if part.is_first:
+    for microbatch in loop.microbatches(step):
+        if microbatch.is_first:
             loop.optimizer.zero_grad()
         if step != 1:
-            loop.backward(part)
+            loop.backward(microbatch)
     loop.step()
 
 
 def only_one_module_is_reached(loop: Loop, step: int) -> None:
-    for part in loop.parts(step):
+    for microbatch in loop.microbatches(step):
         if step == 1:
-            loss = loop.head(part.x[:, :4]).sum()
-            (loss * part.weight if loop._exchanges is None else loss).backward()
+            loss = loop.head(microbatch.x[:, :4]).sum()
+            (loss * microbatch.weight if loop._exchanges is None else loss).backward()
         else:
-            loop.backward(part)
+            loop.backward(microbatch)
     loop.step()
     if step == 1:
         loop.optimizer.zero_grad()
@@ -186,7 +188,7 @@ HABITS: list[Callable[[Loop, int], None]] = [
     set_to_zero,
     never_cleared,
     cleared_in_the_loop,
-    two_backwards_a_part,
+    two_backwards_a_microbatch,
     two_loops,
     a_look_before_the_step,
     cleared_in_a_loop_without_a_backward,
@@ -207,15 +209,17 @@ def run(habit: Callable[[Loop, int], None], loop: Loop) -> Seen:
 
 
 def run_all(
-    rank: int, world_size: int, num_parts: int, exact: bool, dealt: list[list[int]] | None
+    rank: int, world_size: int, num_microbatches: int, exact: bool, assigned: list[list[int]] | None
 ) -> list[Seen]:
-    return [run(habit, Loop(num_parts, rank, world_size, exact, dealt)) for habit in HABITS]
+    return [
+        run(habit, Loop(num_microbatches, rank, world_size, exact, assigned)) for habit in HABITS
+    ]
 
 
-def compare(results: list[list[Seen]], num_parts: int) -> None:
+def compare(results: list[list[Seen]], num_microbatches: int) -> None:
     """Each rank with plain autograd, and the ranks with each other, bit by bit."""
     for number, habit in enumerate(HABITS):
-        expected = run(habit, Loop(num_parts, 0, 1, None))
+        expected = run(habit, Loop(num_microbatches, 0, 1, None))
         for rank, seen in enumerate(result[number] for result in results):
             for place, (ours, plain) in enumerate(zip(seen, expected, strict=True)):
                 where = f"{habit.__name__}, rank {rank}, step {place // 2}"
@@ -229,14 +233,14 @@ def compare(results: list[list[Seen]], num_parts: int) -> None:
 @pytest.mark.parametrize("exact", [False, True], ids=["usual", "exact"])
 @pytest.mark.parametrize("world_size", [slow(1), 2, slow(4)])
 def test_gradients_that_are_kept_or_cleared(tmp_path, world_size, exact):
-    for num_parts in (1, 2, 3, 4, 12):
-        args = (world_size, num_parts, exact, None)
-        compare(run_ranks(tmp_path, world_size, run_all, *args), num_parts)
+    for num_microbatches in (1, 2, 3, 4, 12):
+        args = (world_size, num_microbatches, exact, None)
+        compare(run_ranks(tmp_path, world_size, run_all, *args), num_microbatches)
 
 
 @pytest.mark.parametrize(
     "dealt", [[[0, 1], [], [2]], [[], [0], [1, 2]], [[], [0, 1, 2], []]], ids=str
 )
-def test_one_rank_has_several_parts_and_another_none(tmp_path, dealt):
+def test_one_rank_has_several_microbatches_and_another_none(tmp_path, assigned):
     """As with the shards of a stream, some of which have ended."""
-    compare(run_ranks(tmp_path, 3, run_all, 3, 3, False, dealt), 3)
+    compare(run_ranks(tmp_path, 3, run_all, 3, 3, False, assigned), 3)

@@ -78,7 +78,9 @@ class Job:
         pp, dp, tp = mesh
         numbers = {worker.pid: number for number, worker in enumerate(self.agent.workers)}
         slots = {"": [numbers[worker.pid] for worker in alive]}
-        chosen = choose(Parallel(tensor=(tp,), pipeline=(pp,), num_parts=dp), slots, self.layout)
+        chosen = choose(
+            Parallel(tensor=(tp,), pipeline=(pp,), num_microbatches=dp), slots, self.layout
+        )
         assert isinstance(chosen, MeshLayout) and chosen.mesh == mesh, chosen
         self.layout = chosen
         ranks = [self.agent.workers[slot.local_rank] for slot in chosen.slots]
@@ -360,7 +362,7 @@ def weigh_gradients(rank: int) -> dict[str, float]:
     """By what they differ at most from those of the whole batch, by plain autograd."""
     mesh = init_device_mesh("cpu", (2,))
     data = torch.randn(8, 4, generator=torch.Generator().manual_seed(3))
-    parts = data[4 * rank : 4 * rank + 4].split(SIZES[rank])
+    microbatches = data[4 * rank : 4 * rank + 4].split(SIZES[rank])
     found = {}
     for name, (make, loss_of) in WAYS.items():
         torch.manual_seed(2)
@@ -371,12 +373,12 @@ def weigh_gradients(rank: int) -> dict[str, float]:
             if isinstance(module, TwoOutputs):
                 fully_shard(module.inner, mesh=mesh)
             weights.add(fully_shard(module, mesh=mesh))
-        for part in parts:
-            weights.weigh(len(part), len(data))
-            loss_of(part, *modules).backward()
+        for microbatch in microbatches:
+            weights.weigh(len(microbatch), len(data))
+            loss_of(microbatch, *modules).backward()
         for sizes, samples in zip(SIZES, data.split(4), strict=True):
-            for part in samples.split(sizes):
-                (loss_of(part, *plain) * len(part) / len(data)).backward()
+            for microbatch in samples.split(sizes):
+                (loss_of(microbatch, *plain) * len(microbatch) / len(data)).backward()
         pairs = zip(
             nn.ModuleList(modules).parameters(), nn.ModuleList(plain).parameters(), strict=True
         )

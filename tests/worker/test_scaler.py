@@ -18,7 +18,7 @@ from resilient.worker.injector import Injector
 from resilient.worker.job import Job
 from tests.worker.ranks import run_ranks
 
-NUM_PARTS = 4
+NUM_MICROBATCHES = 4
 INFINITE_SAMPLE = 9  # in the second batch
 
 
@@ -27,7 +27,7 @@ def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
     os.environ.pop("RESILIENT_CHECKPOINT", None)
     client = NoAgent()
     context = ProcessContext(
-        client, Protected(client.page), Injector(None), first_world_size=NUM_PARTS
+        client, Protected(client.page), Injector(None), first_world_size=NUM_MICROBATCHES
     )
     resume_point = ResumePoint(ResumeKind.INITIAL, 0)
     job = Job(
@@ -61,10 +61,14 @@ def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
 
 @pytest.mark.parametrize("accumulates", [False, True], ids=["to none", "to zero"])
 @pytest.mark.parametrize("unscales", [False, True], ids=["step", "unscale and clip"])
-def test_ranks_without_a_part_scale_as_the_others(tmp_path, unscales, accumulates):
+def test_ranks_without_a_microbatch_scale_as_the_others(tmp_path, unscales, accumulates):
     alone = run_ranks(tmp_path, 1, train, 1, unscales, accumulates)[0]
     assert alone[:2] == (4, [1024.0, 512.0, 512.0, 1024.0]), "skips the second, grows after two"
-    for world_size in (3, NUM_PARTS, NUM_PARTS + 1):  # the last rank of these never has a part
+    for world_size in (
+        3,
+        NUM_MICROBATCHES,
+        NUM_MICROBATCHES + 1,
+    ):  # the last rank of these never has a part
         results = run_ranks(tmp_path, world_size, train, world_size, unscales, accumulates)
         for step, seen, params in results:
             assert (step, seen) == alone[:2]

@@ -47,10 +47,10 @@ def first_step(module: nn.Module) -> tuple[SelfCheck, dict[str, torch.Tensor]]:
     """One part, forward and backward; the check, and the state behind them."""
     exchanges = Exchanges(group=None, world_size=1, rank=0, exact=True)
     check = SelfCheck(exchanges.add(module), CPU)
-    exchanges.begin_parts(1, 1)
-    exchanges.part(0, True, 5, 5, 0)
+    exchanges.begin_microbatches(1, 1)
+    exchanges.microbatch(0, True, 5, 5, 0)
     module(torch.randn(5, 4)).square().sum().backward()
-    exchanges.end_parts()
+    exchanges.end_microbatches()
     grads = {f"{n}.grad": p.grad for n, p in module.named_parameters() if p.grad is not None}
     return check, {k: v.clone() for k, v in {**module.state_dict(), **grads}.items()}
 

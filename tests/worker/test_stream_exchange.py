@@ -36,8 +36,11 @@ class Hooks:
 
     def __init__(self, exchanges: Exchanges) -> None:
         self.exchanges = exchanges
-        self.begin_parts, self.part = exchanges.begin_parts, exchanges.part
-        self.end_parts = exchanges.end_parts
+        self.begin_microbatches, self.microbatch = (
+            exchanges.begin_microbatches,
+            exchanges.microbatch,
+        )
+        self.end_microbatches = exchanges.end_microbatches
 
     def ask(self) -> None:
         self.exchanges.settle()
@@ -60,7 +63,7 @@ def train(rank: int, world_size: int, lengths: tuple[int, ...], exact: bool) -> 
     optimizer = torch.optim.AdamW(net.parameters(), lr=0.01)
     batches = Stream(
         make, job_hooks=Hooks(exchanges), rank=rank, world_size=world_size,
-        num_parts=len(lengths), epochs=2, exact=exact,
+        num_microbatches=len(lengths), epochs=2, exact=exact,
     )  # fmt: skip
     seen: list[Any] = []
     for batch in batches:

@@ -23,7 +23,7 @@ from resilient.worker.shards import MAX_DEATHS, Shards, decode_state, encode_sta
 from resilient.worker.streams import Stream
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
-from tests.worker.sources import KINDS, KINDS_WITH_WORKERS, PART, make_source, num_items
+from tests.worker.sources import KINDS, KINDS_WITH_WORKERS, MICROBATCH, make_source, num_items
 from tests.worker.test_data import PATIENT, is_running, wait_until
 
 torch.set_num_threads(1)
@@ -46,10 +46,10 @@ class Hooks:
     def ask(self) -> None:
         self.calls.append("ask")
 
-    def part(self, *what: Any) -> None:
+    def microbatch(self, *what: Any) -> None:
         self.calls.append(what)
 
-    def begin_parts(self, *what: Any) -> None:
+    def begin_microbatches(self, *what: Any) -> None:
         self.calls.append(("begin", *what))
 
     def progress(self) -> None:
@@ -75,7 +75,13 @@ class Making:
 
 def stream(making: Any, hooks: Hooks | None = None, **options: Any) -> Stream:
     shards = options.pop("shards", None) or Shards()
-    options = {"rank": 0, "world_size": 1, "num_parts": 3, "epochs": 2, "state_every": 4} | options
+    options = {
+        "rank": 0,
+        "world_size": 1,
+        "num_microbatches": 3,
+        "epochs": 2,
+        "state_every": 4,
+    } | options
     return Stream(making, job_hooks=hooks or Hooks(), claim=lambda: shards, **options)
 
 
@@ -86,9 +92,9 @@ def as_lists(batches: Stream, num_steps: int | None = None) -> list[list[Any]]:
         batch = next(batches, None)
         if batch is None:
             break
-        parts = [part.tolist() for part in batch]
-        assert len(parts) == len(batch)
-        seen.append(parts)
+        microbatches = [microbatch.tolist() for microbatch in batch]
+        assert len(microbatches) == len(batch)
+        seen.append(microbatches)
     return seen
 
 
@@ -117,17 +123,26 @@ def expected() -> list[list[Any]]:
 # ---------------------------------------------------------------- order and ends
 
 
-def test_part_p_is_what_shard_p_gives_next(expected):
+def test_microbatch_p_is_what_shard_p_gives_next(expected):
     """Three shards of 14, 9 and 11 items: the second ends after five parts, in both epochs."""
-    lengths = [[-(-num_items(shard, epoch) // PART) for shard in range(3)] for epoch in (0, 1)]
+    lengths = [
+        [-(-num_items(shard, epoch) // MICROBATCH) for shard in range(3)] for epoch in (0, 1)
+    ]
     assert len(expected) == sum(max(of_epoch) for of_epoch in lengths)
     step = 0
     for epoch, of_epoch in enumerate(lengths):
         for index in range(max(of_epoch)):
             there = [shard for shard in range(3) if index < of_epoch[shard]]
-            assert [part[0] for part in expected[step]] == [[s, epoch, PART * index] for s in there]
+            assert [microbatch[0] for microbatch in expected[step]] == [
+                [s, epoch, MICROBATCH * index] for s in there
+            ]
             step += 1
-    items = Counter(tuple(item) for parts in expected for part in parts for item in part)
+    items = Counter(
+        tuple(item)
+        for microbatches in expected
+        for microbatch in microbatches
+        for item in microbatch
+    )
     assert set(items.values()) == {1}
     assert len(items) == sum(num_items(s, e) for s in range(3) for e in (0, 1))
 
@@ -163,7 +178,12 @@ def test_max_steps_and_a_stream_without_end(expected):
 def test_every_kind_of_source_gives_the_same(kind, expected):
     if kind == "stateful-2":  # two data workers take turns with their own items
         seen = as_lists(stream(Making(kind)))
-        items = Counter(tuple(item) for parts in seen for part in parts for item in part)
+        items = Counter(
+            tuple(item)
+            for microbatches in seen
+            for microbatch in microbatches
+            for item in microbatch
+        )
         assert set(items.values()) == {1}
         assert len(items) == sum(num_items(s, e) for s in range(3) for e in (0, 1))
     else:
@@ -196,9 +216,11 @@ def test_another_process_goes_on_from_any_step(kind, state_every, expected):
 def test_another_process_goes_on_with_data_workers(kind, state_every):
     """Two shards; the data workers of each end one after the other, and their data sets go back to
     their beginning then."""
-    options: dict[str, Any] = {"state_every": state_every, "num_parts": 2, "epochs": 1}
+    options: dict[str, Any] = {"state_every": state_every, "num_microbatches": 2, "epochs": 1}
     whole = as_lists(stream(Making(kind), **options))
-    items = Counter(tuple(item) for parts in whole for part in parts for item in part)
+    items = Counter(
+        tuple(item) for microbatches in whole for microbatch in microbatches for item in microbatch
+    )
     assert set(items.values()) == {1}
     assert len(items) == num_items(0, 0) + num_items(1, 0)
     for stop in range(1, len(whole) + 1):
@@ -210,7 +232,7 @@ def test_another_process_goes_on_with_data_workers(kind, state_every):
 
 
 @pytest.mark.parametrize("kind", [*KINDS, slow("stateful-2")])
-def test_a_survivor_keeps_its_sources_and_the_part_that_was_not_committed(kind):
+def test_a_survivor_keeps_its_sources_and_the_microbatch_that_was_not_committed(kind):
     """Committed up to some step, one more batch handed out: that one is given again."""
     whole = as_lists(stream(Making(kind)))
     for stop in (1, 5, 7, 12):
@@ -253,38 +275,38 @@ def test_a_fault_in_the_first_step_of_an_epoch_reads_nothing_again(expected):
     assert len(making.made) == made
 
 
-def parts_of_dicts(shard: int, num_shards: int, epoch: int) -> Any:
+def microbatches_of_dicts(shard: int, num_shards: int, epoch: int) -> Any:
     for number in range(6):
         yield {"x": torch.tensor([[float(number)], [shard]]), "name": f"{shard}:{number}"}
 
 
-def write(part: dict[str, Any]) -> None:
-    part["x"].add_(1)
+def write(microbatch: dict[str, Any]) -> None:
+    microbatch["x"].add_(1)
 
 
-def take_out(part: dict[str, Any]) -> None:
-    part.pop("name")
+def take_out(microbatch: dict[str, Any]) -> None:
+    microbatch.pop("name")
 
 
-def want_gradient(part: dict[str, Any]) -> None:
-    part["x"].requires_grad_()
-    part["x"].sum().backward()
+def want_gradient(microbatch: dict[str, Any]) -> None:
+    microbatch["x"].requires_grad_()
+    microbatch["x"].sum().backward()
 
 
 @pytest.mark.parametrize("change", [write, take_out, want_gradient])
-def test_a_part_that_the_loop_has_changed_is_given_again_as_it_was(change):
+def test_a_microbatch_that_the_loop_has_changed_is_given_again_as_it_was(change):
     shards = Shards()
-    batches = stream(parts_of_dicts, shards=shards, num_parts=2)
+    batches = stream(microbatches_of_dicts, shards=shards, num_microbatches=2)
     for _ in range(3):
         next(batches)
     state = batches.state_dict()
-    for part in next(batches):
-        change(part)
-    again = stream(parts_of_dicts, shards=shards, num_parts=2)
+    for microbatch in next(batches):
+        change(microbatch)
+    again = stream(microbatches_of_dicts, shards=shards, num_microbatches=2)
     again.load_state_dict(state)
-    for shard, part in enumerate(next(again)):
-        assert part["x"].tolist() == [[3.0], [shard]] and part["name"] == f"{shard}:3"
-        assert not part["x"].requires_grad and part["x"].grad is None
+    for shard, microbatch in enumerate(next(again)):
+        assert microbatch["x"].tolist() == [[3.0], [shard]] and microbatch["name"] == f"{shard}:3"
+        assert not microbatch["x"].requires_grad and microbatch["x"].grad is None
 
 
 def test_an_unprotected_one_begins_anew():
@@ -301,7 +323,7 @@ def test_an_unprotected_one_begins_anew():
 
 def of_rank(rank: int, world_size: int, kind: str, state: Any, num_steps: int | None) -> Any:
     """(by step: the parts of this rank, by number; the state)"""
-    batches = stream(Making(kind), rank=rank, world_size=world_size, num_parts=4)
+    batches = stream(Making(kind), rank=rank, world_size=world_size, num_microbatches=4)
     if state is not None:
         batches.load_state_dict(state)
     seen = []
@@ -309,7 +331,7 @@ def of_rank(rank: int, world_size: int, kind: str, state: Any, num_steps: int | 
         batch = next(batches, None)
         if batch is None:
             break
-        numbers = [part.number for part in batch.parts]
+        numbers = [microbatch.number for microbatch in batch.microbatches]
         seen.append(
             (batch.num_samples, dict(zip(numbers, (p.tolist() for p in batch), strict=True)))
         )
@@ -320,10 +342,12 @@ def together(answers: list[Any]) -> tuple[list[Any], Any]:
     """All ranks' parts of each step; they agree on all else."""
     steps = []
     for of_ranks in zip(*(seen for seen, _ in answers), strict=True):
-        sizes, parts = zip(*of_ranks, strict=True)
+        sizes, microbatches = zip(*of_ranks, strict=True)
         assert len(set(sizes)) == 1
-        merged = {number: part for of_rank in parts for number, part in of_rank.items()}
-        assert len(merged) == sum(map(len, parts))
+        merged = {
+            number: microbatch for of_rank in microbatches for number, microbatch in of_rank.items()
+        }
+        assert len(merged) == sum(map(len, microbatches))
         assert sum(map(len, merged.values())) == sizes[0]
         steps.append([merged[number] for number in sorted(merged)])
     assert all(state == answers[0][1] for _, state in answers)
@@ -332,7 +356,7 @@ def together(answers: list[Any]) -> tuple[list[Any], Any]:
 
 @pytest.mark.parametrize("kind", ["generator", "stateful-0"])
 def test_worlds_that_change_see_the_same(tmp_path, kind):
-    whole = as_lists(stream(Making(kind), num_parts=4))
+    whole = as_lists(stream(Making(kind), num_microbatches=4))
     state, seen = None, []
     for world_size, num_steps in ((4, 5), (3, 2), (2, 1), (1, 3), (5, 2), (4, None)):
         answers = run_ranks(tmp_path, world_size, of_rank, world_size, kind, state, num_steps)
@@ -350,7 +374,7 @@ def draws(shard: int, num_shards: int, epoch: int) -> Any:
         yield torch.tensor([[shard, number, torch.rand(()), random.random()]])
 
 
-def test_what_is_drawn_depends_on_the_part_and_the_training_is_left_alone():
+def test_what_is_drawn_depends_on_the_microbatch_and_the_training_is_left_alone():
     torch.manual_seed(3)
     random.seed(3)
     expected = torch.rand(2).tolist(), random.random()
@@ -363,7 +387,12 @@ def test_what_is_drawn_depends_on_the_part_and_the_training_is_left_alone():
     again = stream(draws)
     again.load_state_dict(first.state_dict())
     assert as_lists(again) == whole[4:]
-    drawn = {value for parts in whole for part in parts for value in part[0][2:]}
+    drawn = {
+        value
+        for microbatches in whole
+        for microbatch in microbatches
+        for value in microbatch[0][2:]
+    }
     assert len(drawn) == 2 * 2 * 3 * 6
     assert as_lists(stream(draws, seed=1)) != whole
 
@@ -376,16 +405,18 @@ def test_what_is_drawn_depends_on_the_part_and_the_training_is_left_alone():
 @pytest.mark.parametrize("how", ["kill", "exit"])
 def test_a_dead_data_worker_is_replaced(kind, how, tmp_path, caplog):
     handler = signal.getsignal(signal.SIGCHLD)
-    whole = as_lists(stream(Making(kind), num_parts=2))
+    whole = as_lists(stream(Making(kind), num_microbatches=2))
     marker = str(tmp_path / "deaths")
-    assert as_lists(stream(Making(kind, (how, marker, 1)), num_parts=2)) == whole
+    assert as_lists(stream(Making(kind, (how, marker, 1)), num_microbatches=2)) == whole
     assert ("signal 9" if how == "kill" else "exit code 3") in caplog.text
     assert signal.getsignal(signal.SIGCHLD) is handler
 
 
 def test_a_dead_data_worker_of_a_loader_without_state_is_an_error_after_some(tmp_path):
-    batches = stream(Making("loader-1", ("kill", str(tmp_path / "deaths"), 1000)), num_parts=1)
-    with pytest.raises(RuntimeError, match=f"died {MAX_DEATHS} times at part .* of epoch 0"):
+    batches = stream(
+        Making("loader-1", ("kill", str(tmp_path / "deaths"), 1000)), num_microbatches=1
+    )
+    with pytest.raises(RuntimeError, match=f"died {MAX_DEATHS} times at microbatch .* of epoch 0"):
         as_lists(batches)
     # What it had loaded ahead may go with it: then it has also died over earlier parts.
     assert MAX_DEATHS <= len(list(tmp_path.glob("deaths-*"))) <= 4 * MAX_DEATHS
@@ -394,12 +425,12 @@ def test_a_dead_data_worker_of_a_loader_without_state_is_an_error_after_some(tmp
 @pytest.mark.parametrize("kind", ["loader-0", "loader-2", "stateful-2"])
 def test_an_exception_of_the_data_set_arrives(kind, tmp_path):
     making = Making(kind, ("raise", str(tmp_path / "raised"), 1))
-    batches = stream(making, num_parts=1)
+    batches = stream(making, num_microbatches=1)
     with pytest.raises(ValueError, match="a bad item"):
         as_lists(batches)
-    again = stream(making, num_parts=1)  # as the next entry would: nothing of it is left
+    again = stream(making, num_microbatches=1)  # as the next entry would: nothing of it is left
     again.load_state_dict(batches.state_dict())
-    whole = as_lists(stream(Making(kind), num_parts=1))
+    whole = as_lists(stream(Making(kind), num_microbatches=1))
     assert as_lists(again) == whole[batches.state_dict()["consumed"] :]
 
 
@@ -409,15 +440,15 @@ def test_an_abort_ends_the_wait_for_data_and_the_loader_lives_on(kind, tmp_path,
     monkeypatch.setattr(shards_module, "_HANGS_S", 1000.0)  # no wait is long
     marker = str(tmp_path / "hangs")
     making, shards, hooks = Making(kind, ("hang until told", marker, 1)), Shards(), Hooks()
-    whole = as_lists(stream(Making(kind), num_parts=1))
-    batches = stream(making, hooks, shards=shards, num_parts=1)
+    whole = as_lists(stream(Making(kind), num_microbatches=1))
+    batches = stream(making, hooks, shards=shards, num_microbatches=1)
     assert as_lists(batches, 3) == whole[:3]
     state = batches.state_dict()
     hooks.aborted = True
     with pytest.raises(Interrupted):
         next(batches)
     Path(marker + "-go").touch()
-    again = stream(making, shards=shards, num_parts=1)
+    again = stream(making, shards=shards, num_microbatches=1)
     again.load_state_dict(state)
     assert as_lists(again) == whole[3:]
     assert len(making.made) == 2  # one an epoch
@@ -427,7 +458,7 @@ def test_an_abort_ends_the_wait_for_data_and_the_loader_lives_on(kind, tmp_path,
 def test_a_data_worker_that_hangs_is_ended_at_once(tmp_path, monkeypatch):
     monkeypatch.setattr(shards_module, "_HANGS_S", 1000.0)
     making, shards, hooks = Making("loader-2", ("hang", str(tmp_path / "m"), 9)), Shards(), Hooks()
-    batches = stream(making, hooks, shards=shards, num_parts=1)
+    batches = stream(making, hooks, shards=shards, num_microbatches=1)
     as_lists(batches, 2)
     hooks.aborted = True
     with pytest.raises(Interrupted):
@@ -442,16 +473,16 @@ def test_what_was_waited_for_long_is_made_anew(tmp_path, monkeypatch):
     monkeypatch.setattr(shards_module, "_HANGS_S", 0.0)  # every wait is long
     hung = tmp_path / "m-0"
     making, shards = Making("loader-1", ("hang", str(tmp_path / "m"), 1)), Shards()
-    whole = as_lists(stream(Making("loader-1"), num_parts=1))
+    whole = as_lists(stream(Making("loader-1"), num_microbatches=1))
     hooks = Hooks()
-    batches = stream(making, hooks, shards=shards, num_parts=1)
+    batches = stream(making, hooks, shards=shards, num_microbatches=1)
     as_lists(batches, 3)
     state = batches.state_dict()
     wait_until(hung.exists, "the data worker hangs")
     hooks.aborted = True
     with pytest.raises(Interrupted):
         next(batches)
-    again = stream(making, shards=shards, num_parts=1)
+    again = stream(making, shards=shards, num_microbatches=1)
     again.load_state_dict(state)
     assert as_lists(again) == whole[3:]
     assert len(making.made) == 3
@@ -459,7 +490,7 @@ def test_what_was_waited_for_long_is_made_anew(tmp_path, monkeypatch):
 
 def test_shards_of_other_ranks_are_closed():
     shards = Shards()
-    batches = stream(Making("loader-1"), shards=shards, num_parts=2)
+    batches = stream(Making("loader-1"), shards=shards, num_microbatches=2)
     as_lists(batches, 2)
     assert len(children()) == 2
     shards.keep_only(range(1))
@@ -471,11 +502,11 @@ def test_one_loader_for_every_epoch_keeps_its_data_workers():
     loader = torch.utils.data.DataLoader(
         dataset, batch_size=2, num_workers=1, persistent_workers=True, generator=torch.Generator()
     )
-    batches = stream(lambda shard, num_shards, epoch: loader, num_parts=1)
+    batches = stream(lambda shard, num_shards, epoch: loader, num_microbatches=1)
     pids = set()
     seen = []
     for batch in batches:
-        seen += [part.flatten().tolist() for part in batch]
+        seen += [microbatch.flatten().tolist() for microbatch in batch]
         pids |= {child.pid for child in children()}
     assert seen == 2 * [[0, 1], [2, 3], [4, 5], [6, 7]]
     assert len(pids) == 1
@@ -493,7 +524,7 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
                 return index if index < 2 else hang()  # beyond the first part: read ahead
         def make(shard, num_shards, epoch):
             return torch.utils.data.DataLoader(Numbers(), batch_size=2, num_workers=2)
-        batches = stream(make, num_parts=2)
+        batches = stream(make, num_microbatches=2)
         next(batches)
         """
     )
@@ -509,30 +540,32 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
 
 def test_a_state_that_is_not_this_streams_is_refused_in_one_line():
     state = stream(Making()).state_dict()
-    with pytest.raises(ConfigError, match=r"num_parts was 3 and is 4, .* use num_parts=3") as told:
-        stream(Making(), num_parts=4).load_state_dict(state)
+    with pytest.raises(
+        ConfigError, match=r"num_microbatches was 3 and is 4, .* use num_microbatches=3"
+    ) as told:
+        stream(Making(), num_microbatches=4).load_state_dict(state)
     assert "\n" not in str(told.value)
     with pytest.raises(ConfigError, match="seed was 0 and is 1"):
         stream(Making(), seed=1).load_state_dict(state)
     with pytest.raises(ConfigError, match="not a stream's"):
-        stream(Making()).load_state_dict({"consumed": 3, "num_parts": 3})
-    adopts = stream(Making(), num_parts=None, default_num_parts=8)
+        stream(Making()).load_state_dict({"consumed": 3, "num_microbatches": 3})
+    adopts = stream(Making(), num_microbatches=None, default_num_microbatches=8)
     adopts.load_state_dict(state)
-    assert adopts.num_parts == 3
+    assert adopts.num_microbatches == 3
 
 
-def give(*parts: Any) -> Callable[..., Any]:
-    return lambda shard, num_shards, epoch: iter(list(parts))
+def give(*microbatches: Any) -> Callable[..., Any]:
+    return lambda shard, num_shards, epoch: iter(list(microbatches))
 
 
 @pytest.mark.parametrize(
     ("make", "words"),
     [
         (lambda shard, num_shards, epoch: 7, "a int for shard 0"),
-        (give(), "no shard gave a part in epoch 0"),
+        (give(), "no shard gave a microbatch in epoch 0"),
         (give({"x": 3}), "pass num_samples="),
         (give(torch.tensor(3.0)), "pass num_samples="),
-        (give(torch.ones(0, 3)), "a part of 0 samples"),
+        (give(torch.ones(0, 3)), "a microbatch of 0 samples"),
         (3, "needs make"),
     ],
 )
@@ -548,16 +581,20 @@ def test_one_object_for_two_shards_is_refused():
 
 
 def test_a_source_that_gives_less_than_before_is_an_error():
-    batches = stream(Making(), num_parts=1)
+    batches = stream(Making(), num_microbatches=1)
     as_lists(batches, 5)
-    again = stream(lambda *_: iter([torch.ones(1)] * 2), num_parts=1)
+    again = stream(lambda *_: iter([torch.ones(1)] * 2), num_microbatches=1)
     again.load_state_dict(batches.state_dict())
-    with pytest.raises(RuntimeError, match="ended after 2 parts of epoch 0, but gave 5 before"):
+    with pytest.raises(
+        RuntimeError, match="ended after 2 microbatches of epoch 0, but gave 5 before"
+    ):
         next(again)
 
 
 def test_samples_are_counted_as_the_user_says():
-    batches = stream(give({"texts": ["a", "b"]}), num_samples=lambda part: len(part["texts"]))
+    batches = stream(
+        give({"texts": ["a", "b"]}), num_samples=lambda microbatch: len(microbatch["texts"])
+    )
     assert next(batches).num_samples == 6
 
 

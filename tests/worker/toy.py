@@ -66,7 +66,7 @@ def main(job: resilient.Job) -> None:
         nn.init.normal_(net[0].weight, std=0.1)
     model = job.data_parallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    batches = job.batches(SAMPLES, 24, num_parts=4, epochs=None, max_steps=STEPS)
+    batches = job.batches(SAMPLES, 24, num_microbatches=4, epochs=None, max_steps=STEPS)
     job.protect(model=model, optimizer=optimizer, batches=batches)
     tell("restored", f"{job.generation} {job.rank} {job.step}")
     if "stop-after-restore" in TOY and job.generation == 0 and job.rank == 2:
