@@ -1,7 +1,7 @@
 """Everything that a worker process keeps from one generation to the next (`ProcessContext`).
 
 Process groups, hooks and the `Job` belong to one generation, and are created again for the next
-one. An `GenerationContext` describes one call of the train function.
+one. A `GenerationContext` describes one call of the train function.
 """
 
 from __future__ import annotations

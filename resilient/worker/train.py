@@ -672,7 +672,7 @@ class _Worker:
 
     def _clean_up(self, job: Job | None, error: BaseException, harm: Harm) -> None:
         """Destroy everything that belongs to the generation, and free its memory."""
-        # So that this thread cannot block, also if there was no abort.
+        # This thread must not block below, even if there was no abort.
         self._client.abort_connections()
         if job is not None:
             job._close()
