@@ -12,11 +12,7 @@ from typing import Any
 from torch import nn
 
 from resilient.imports import is_library_module
-from resilient.worker.loop_variables import (
-    attributes_of,
-    is_equal,
-    set_attribute,
-)
+from resilient.worker.loop_variables import attributes_of, is_equal, set_attribute, with_tensors
 
 
 class Attributes:
@@ -50,7 +46,8 @@ class Attributes:
         return {key: value for key, value in now.items() if key in self._changed}
 
     def write(self, values: dict[str, Any]) -> None:
-        """Set the attributes to these values."""
+        """Set the attributes to these values. Tensors that are absent in them stay as they are."""
+        values = with_tensors(values, self._read())
         self._changed.update(values)
         for key, value in values.items():
             index, _, name = key.partition(".")

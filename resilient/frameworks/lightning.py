@@ -23,6 +23,7 @@ from torch.utils.data import IterableDataset
 
 from resilient.errors import ConfigError
 from resilient.frameworks.attributes import Attributes
+from resilient.state.encoding import ABSENT
 from resilient.state.registry import VARIABLES
 from resilient.worker.dataloader import FrameworkLoader
 from resilient.worker.epochs import NAME as EPOCHS
@@ -98,7 +99,7 @@ class _RunningMeans:
     def adopt(self, state: dict[str, Any]) -> None:
         """Restore the values of this rank, after those of another rank were loaded."""
         own = state.get("values", {}).get("means", {})
-        self._restored |= {key: value for key, value in own.items() if value[0] is not None}
+        self._restored |= {key: value for key, value in own.items() if value[0] is not ABSENT}
         self.attributes.write(state.get("values", {}).get("attributes", {}))
 
     def restore(self) -> None:

@@ -35,6 +35,9 @@ it."""
 Get = Callable[[str, str], torch.Tensor]
 """A function (key, type of the device that the tensor was on) that returns the tensor."""
 
+ABSENT: Any = torch.empty(0)
+"""Stands for each tensor in a value that was unpacked without its tensors."""
+
 _LIST, _TUPLE, _DICT, _ORDERED, _COUNTER, _DEFAULT, _SET, _FROZENSET, _DEQUE = range(9)
 _TENSOR, _ARRAY, _NUMPY, _BIG, _SIZE, _DTYPE, _DEVICE, _COMPLEX = range(9, 17)
 

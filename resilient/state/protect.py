@@ -623,6 +623,15 @@ class Protected:
             registry.restore_others(self._snapshot(live.step))
             self._scalers_seen = _scaler_marks(registry)  # this was no step of the scalers
 
+    def rewind_modules(self) -> None:
+        """Restore the modules and the state of the optimizers to the committed step. Call
+        `begin_section` before the code whose changes this method discards."""
+        self._tensor_state.discard_changes()
+        live, registry = self._tensor_state.live, self._registry
+        if live is not None and registry is not None:
+            snapshot = self._snapshot(live.step)
+            registry.restore(replace(snapshot, parameters=live.parameters, states=live.states))
+
     def _adopt(self, registry: ProtectedObjects, step: int) -> None:
         """Begin to watch the objects, which now have the state of this step."""
         self._registry = registry
@@ -722,9 +731,13 @@ class Protected:
         if self._registry is not None:
             variables = self._registry.objects.get(VARIABLES)
         if getattr(variables, "are_known_early", False):  # before the optimizer steps
-            state = pack(variables.state_dict(), VARIABLES, lambda key, tensor: key)  # type: ignore[union-attr]
-            self._generators.variables = encode([[step, 0], state])
+            self.set_variables(step, variables.state_dict())  # type: ignore[union-attr]
         self._generators.keep(step)
+
+    def set_variables(self, step: int, state: dict[str, Any]) -> None:
+        """Set the variables that `tentative` keeps. They were read after `step` steps."""
+        node = pack(state, VARIABLES, lambda key, tensor: key)
+        self._generators.variables = encode([[step, 0], node])
 
     def commit(self, step: int) -> None:
         """Record the current state as that of `step` committed steps.
@@ -834,6 +847,8 @@ class Protected:
         live, registry = self._tensor_state.live, self._registry
         if live is None or registry is None or self._tensor_state.is_dirty:
             return
+        if getattr(registry.objects.get(VARIABLES), "repeats_code", False):
+            return  # the state has had the changes of this section since before the fault
         self._tensor_state.end_section(registry)
         step = live.step
         known = self._sections.get(step, _Sections(0, self._metadata[step]))

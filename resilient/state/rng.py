@@ -27,7 +27,7 @@ from typing import Any
 
 import torch
 
-from resilient.state.encoding import decode, encode, pack, unpack
+from resilient.state.encoding import ABSENT, decode, encode, pack, unpack
 from resilient.torch_private.tensors import generator_address
 
 _NUM_WORDS = 9
@@ -309,12 +309,12 @@ class RandomState:
 
 
 def variables_in(data: bytes) -> dict[str, Any]:
-    """Return the variables in a result of `RandomState.read`. Tensors are replaced by None."""
+    """Return the variables in a result of `RandomState.read`. Tensors are replaced by ABSENT."""
     parts = decode(data) if data else []
     if len(parts) < 5 or not parts[4]:
         return {}
     _, node = decode(parts[4])
-    found: dict[str, Any] = unpack(node, lambda key, kind: None)  # type: ignore[arg-type, return-value]
+    found: dict[str, Any] = unpack(node, lambda key, kind: ABSENT)
     return found
 
 

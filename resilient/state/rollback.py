@@ -190,7 +190,7 @@ class RollbackState:
         live = self.live
         if self.votes or self.needs_peers:
             return  # the copy of the step before may still be needed
-        if live is None or self.is_dirty or self._has_copy_of(live) or not live.is_unchanged():
+        if live is None or self.is_dirty or not live.is_unchanged():
             return
         static: Set[str] = registry.static
         num_bytes = sum(live.parameters[key].nbytes for key in static)
@@ -199,6 +199,8 @@ class RollbackState:
         # much memory.
         if self.is_static_moved or 2 * num_bytes <= sum(p.nbytes for p in live.parameters.values()):
             static = frozenset()
+        if self._has_copy_of(live) and self.rollback and len(self.rollback.tensors) <= len(static):
+            return
         self._checksums = {key: checksum(live.parameters[key]) for key in static}
         self._take_rollback(registry, static)
 
@@ -224,6 +226,20 @@ class RollbackState:
         """Return to the state before the first section since the last step."""
         if self._before_sections is not None:
             self.live, self.rollback, self._before_sections = None, self._before_sections, None
+
+    def discard_changes(self) -> None:
+        """Write the rollback copy back, if the tensors were changed since the commit."""
+        live, rollback = self.live, self.rollback
+        if live is None or rollback is None or not self._has_copy_of(live) or self._is_clean(live):
+            return
+        for tensors, copies in (
+            (live.parameters, rollback.parameters),
+            (live.states, rollback.states),
+        ):
+            for key, copy in copies.items():
+                if tensors[key] is not copy:
+                    tensors[key].detach().copy_(copy)
+        self.live = live._replace(versions=versions_of(live.tensors))
 
     def accept_changes(self, registry: ProtectedObjects) -> None:
         """Add all changes of the parameters since the commit to the step, wherever they come

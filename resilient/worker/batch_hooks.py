@@ -48,8 +48,10 @@ class BatchHooks:
             num_done: number of local batches of this epoch that the job has trained on before.
         """
         self._job._variables.watch(frame, has_batches=True)
-        self.begins_pass = True
-        if not self._job._committed:
+        # If the script reads several loaders at once, only the first one begins the loop.
+        others = [hooks for hooks in self._job._batch_hooks if hooks is not self]
+        self.begins_pass = not any(hooks.is_pending for hooks in others)
+        if self.begins_pass and not self._job._committed:
             count_on(num_done)
 
     def end_loop(self) -> None:

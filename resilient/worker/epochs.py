@@ -11,7 +11,7 @@ can also run again after a fault, with the variables that the last epoch has set
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from resilient.errors import ConfigError
@@ -28,6 +28,19 @@ AFTER_EPOCH = "after epoch"
 TIMEOUT_S = 1800.0
 """Seconds after which a rank counts as hanging in the code after an epoch. This is a long time,
 because the progress of an evaluation cannot be measured."""
+
+
+class EpochNumbers:
+    """The numbers of the remaining epochs. A progress bar reads their length."""
+
+    def __init__(self, numbers: Iterator[int], length: int) -> None:
+        self._numbers, self._length = numbers, length
+
+    def __iter__(self) -> Iterator[int]:
+        return self._numbers
+
+    def __len__(self) -> int:
+        return self._length
 
 
 class Epochs:
@@ -54,6 +67,11 @@ class Epochs:
     def are_restored(self) -> bool:
         """Whether the restored step was made in a loop over `job.epochs`."""
         return self._restored[0] > 0
+
+    @property
+    def has_left_loop(self) -> bool:
+        """Whether the restored step was made in a later loop than the current one."""
+        return self._restored[0] > self._num_loops
 
     def enter_loop(self, num_epochs: int | None, *, is_after_fault: bool) -> None:
         """Handle the beginning of a loop over `job.epochs`.
@@ -92,7 +110,8 @@ class Epochs:
             raise ConfigError(
                 "the loop over the protected loader must be in a loop over job.epochs(), so that "
                 "training continues with the right epoch after a fault: write `for epoch in "
-                "job.epochs(10):` instead of `for epoch in range(10):`"
+                "job.epochs(10):` instead of `for epoch in range(10):`. To train for a number of "
+                "steps, use job.epochs() without an argument, and leave both loops at that job.step"
             )
         if self._section is not None:
             raise ConfigError(
@@ -128,7 +147,7 @@ class Epochs:
             section.leave()
 
     def state_dict(self) -> dict[str, Any]:
-        number, total = (self._num_loops, self._total) if self._num_loops else self._restored
+        number, total = self._restored if self.has_left_loop else (self._num_loops, self._total)
         return {"num_ended": self.num_ended, "loop": number, "total": total}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

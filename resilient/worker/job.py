@@ -50,9 +50,9 @@ from resilient.worker.data import Batches
 from resilient.worker.dataloader import JobLoader
 from resilient.worker.device import is_capturing
 from resilient.worker.epochs import NAME as EPOCHS
-from resilient.worker.epochs import Epochs
+from resilient.worker.epochs import EpochNumbers, Epochs
 from resilient.worker.gradients import Gradients
-from resilient.worker.loop_variables import LargeVariables, LoopVariables
+from resilient.worker.loop_variables import LargeVariables, LoopVariables, find_restarting_iterator
 from resilient.worker.sections import NAME as RECURRING
 from resilient.worker.sections import Recurring, Sections, Task
 from resilient.worker.step_clock import NUM_STEPS, StepClock
@@ -77,6 +77,9 @@ many optimizer steps can belong to one commit."""
 MAX_ROUNDING = 1e-6
 """Largest difference of a parameter between the ranks, relative to its largest element. Ranks with
 different devices round differently."""
+
+MAX_NAMED = 10
+"""Number of variables that one message names."""
 
 _ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a connection was lost. It usually comes within
@@ -134,7 +137,9 @@ class Job:
         self._shard = WHOLE
         self._vote: Vote | None = None  # if a shard has no replica
         self._loaders: list[JobLoader] = []
-        self._variables = LoopVariables(context.changes_in_modules)
+        self._variables = LoopVariables(
+            context.changes_in_modules, f"{self.rank}/{self.world_size}"
+        )
         self._lost_variables: set[str] = set()  # that a message has named
         self._module_versions: dict[str, list[int]] = {}  # of the last step
         self.before_protect: Callable[[], None] | None = None  # called at the start of `protect`
@@ -170,7 +175,8 @@ class Job:
         elif self._variables.watch(frame, has_batches=False):
             self._follows_loop = True
             if not self._committed:
-                self._restore_variables()
+                self._variables.write(in_batches=False)
+                self._name_lost_variables()
                 if self.generation and self._context.step:
                     # The code after `protect` has run again, and may have drawn random numbers.
                     self._context.protected.rewind_rng()
@@ -420,8 +426,8 @@ class Job:
         self._follows_loop = False
         frameworks.adapt(self, trainer)
 
-    def epochs(self, num_epochs: int | None = None) -> Iterator[int]:
-        """Yield the numbers of the epochs that are left.
+    def epochs(self, num_epochs: int | None = None) -> Iterable[int]:
+        """Return the numbers of the epochs that are left.
 
         The epochs have the numbers from 0 to `num_epochs` - 1. The code after the loop over the
         loader belongs to the epoch, for example an evaluation or `scheduler.step()`. If a fault
@@ -441,6 +447,15 @@ class Job:
             raise ConfigError(
                 f"job.epochs({num_epochs!r}): the number of epochs must be a whole number"
             ) from None
+        numbers = self._run_epochs(num_epochs)
+        if num_epochs is None:
+            return numbers
+        epochs = self._sections.epochs
+        return EpochNumbers(
+            numbers, max(0, num_epochs - epochs.num_ended - epochs.is_in_code_after)
+        )
+
+    def _run_epochs(self, num_epochs: int | None) -> Iterator[int]:
         loaders = [loader for loader in self._loaders if loader.hooks.protected]
         if not loaders:
             raise ConfigError(
@@ -452,36 +467,73 @@ class Job:
         epochs.enter_loop(num_epochs, is_after_fault=self.generation > 0)
         if epochs.was_in_loop and not self._committed:
             self._rewind()
-        self._variables.watch(sys._getframe(1), has_batches=False)
-        self._restore_variables()
+        variables, random = self._variables, self._context.random_state
+        variables.watch(sys._getframe(1), has_batches=False)
+        variables.repeats_code = (
+            self._is_within_epoch and not self._committed and epochs.was_in_loop
+        )
+        if epochs.was_in_loop and not self._committed:
+            variables.write(in_batches=False)
+        if epochs.has_left_loop:  # the script may have left this loop with `break`
+            return
         if epochs.is_in_code_after:  # the last epoch of an earlier loop over job.epochs()
             self._end_epoch(loaders)
         while num_epochs is None or epochs.num_ended < num_epochs:
             epochs.begin()
+            if not variables.repeats_code:
+                variables.begin_epoch(random.read())
+            else:
+                self._context.protected.begin_section()
+                if variables.generators_at_epoch_start:
+                    random.write(variables.generators_at_epoch_start)
             yield epochs.num_ended
             if epochs.num_ended + 1 == num_epochs:
                 return  # the epoch ends with the train function
             self._end_epoch(loaders)
 
-    def _restore_variables(self, *, in_batches: bool = False) -> None:
-        """Restore the local variables of the loop that begins, and name those that are lost.
+    @property
+    def _is_within_epoch(self) -> bool:
+        """Whether the job has already trained on batches of the current epoch."""
+        return any(loader.hooks.protected and loader.num_done for loader in self._loaders)
 
-        Args:
-            in_batches: see `LoopVariables.write`.
-        """
-        self._variables.write(in_batches=in_batches)
+    def _begin_batches(self) -> None:
+        """Handle the end of the code between `for epoch` and the loop over the batches."""
+        context, variables = self._context, self._variables
+        if not self._is_within_epoch:
+            variables.begin_batches(context.random_state.read())
+            if VARIABLES in (self._objects or {}):
+                # A rank that is lost in the first step must not get the sums of the last epoch.
+                context.protected.set_variables(
+                    context.step, variables.state_dict(with_large=False)
+                )
+        elif not self._committed:  # this code has run again, but the state has its changes already
+            context.protected.rewind_modules()
+            self._rewind()
+            variables.write(in_batches=True)
+        if not self._committed:
+            self._name_lost_variables()
+
+    def _name_lost_variables(self) -> None:
+        """Name the variables that may be wrong because they were not restored."""
+        self._variables.check_settings(is_within_epoch=self._is_within_epoch)
+        if names := sorted(self._variables.of_lost_process - self._lost_variables):
+            self._lost_variables.update(names)
+            say(
+                f"rank {self.rank} has lost its own values of these variables: {', '.join(names)}. "
+                "They are too large to copy at each step, so only its old process had them"
+            )
         lost, reset = (
             [name for name in names if name not in self._lost_variables]
             for names in self._variables.reset_by_fault()
         )
         self._lost_variables |= {*lost, *reset}
         if reset and self.rank == 0:
+            more = f" and {len(reset) - MAX_NAMED} more" if len(reset) > MAX_NAMED else ""
             say(
-                f"these variables have their first value again after the fault: "
-                f"{', '.join(reset)}. Iterators, booleans, the script's own random number "
-                "generators, and objects that the loop has created are not restored. If the result "
-                "depends on such a variable, use a number, or pass an object with state_dict() and "
-                "load_state_dict() to job.protect()"
+                f"these values may be different after the fault: {', '.join(reset[:MAX_NAMED])}"
+                f"{more}. They are not restored. If the result depends on such a value, compute it "
+                "from the epoch, or store it in an object with state_dict() and load_state_dict(), "
+                "and pass this object to job.protect()"
             )
         if lost and self.rank == 0:
             say(
@@ -498,6 +550,7 @@ class Job:
             self._commit()
         self._check()
         self._sections.wait_for_all()
+        self._variables.end_epoch()
         for loader in loaders:
             loader.end_epoch(self._sections.epochs.num_ended + 1)
         self._sections.epochs.end()
@@ -640,7 +693,7 @@ class Job:
         if self._shard is WHOLE and self._sizes is None and (has_loader or not self._batch_hooks):
             objects[VARIABLES] = self._variables
             objects[LARGE_VARIABLES] = self._variables.large
-            self._variables.protected = frozenset(map(id, objects.values()))
+            self._variables.leave_out(objects)
         else:
             self._context.changes_in_modules.clear()  # nothing would restore these variables
         self._objects = objects
@@ -845,11 +898,14 @@ class Job:
         """
         self._begin_call()
         if self._is_commit_due():
-            self._variables.is_last_step = hooks.is_last_step
+            self._variables.is_last_step = hooks.is_last_step or self._has_other_loader_ended(hooks)
             self._commit()
         elif hooks.is_pending:
             self._refuse_missing_step()
         self._check()
+        if hooks.begins_pass:
+            hooks.begins_pass = False
+            self._begin_batches()
         if not self._has_requested_batch:
             self._has_requested_batch = True
             if self.generation == 0 and not self._context.protected.is_untouched():
@@ -860,23 +916,26 @@ class Job:
                 )
             if not self._context.exact and not self._loaders:
                 self._context.protected.rewind_rng()
-        if hooks.begins_pass:
-            hooks.begins_pass = False
-            is_within_epoch = any(
-                loader.hooks.protected and loader.num_done for loader in self._loaders
-            )
-            # If the script reads several loaders at once, another one has already begun its pass.
-            is_first = not any(other.is_pending for other in self._batch_hooks)
-            if is_within_epoch and is_first and not self._committed:
-                # The train function has run the code before the first batch of this epoch again.
-                self._rewind()
-                self._restore_variables(in_batches=True)
         if self.step == 1:
             self._check_ranks_agree()
             self._check_forgotten()
+            self._warn_of_restarting_iterator()
         self._sections.do_due()
         self._check()
         self._between_steps()
+
+    def _has_other_loader_ended(self, hooks: BatchHooks) -> bool:
+        """Return whether the loop ends because of a shorter loader, as in `zip(long, short)`."""
+        others = [loader for loader in self._loaders if loader.hooks is not hooks]
+        return any(loader.hooks.is_pending and loader.num_done == len(loader) for loader in others)
+
+    def _warn_of_restarting_iterator(self) -> None:
+        if self.rank == 0 and self._loaders and (what := find_restarting_iterator()):
+            say(
+                f"{what} starts again after a fault, but the loader continues. This changes the "
+                "result. Count the batches with enumerate() and leave the loop with `break`. Read "
+                "a second data set with another protected job.loader()"
+            )
 
     def _between_steps(self) -> None:
         """Do what all ranks do together between two steps."""
@@ -1027,6 +1086,7 @@ class Job:
             self._vote.num_votes = 0
         context = self._context
         step = context.step + 1
+        self._variables.count_step()
         context.protected.commit(step)
         # If an error has interrupted a section, the script has handled it.
         context.step, context.interrupted_section_step = step, -1

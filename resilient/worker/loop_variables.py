@@ -15,6 +15,10 @@ Iterators cannot be kept. If the loop depends on such a variable, a message name
 Each variable belongs to a *scope*. This is the function with the loop, a generator function that
 yields the batches to it, or the module of the function.
 
+After a fault within an epoch, the code between `for epoch` and the loop over the batches runs
+again. It gets the variables and the random numbers that it had the first time, see `_EpochStart`.
+Otherwise a line such as `temperature *= 0.9` would take effect twice.
+
 The code after an epoch may also use the last batch, or the output of the model for it. So larger
 tensors are kept at the last step of an epoch, see `MAX_ELEMENTS_OF_BATCH`.
 
@@ -30,6 +34,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import dataclasses
 import dis
 import functools
 import gc
@@ -41,7 +46,7 @@ import sys
 import weakref
 from argparse import Namespace
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
 from enum import Enum, auto
 from itertools import islice
 from types import CodeType, FrameType, FunctionType, SimpleNamespace
@@ -54,7 +59,8 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from resilient.errors import ConfigError
 from resilient.imports import is_library
-from resilient.state.encoding import check_tensor
+from resilient.state.encoding import ABSENT, check_tensor, decode, encode, pack, unpack
+from resilient.state.snapshot import checksum
 from resilient.torch_private.tensors import version_of
 from resilient.worker.liveness import live_variables
 
@@ -81,6 +87,9 @@ levels."""
 
 MAX_CHARS = 1000
 """The length of the longest string that is kept."""
+
+SETTINGS_EVERY = 100
+"""The number of steps after which `_read_settings` runs again. It is too slow for each step."""
 
 _REFS_OF_FRAME = 4
 """References to the variables of a frame in `_release`: those of the frame, of the caller, of the
@@ -172,6 +181,18 @@ class _Module(NamedTuple):
 _Scope = FrameType | _Module
 
 
+class _EpochStart(NamedTuple):
+    """The inputs of the code before the batches of the current epoch.
+
+    Attributes:
+        variables: the changed variables, by function. They are encoded once for the whole epoch.
+        generators: the state of the random number generators; b"" if the code draws nothing.
+    """
+
+    variables: bytes = b""
+    generators: bytes = b""
+
+
 class LargeVariables:
     """Large variables that live longer than one step, such as the weights of the best epoch.
 
@@ -245,6 +266,10 @@ class LargeVariables:
         self._values = {name: its for name, its in self._values.items() if name != function}
         self._at_steps.pop(function, None)
 
+    def put(self, function: str, name: str, value: Tensor) -> None:
+        """Replace a restored value."""
+        self._values = {**self._values, function: {**self._values[function], name: refer(value)}}
+
     def names(self, function: str) -> list[str]:
         return sorted(self._values.get(function, ()))
 
@@ -281,16 +306,28 @@ class LoopVariables:
 
     Attributes:
         large: the variables that are too large to be copied at each step.
-        protected: the identities of the objects that are protected, so they are not read here.
+        of_lost_process: names of large variables whose values only the last process of this rank
+            had.
+        repeats_code: the code before the batches of an epoch runs again after a fault. The
+            variables have older values meanwhile, so they are not read.
         is_last_step: the epoch has no batches left, so the code after the epoch comes next.
 
     Args:
         changes: by module and name, the first and the last value of each variable that the loops of
             the last call have changed. A module keeps its variables after a fault, but the step
             that the fault has interrupted runs again. So these changes are undone.
+        place: the rank of this process and the world size, as a text.
     """
 
-    def __init__(self, changes: dict[str, dict[str, Any]] | None = None) -> None:
+    def __init__(self, changes: dict[str, dict[str, Any]] | None = None, place: str = "") -> None:
+        self._place = self._place_of_values = place
+        self._epoch_start = _EpochStart()
+        # By function and name, for the large tensors that the batches read, but do not change.
+        self._checksums: dict[str, dict[str, int]] = {}
+        self._first_settings: dict[str, Any] = {}  # see `_read_settings`
+        self._settings: dict[str, Any] = {}  # those that the loops have changed
+        self._num_steps = 0  # since the beginning of the newest loop
+        self.repeats_code = False
         self._changes = {} if changes is None else changes
         self._scopes: dict[str, _Scope] = {}  # by the names of functions and modules
         self._first: dict[str, _Read] = {}  # the variables when the function began its first loop
@@ -299,17 +336,25 @@ class LoopVariables:
         self._values: dict[str, dict[str, Any]] = {}  # restored, or of functions that have ended
         # The names of the variables that the loop over the batches has changed.
         self._in_batches: dict[str, list[str]] = {}
+        self._num_unchanged: Counter[str] = Counter()  # steps in a row with the first values
         self._num_loops = 0  # over the epochs, in this call of the train function
         self._lost: list[str] = []
         self._reset: list[str] = []  # variables that have their first value after a fault
         self._is_restored = False  # a state was loaded, and no epoch has ended since
         self.is_last_step = False
+        self.of_lost_process: set[str] = set()
         self._is_after_epoch = False
         self.large = LargeVariables()
-        self.protected: frozenset[int] = frozenset()
+        self._protected: frozenset[int] = frozenset()
+        self._models: dict[str, nn.Module] = {}
+
+    def leave_out(self, protected: Mapping[str, Any]) -> None:
+        """Do not read these objects, because `job.protect` restores them."""
+        self._protected = frozenset(map(id, protected.values()))
+        self._models = {k: v for k, v in protected.items() if isinstance(v, nn.Module)}
 
     def _read(self, scope: _Scope, marks_before_batches: dict[str, Any] | None = None) -> _Read:
-        return _read(scope, marks_before_batches, self.protected)
+        return _read(scope, marks_before_batches, self._protected)
 
     def watch(self, frame: FrameType | None, *, has_batches: bool) -> bool:
         """Begin to read the variables of the function that begins a loop now.
@@ -350,7 +395,71 @@ class LoopVariables:
         if has_batches:
             self.is_last_step = self._is_after_epoch = False
             self._before_batches = {name: self._read(scope) for name, scope in self._scopes.items()}
+        self._first_settings = self._read_settings() | self._first_settings
+        self._num_steps = 0
         return is_of_script
+
+    def begin_epoch(self, generators: bytes) -> None:
+        """Keep the inputs of the code before the batches, which runs next."""
+        node = pack(self._values, "", lambda path, tensor: path)
+        self._epoch_start = _EpochStart(encode(node), generators)
+
+    def begin_batches(self, generators: bytes) -> None:
+        """Handle the end of the code before the batches, when it has run for the first time."""
+        if generators == self._epoch_start.generators:
+            self._epoch_start = self._epoch_start._replace(generators=b"")
+        self._checksums = {}
+        for function, scope in self._scopes.items():
+            before, first = self._before_batches[function], self._first[function]
+            for name in before.large.keys() & _live_variables(scope, ends_loop=False):
+                is_new = before.marks[name] != first.marks.get(name)
+                if is_new and (number := _checksum(_variable(scope, name))) is not None:
+                    self._checksums.setdefault(function, {})[name] = number
+
+    @property
+    def generators_at_epoch_start(self) -> bytes:
+        return self._epoch_start.generators
+
+    def count_step(self) -> None:
+        """Handle a commit. From time to time, note which settings the loops have changed."""
+        self.repeats_code = False
+        self._num_steps += 1
+        if self._num_steps % SETTINGS_EVERY == 1:
+            self._note_settings()
+
+    def end_epoch(self) -> None:
+        """Handle the end of the code after the batches."""
+        self.repeats_code = False
+        self._note_settings()
+
+    def _note_settings(self) -> None:
+        first, now = self._first_settings, self._read_settings()
+        self._settings = {name: its for name, its in now.items() if first.get(name, its) != its}
+
+    def check_settings(self, *, is_within_epoch: bool) -> None:
+        """Find the settings that a fault may have reset. Call this before the first step after it.
+
+        Within an epoch, the code before the batches may have computed the same values again.
+        """
+        now = self._read_settings() if self._settings and is_within_epoch else {}
+        self._reset += [name for name, value in self._settings.items() if now.get(name) != value]
+
+    def _read_settings(self) -> dict[str, Any]:
+        """Return the *settings* by name. These are numbers and strings that cannot be restored, so
+        that a message has to name them: attributes of modules, of classes and of objects with
+        `__slots__`, and variables of closures."""
+        found = [
+            pair for name, its in self._models.items() for pair in _settings_of_model(name, its)
+        ]
+        for scope in self._scopes.values():
+            own = scope.variables if isinstance(scope, _Module) else scope.f_locals
+            variables = dict(own)
+            if isinstance(scope, FrameType):
+                _release(own)
+            for name, value in variables.items():
+                if id(value) not in self._protected:
+                    found += _settings_of(name, value, variables)
+        return {k: repr(v) for k, v in found if type(v) in (int, float, bool, str)}
 
     def _release_ended(self, frame: FrameType) -> None:
         """Release the functions that have ended. Their values are kept for the next call."""
@@ -373,6 +482,7 @@ class LoopVariables:
                 self.large.forget(name)
             self._scopes[name] = scope
             self._first[name] = self._read(scope)
+            self._num_unchanged[name] = 0
 
     def _add_module(self, name: str, module: _Module) -> None:
         """Watch a module, and undo what the loops of the last call have changed in it."""
@@ -389,25 +499,69 @@ class LoopVariables:
         """Write the restored values to the variables.
 
         Args:
-            in_batches: only write the variables that the loop over the batches has changed. The
-                code before this loop has already set all others, for the current number of ranks.
+            in_batches: the loop over the batches begins, and the code before it has run again.
         """
+        at_start = None
+        if in_batches:
+            self.repeats_code = False
+        elif self.repeats_code and self._epoch_start.variables:
+            at_start = unpack(decode(self._epoch_start.variables), lambda key, kind: ABSENT)
         for name, scope in self._scopes.items():
-            values = self._values.get(name, {})
+            values = newest = self._values.get(name, {})
             if in_batches:
-                values = {key: values[key] for key in self._in_batches.get(name, ())}
+                values = {key: newest[key] for key in self._in_batches.get(name, ())}
+                values = self._computed_differently(name) | values
+            elif at_start is not None:
+                values = with_tensors(at_start.get(name, {}), newest)
+            if in_batches:
+                self._prefer_own_tensors(name, scope)
             values = {**values, **self.large.values_for(name)}
             if values:
                 missing = _write(scope, values)
                 if not in_batches:  # variables that do not exist yet are written later
                     later = self._in_batches.get(name, ())
                     missing -= {key.partition(".")[0] for key in later}
+                    missing &= {key.partition(".")[0] for key in newest}
                 self._reset = sorted({*self._reset, *missing})
                 self.large.follow(name, self._read(scope))
             if in_batches and name in self._before_batches:
                 # The restored tensors are new objects. Update their marks, so that they do not
                 # look as if a batch had set them.
-                self._before_batches[name].marks.update(self._read(scope).marks)
+                now = self._read(scope)
+                self._before_batches[name].marks.update(now.marks)
+                self._before_batches[name].large.update(now.large)
+
+    def _prefer_own_tensors(self, function: str, scope: _Scope) -> None:
+        """Keep the large tensors that the code before the batches has computed again with the same
+        result. In a new process, the restored ones come from another rank."""
+        restored = self.large.values_for(function)
+        for name, number in self._checksums.get(function, {}).items():
+            if name not in restored or _checksum(restored[name]) == number:
+                continue
+            is_set = name in self._before_batches[function].marks
+            if is_set and _checksum(_variable(scope, name)) == number:
+                self.large.put(function, name, _variable(scope, name))
+            elif self._place_of_values == self._place:
+                self.of_lost_process.add(name)
+
+    def _computed_differently(self, function: str) -> dict[str, Any]:
+        """Return the old values of the variables for which the code before the batches has other
+        results than before the fault, for example because the model has changed since.
+
+        With another rank or world size, the new results are the right ones. Strings and whole
+        numbers may stand for something that only this call has, such as a temporary directory or a
+        progress bar. So they keep their new values, too, and a message names the numbers.
+        """
+        if self._place_of_values != self._place or function not in self._before_batches:
+            return {}
+        now, in_batches = self._before_batches[function].kept, self._in_batches.get(function, ())
+        old = {
+            key: value
+            for key, value in self._values.get(function, {}).items()
+            if key in now and key not in in_batches and not is_equal(value, now[key])
+        }
+        self._reset += [key for key, value in old.items() if type(value) is int]
+        return {key: value for key, value in old.items() if type(value) not in (int, str)}
 
     def versions_of_modules(self, protected: Collection[int]) -> dict[str, list[int]]:
         """Return the versions of the parameters of the modules in the variables, by name. An
@@ -433,9 +587,9 @@ class LoopVariables:
         return found
 
     def reset_by_fault(self) -> tuple[list[str], list[str]]:
-        """Return the names of the variables that were too large to be kept, and of those that have
-        their first value again."""
-        return sorted(map(_name_of, self._lost)), sorted(map(_name_of, self._reset))
+        """Return the names of the variables that were too large to be kept, and of the others that
+        may have wrong values."""
+        return sorted(map(_name_of, self._lost)), sorted(set(map(_name_of, self._reset)))
 
     def end_batches(self) -> None:
         """Handle the end of the loop over the batches. Release the generator functions that have
@@ -459,14 +613,26 @@ class LoopVariables:
                     if key in now and not is_equal(now[key], value)
                 }
         self._scopes.clear()
+        self._models = {}
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, *, with_large: bool = True) -> dict[str, Any]:
         lost, reset = set(self._lost), set(self._reset)
-        for function, scope in self._scopes.items():
+        for function, scope in () if self.repeats_code else self._scopes.items():
+            self._place_of_values = self._place
             first = self._first[function]
             before = self._before_batches.get(function, first)
             now = self._read(scope, before.marks if self.is_last_step else None)
+            if self.is_last_step and not self._is_after_epoch and isinstance(scope, FrameType):
+                _read_results(scope, now, before, first)
             known = self._values.get(function, {})
+            # Most loops change nothing in their modules. This comparison is much faster than those
+            # below. `LargeVariables` must have seen two steps, to notice a later change.
+            if not known and now[1:] == first[1:] and is_equal(now.kept, first.kept):
+                self._num_unchanged[function] += with_large and not self._is_after_epoch
+                if self._num_unchanged[function] > 2:
+                    continue
+            else:
+                self._num_unchanged[function] = 0
             in_batches = set(self._in_batches.get(function, ()))
             # If this call of the function has not set a variable yet, keep its restored value.
             values = {k: v for k, v in known.items() if k.partition(".")[0] not in now.marks}
@@ -499,6 +665,11 @@ class LoopVariables:
                         values[name] = value
             self._values[function] = values
             self._in_batches[function] = sorted(in_batches & values.keys())
+            for name in list(self._checksums.get(function, ())):
+                if now.large.get(name) != before.large.get(name):
+                    del self._checksums[function][name]
+            if not with_large:
+                continue
             self.large.look(
                 function,
                 scope,
@@ -514,7 +685,9 @@ class LoopVariables:
                     lost.add(name)
             if now.not_kept != first.not_kept:
                 changed = {name for name, _ in now.not_kept.items() - first.not_kept.items()}
-                changed &= first.not_kept.keys() | first.marks.keys()
+                # The code before the batches creates its variables again, with their first values.
+                flags = {k for k, v in before.not_kept.items() if now.not_kept.get(k) is (not v)}
+                changed &= first.not_kept.keys() | first.marks.keys() | flags
                 if isinstance(scope, FrameType):
                     live = live_variables(scope, ends_loop=self.is_last_step)
                     changed = {name for name in changed if name.partition(".")[0] in live}
@@ -525,20 +698,101 @@ class LoopVariables:
             "lost": sorted(lost),
             "reset": sorted(reset),
             "large": {function: self.large.names(function) for function in self._scopes},
+            "settings": self._settings,
+            "checksums": self._checksums,
+            "epoch_start": self._epoch_start._asdict(),
+            "place": self._place_of_values,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._values, self._in_batches = state["values"], state["in_batches"]
         self._lost, self._reset = state["lost"], state.get("reset", [])
+        self._load_epoch(state)
         self._is_restored = True
+
+    def _load_epoch(self, state: dict[str, Any]) -> None:
+        """Load what the rank has noted about the current epoch, if the state has it."""
+        if "epoch_start" in state:
+            self._epoch_start = _EpochStart(**state["epoch_start"])
+            self._settings, self._checksums = state["settings"], state["checksums"]
+            self._place_of_values = state["place"]
 
     def adopt(self, state: dict[str, Any]) -> None:
         """Replace the values that came from another rank by this rank's own values."""
         for function, values in state.get("values", {}).items():
-            known = {name: value for name, value in values.items() if value is not None}
-            self._values[function] = {**self._values.get(function, {}), **known}
+            theirs = self._values.get(function, {})
+            self._values[function] = theirs | with_tensors(values, theirs)
+            in_batches = {*self._in_batches.get(function, ()), *state["in_batches"][function]}
+            self._in_batches[function] = sorted(in_batches & self._values[function].keys())
+        self._load_epoch(state)
         for function, names in state.get("large", {}).items():
-            self._lost += set(names).difference(self.large.names(function))
+            self.of_lost_process |= set(names).difference(self.large.names(function))
+
+
+def _checksum(value: Any) -> int | None:
+    """Return the checksum of a dense tensor, and None for other values."""
+    with contextlib.suppress(NotKept, ConfigError):
+        if type(value) is Tensor:
+            return checksum(refer(value))
+    return None
+
+
+def with_tensors(values: dict[str, Any], source: dict[str, Any]) -> dict[str, Any]:
+    """Complete variables that were encoded without their tensors, with the tensors at the same
+    places in `source`. If `source` has none there, take its whole variable instead."""
+
+    def complete(value: Any, other: Any) -> Any:
+        if value is ABSENT:
+            if not isinstance(other, Tensor):
+                raise NotKept
+            return other
+        if isinstance(value, dict):
+            others = other if isinstance(other, dict) else {}
+            return type(value)({key: complete(its, others.get(key)) for key, its in value.items()})
+        if type(value) in (list, tuple, deque):
+            rest = iter(other if type(other) is type(value) else ())
+            items = [complete(item, next(rest, None)) for item in value]
+            return deque(items, value.maxlen) if isinstance(value, deque) else type(value)(items)
+        return value
+
+    found = {name: source[name] for name in values if name in source}
+    for name, value in values.items():
+        with contextlib.suppress(NotKept):
+            found[name] = complete(value, source.get(name))
+    return found
+
+
+def _settings_of_model(name: str, model: nn.Module) -> Iterator[tuple[str, Any]]:
+    """Yield the attributes of a model that are not in its `state_dict()`, with their names."""
+    for path, module in model.named_modules(prefix=name):
+        if type(module).get_extra_state is nn.Module.get_extra_state:
+            for key, value in vars(module).items():
+                if key[0] != "_" and key != "training":
+                    yield f"{path}.{key}", value
+    num_frozen = sum(not param.requires_grad for param in model.parameters())
+    yield f"requires_grad of {name}", num_frozen
+
+
+def _settings_of(name: str, value: Any, variables: Collection[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the values in a class, a closure or an object with `__slots__`, with their names.
+
+    Args:
+        variables: the names in the scope of the value. A closure may share these variables, which
+            are restored.
+    """
+    kind = type(value)
+    if kind is FunctionType:
+        if value.__closure__ and _is_function_of_script(value.__code__):
+            for key, cell in zip(value.__code__.co_freevars, value.__closure__, strict=True):
+                if key not in variables:
+                    with contextlib.suppress(ValueError):  # the variable has no value yet
+                        yield f"{key} in {name}()", cell.cell_contents
+    elif issubclass(kind, type):
+        if _is_module_of_script(value.__module__):
+            yield from ((f"{name}.{key}", its) for key, its in vars(value).items())
+    elif _is_module_of_script(kind.__module__):
+        for key in getattr(kind, "__slots__", ()):
+            yield f"{name}.{key}", getattr(value, key, None)
 
 
 # ---------------------------------------------------------------- one function
@@ -609,6 +863,59 @@ def _read(
         except Exception:  # for example, a tensor without storage or a string that is not UTF-8
             pass
     return found
+
+
+def _read_results(frame: FrameType, now: _Read, before: _Read, first: _Read) -> None:
+    """Add the objects and booleans that the loop over the batches leaves for the code after it.
+
+    An example is the output of the model for the last batch. If a fault interrupts this code, no
+    batch is left that could set them again.
+
+    Args:
+        now, before, first: the variables at the last step of the epoch, before its batches, and
+            before the first loop.
+    """
+    live = live_variables(frame, ends_loop=False)
+    carried = live & first.marks.keys()
+    for name in live_variables(frame, ends_loop=True) & now.marks.keys() - carried:
+        value = _variable(frame, name)
+        # A new object can have the address of the last one of the epoch before.
+        is_old = now.marks[name] == before.marks.get(name)
+        if type(value) is bool:
+            now.kept[name] = now.not_kept.pop(name)
+        elif _can_be_created(type(value)) and not (is_old and name in live):
+            with contextlib.suppress(NotKept, UnicodeError, RecursionError):
+                result = _copy_result(value)
+                for found in (now.kept, now.large, now.not_kept):
+                    for key in [key for key in found if key.partition(".")[0] == name]:
+                        del found[key]
+                now.kept[name] = result
+
+
+def _can_be_created(kind: type) -> bool:
+    """Return whether the attributes of such an object are enough to create it again. The outputs of
+    models from transformers are dataclasses and dicts at once."""
+    is_output = issubclass(kind, OrderedDict) and dataclasses.is_dataclass(kind)
+    is_plain = _is_of_script(kind) and kind.__new__ in (object.__new__, SimpleNamespace.__new__)
+    return (is_output or is_plain) and not hasattr(kind, "__del__")
+
+
+def _copy_result(value: Any) -> Any:
+    """Return a copy like `_copy`, but also of simple objects and of the tensors of a batch."""
+    if isinstance(value, Tensor):
+        return _copy_tensor(value, is_of_batch=True)
+    if type(value) in (list, tuple) and len(value) <= MAX_OBJECTS:
+        return type(value)(map(_copy_result, value))
+    if not _can_be_created(type(value)):
+        return _copy_item(value)
+    attributes = {}
+    for name, item in vars(value).items():
+        try:
+            attributes[name] = _copy_result(item)
+        except NotKept:
+            if not isinstance(value, OrderedDict):  # an output is useful without its cache
+                raise
+    return {_CLASS: _path_of(type(value)), "attributes": attributes}
 
 
 class _Kind(Enum):
@@ -874,7 +1181,7 @@ def _copy(value: Any) -> Any:
     raise NotKept
 
 
-_CLASS = "resilient: class"  # the key of a dictionary that stands for an enum or a named tuple
+_CLASS = "resilient: class"  # the key of a dictionary that stands for an object
 
 
 def _path_of(kind: type) -> str:
@@ -895,7 +1202,7 @@ def _class_at(path: str) -> Any:
 
 
 def _make(value: dict[str, Any]) -> Any:
-    """Return the enum or the named tuple that `_copy` has described.
+    """Return the enum, named tuple or simple object that `_copy` or `_copy_result` describes.
 
     The description can come from a checkpoint that somebody else has written. So this function
     calls no code of the class, and accepts no other kind of class.
@@ -909,6 +1216,17 @@ def _make(value: dict[str, Any]) -> Any:
             return kind.__members__[value["member"]]
     elif isinstance(kind, type) and issubclass(kind, tuple) and "fields" in value:
         return tuple.__new__(kind, [_restore(None, item) for item in value["fields"]])
+    elif isinstance(kind, type) and _can_be_created(kind) and "attributes" in value:
+        attributes = {name: _restore(None, item) for name, item in value["attributes"].items()}
+        base: Any = next(
+            it for it in (OrderedDict, SimpleNamespace, object) if issubclass(kind, it)
+        )
+        created = base.__new__(kind)
+        vars(created).update(attributes)
+        for name, item in attributes.items() if base is OrderedDict else ():
+            if item is not None:
+                base.__setitem__(created, name, item)
+        return created
     raise ConfigError(
         f"a variable of the training loop has a value of {value[_CLASS]}, which the script does "
         "not define any more. Restore this class, or start with a new checkpoint directory"
@@ -1188,6 +1506,19 @@ def count_on(num_done: int) -> None:
             parts = iterator.__reduce__()[1] if type(iterator) is zip else (iterator,)
             if any(getattr(part, "gi_running", False) for part in parts):  # it waits for this call
                 _index_of(found).value = index + num_done
+
+
+def find_restarting_iterator() -> str:
+    """Return a description of an iterator around the loader that loses its position in a fault, or
+    "". Call this while the loop waits for a batch."""
+    for found in gc.get_objects():
+        if type(found) is islice and any(map(_is_of_loader, gc.get_referents(found))):
+            return "islice()"
+        if type(found) is zip:
+            are_loaders = list(map(_is_of_loader, found.__reduce__()[1]))
+            if any(are_loaders) and not all(are_loaders):
+                return "the other argument of zip()"
+    return ""
 
 
 def _index_of(value: Any) -> ctypes.c_ssize_t:

@@ -291,7 +291,10 @@ def _run(
     client = AgentClient.from_environment()
     if client is None:
         if _was_called:
-            raise ConfigError("the decorated function was called a second time: call it once")
+            raise ConfigError(
+                "a job can call only one train function, and only once. To train several models, "
+                "for example in a cross-validation, start resilient-run once for each of them"
+            )
         _run_alone(call, init_process_group, exact, parallel)
         return
     _was_called = True

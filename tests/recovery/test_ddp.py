@@ -232,3 +232,36 @@ def test_a_second_call_finds_what_the_first_one_found(launch):
     assert run.code == 0 and run.generations == 2, run.text()
     assert sorted(run.stdout.splitlines()) == sorted(unbroken.stdout.splitlines())
     assert run.stderr.count("reads RANK before the train function") <= 1, run.text()
+
+
+LOOPS = SCRIPT.with_name("loops_script.py")
+
+
+@pytest.mark.parametrize(
+    "function", ["code_before_the_batches", "objects_of_the_last_batch", "two_phases"]
+)
+def test_a_loop_computes_the_same_values_after_faults(launch, function):
+    faults = ("1@1.0", "0@1.1", "1@1.2", "0@1.after", "1@1.after")
+    unbroken = launch(script=LOOPS, arguments=(function,), num_ranks=3).wait()
+    run = launch(script=LOOPS, arguments=(function, *faults), num_ranks=3).wait()
+    assert run.code == 0 and all((run.out / fault).exists() for fault in faults), run.text()
+    assert_same_state(run, unbroken)
+    # At the beginning of an epoch, it is not known whether the script has set an attribute rightly.
+    assert set(named_in(run)) <= {"model.temperature"}, run.text()
+    assert "after a fault" not in run.stderr and "has lost" not in run.stderr, run.text()
+
+
+def named_in(run: Run) -> list[str]:
+    """Return the variables that the job has named as not restored."""
+    lists = re.findall(r"after the fault: (.*?)\. ", run.stderr)
+    return sorted(name for names in lists for name in names.split(", "))
+
+
+def test_values_that_are_not_restored_are_named(launch):
+    arguments = ("values_that_are_not_restored", "0@6")
+    run = launch(script=LOOPS, arguments=arguments, num_ranks=3).wait()
+    assert named_in(run) == [
+        "Net.num_calls", "count in advance()", "first_step", "has_stepped", "meter.total",
+        "model.temperature",
+    ], run.text()  # fmt: skip
+    assert run.stderr.count("islice() starts again after a fault") == 1, run.text()

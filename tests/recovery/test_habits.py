@@ -217,7 +217,7 @@ def test_a_section_counts_on_all_ranks_or_on_none(launch, tmp_path):
     run = launch(script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
     assert "a fault interrupted the code after step 6, and this code does not" in run.stderr
-    assert "have their first value again after the fault: noise." in run.stderr, run.text()
+    assert "may be different after the fault: noise." in run.stderr, run.text()
     for rank in range(2):
         for count in ("2 epochs", "8 batches", "4 validations"):  # 5 without a fault
             assert f"rank {rank}: {count}\n" in run.stdout, run.text()

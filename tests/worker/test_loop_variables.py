@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from resilient.errors import ConfigError
-from resilient.state.encoding import decode, encode, pack, unpack
+from resilient.state.encoding import ABSENT, decode, encode, pack, unpack
 from resilient.worker import loop_variables
 from resilient.worker.loop_variables import LoopVariables
 
@@ -132,7 +132,7 @@ def test_enums_and_named_tuples_keep_their_class() -> None:
 
 @pytest.mark.security
 @pytest.mark.parametrize("path", ["os:system", "subprocess:Popen", "builtins:exec", "gone:Phase"])
-@pytest.mark.parametrize("what", ["fields", "member"])
+@pytest.mark.parametrize("what", ["fields", "member", "attributes"])
 def test_a_checkpoint_cannot_call_anything(tmp_path: Path, path: str, what: str) -> None:
     touched = tmp_path / "touched"
     argument = f"touch {touched}"
@@ -189,7 +189,16 @@ def test_a_rank_says_what_only_its_lost_process_had() -> None:
     again.large.load_state_dict(copy.deepcopy(of_other_rank.large.state_dict()))
     again.adopt(variables.state_dict())
     again.write(in_batches=False)
-    assert again.reset_by_fault() == (["best_step"], [])
+    assert again.of_lost_process == {"best_step"}
+
+
+def test_a_new_process_takes_only_the_tensors_from_another_rank() -> None:
+    """The progress page has no tensors of a GPU, also if they are in a container."""
+    own = {"losses": [torch.ones(1), 2.0], "best": None, "total": torch.ones(1)}
+    on_page = unpack(pack(own, "", lambda path, tensor: path), lambda key, kind: ABSENT)
+    other = {"losses": [torch.zeros(1), 5.0], "best": 3.0, "total": 4.0}
+    found = loop_variables.with_tensors(on_page, other)
+    assert found == {"losses": [0.0, 2.0], "best": None, "total": 4.0}
 
 
 def test_what_the_script_has_of_its_variables_stays() -> None:

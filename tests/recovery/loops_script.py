@@ -1,0 +1,190 @@
+"""Training loops in the forms that people write. Each function returns what it has computed.
+
+Usage: loops_script.py --out DIR FUNCTION [RANK@PLACE ...]. Each RANK is killed once at its PLACE.
+"""
+
+from __future__ import annotations
+
+import argparse
+import copy
+import itertools
+import json
+import os
+import random
+import signal
+from collections import OrderedDict
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+import resilient
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--out", type=Path, required=True)
+parser.add_argument("function")
+parser.add_argument("faults", nargs="*")
+ARGS = parser.parse_args()
+DATA = torch.randn(72, 4, generator=torch.Generator().manual_seed(0))
+
+
+def reached(*place: object) -> None:
+    """Kill this rank if the command line says so. All ranks get here first, so that no rank misses
+    the end of a step."""
+    dist.barrier()
+    fault = f"{dist.get_rank()}@{'.'.join(map(str, place))}"
+    if fault in ARGS.faults and not (ARGS.out / fault).exists():
+        (ARGS.out / fault).touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Net(nn.Module):
+    num_calls = 0
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout(0.1))
+        self.temperature = 1.0
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self.layers(x) / self.temperature
+
+
+def step(model: nn.Module, optimizer: torch.optim.Optimizer, x: torch.Tensor) -> torch.Tensor:
+    loss = (model(x) - x).square().mean()
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    return loss
+
+
+def code_before_the_batches(job, model, optimizer, loader):
+    target = copy.deepcopy(model.module).requires_grad_(False).eval()
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+    job.protect(model=model, optimizer=optimizer, loader=loader, target=target, decay=scheduler)
+    temperature, num_steps, history = 2.0, 0, []
+    for epoch in job.epochs(3):
+        temperature *= 0.9
+        model.module.temperature = temperature
+        first_step, size, noise = num_steps, random.randrange(2, 7), torch.randn(6, 4)
+        if epoch:
+            scheduler.step()
+            target.load_state_dict(model.module.state_dict())
+            with torch.no_grad():
+                model.module.layers[0].weight.mul_(0.5)
+        with torch.no_grad():
+            before = model.module(DATA).sum().item()  # this also changes the buffers
+        losses = []
+        history.append(losses)
+        for i, x in enumerate(loader):
+            reached(epoch, i)
+            losses.append(step(model, optimizer, (target(x) + noise)[:size]).item())
+            num_steps += 1
+        reached(epoch, "after")
+        history.append([num_steps - first_step, before, temperature])
+    return history
+
+
+@dataclass
+class Result:
+    loss: torch.Tensor
+    inputs: torch.Tensor
+
+    def text(self) -> str:
+        return f"{self.loss.item()} {tuple(self.inputs.shape)}"
+
+
+@dataclass
+class Output(OrderedDict):
+    """Has the same form as the outputs of models from transformers."""
+
+    loss: torch.Tensor
+    cache: object
+
+    def __post_init__(self) -> None:
+        self.update(vars(self))
+
+
+def objects_of_the_last_batch(job, model, optimizer, loader):
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    history = []
+    for epoch in job.epochs(3):
+        stop = False
+        for i, x in enumerate(loader):
+            reached(epoch, i)
+            result = Result(step(model, optimizer, x), x)
+            output = Output(result.loss, object())
+            if (epoch, i) == (1, 2):
+                stop = True
+                break
+        reached(epoch, "after")
+        history.append([result.text(), output.loss.item(), output["loss"].item()])
+        if stop:
+            break
+    return history
+
+
+def two_phases(job, model, optimizer, loader):
+    """The first phase ends early. The second one reads two loaders of different lengths."""
+    short = job.loader(DATA[:54], 6)
+    job.protect(model=model, optimizer=optimizer, loader=loader, short=short)
+    history = []
+    for epoch in job.epochs(10):
+        for x in loader:
+            history += [step(model, optimizer, x).item()]
+        if epoch == 0:
+            break
+    for epoch in job.epochs(3):
+        for i, (x, y) in enumerate(zip(loader, short, strict=False)):
+            reached(epoch, i)
+            history.append(step(model, optimizer, x + y).item())
+        reached(epoch, "after")
+        history.append(list(x.shape))
+    return history
+
+
+@dataclass(slots=True)
+class Meter:
+    total: float = 0.0
+
+
+def make_counter():
+    count = 0
+
+    def advance() -> None:
+        nonlocal count
+        count += 1
+
+    return advance
+
+
+def values_that_are_not_restored(job, model, optimizer, loader):
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    meter, advance = Meter(), make_counter()
+    for epoch in job.epochs(2):
+        model.module.layers[2].p = 0.2 * epoch  # this value is right after a fault
+        first_step, has_stepped = job.step, False
+        for x in itertools.islice(loader, 4):
+            reached(job.step)
+            meter.total += step(model, optimizer, x).item() * has_stepped + first_step
+            has_stepped = True
+            model.module.temperature *= 0.9
+            Net.num_calls += 1
+            advance()
+
+
+@resilient.train
+def main(job: resilient.Job) -> None:
+    torch.manual_seed(job.rank)
+    random.seed(job.rank)
+    model = DDP(Net())
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
+    result = globals()[ARGS.function](job, model, optimizer, job.loader(DATA, 6, shuffle=True))
+    state = {"net": model.state_dict(), "result": json.loads(json.dumps(result))}
+    torch.save(state, ARGS.out / f"final-{job.rank}.pt")
+
+
+main()
