@@ -47,7 +47,7 @@ GREETING = b"RESILIENT-RENDEZVOUS\r\n\r\n"
 PURPOSE = "rendezvous"
 """The kind of port, for the key of the handshake."""
 
-VERSION = 1
+VERSION = 2
 MAX_REQUEST_BYTES = 16 * 2**20
 MAX_FRAME_BYTES = 32 * 2**20
 """A frame to the clients contains what one client has sent, so it must be larger than a request."""

@@ -18,7 +18,7 @@ from resilient.core.events import Event
 from resilient.errors import ConfigError
 
 FILE_NAME = "journal.jsonl"
-VERSION = 1
+VERSION = 2
 MAX_LINE_BYTES = 64 * 2**20
 """No file in a log directory has a longer line, unless it is damaged."""
 UNREADABLE = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)

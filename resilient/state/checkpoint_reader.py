@@ -41,7 +41,7 @@ from resilient.state.encoding import decode
 from resilient.state.sharding import dtype_of
 from resilient.state.snapshot import PLACEMENT_KEY, StateSnapshot, Tensors
 
-METADATA_KEY = "resilient.metadata"
+METADATA_KEY = "resilient.small"  # existing checkpoints have this key
 """The name of the tensor with all values of the state that are not tensors."""
 
 Shape = Annotated[tuple[Number, ...], msgspec.Meta(max_length=1000)]

@@ -20,7 +20,7 @@ from resilient.state.encoding import Node
 from resilient.torch_private.tensors import local_tensor, version_of
 
 SECTIONS = ("parameters", "buffers", "states", "others")
-PLACEMENT_KEY = ".placement"
+PLACEMENT_KEY = ".lying"  # existing checkpoints have this key
 """Key in the tree of a snapshot whose state is sharded over a mesh. The value is the sharding
 metadata; see shard_snapshot.py."""
 NAMES = ".names"

@@ -23,6 +23,9 @@ from resilient.worker.loader import Loader, LoaderCache, Loading, process_loader
 from resilient.worker.microbatch_rng import MicrobatchRandom
 from resilient.worker.sampling import RankSampling, SamplerOrder
 
+NUM_MICROBATCHES_KEY = "num_parts"
+"""The key of the number of microbatches in a `state_dict()`. Existing checkpoints have this key."""
+
 
 class Hooks(Protocol):
     """The calls from the batches to the job. `BatchHooks` implements these and optional ones."""
@@ -315,7 +318,7 @@ class Batches(MicrobatchSource):
         """Return the position in the data, and the options that determine the order of the data."""
         return {
             "consumed": self.consumed,
-            "num_microbatches": self.schedule.num_microbatches,
+            NUM_MICROBATCHES_KEY: self.schedule.num_microbatches,
             **self._fingerprint,
         }
 
@@ -338,7 +341,7 @@ class Batches(MicrobatchSource):
                 "would be skipped or repeated. Use the same values, or start without the old state"
             )
         self.consumed = int(state["consumed"])
-        num_microbatches = int(state["num_microbatches"])
+        num_microbatches = int(state[NUM_MICROBATCHES_KEY])
         if self._may_adopt_microbatches and num_microbatches != self.schedule.num_microbatches:
             self.schedule = replace(self.schedule, num_microbatches=num_microbatches)
             self._sampling = replace(self._sampling, schedule=self.schedule)

@@ -29,7 +29,7 @@ from resilient.errors import ConfigError
 from resilient.state.encoding import decode, encode
 from resilient.state.rng import RandomState
 from resilient.torch_private.tensors import tree_leaves
-from resilient.worker.data import Batch, Hooks, MicrobatchSource
+from resilient.worker.data import NUM_MICROBATCHES_KEY, Batch, Hooks, MicrobatchSource
 from resilient.worker.microbatch_rng import MicrobatchRandom
 from resilient.worker.shards import BEGINNING, ReadContext, Saved, ShardPosition, Shards, set_apart
 
@@ -129,7 +129,7 @@ class Stream(MicrobatchSource):
         snapshot = self._snapshot
         return {
             "consumed": self._consumed,
-            "num_microbatches": self.num_microbatches,
+            NUM_MICROBATCHES_KEY: self.num_microbatches,
             "seed": self._seed,
             "epoch": self._epoch,
             "first_step": self._first_step,
@@ -149,7 +149,7 @@ class Stream(MicrobatchSource):
                 "job.stream cannot continue, because the saved position in the data is not a "
                 "stream's: use the same kind of batches as before, or start without the old state"
             )
-        num_microbatches = int(state["num_microbatches"])
+        num_microbatches = int(state[NUM_MICROBATCHES_KEY])
         if num_microbatches != self.num_microbatches and not self._may_adopt_microbatches:
             raise ConfigError(
                 "job.stream cannot continue from the saved position: num_microbatches was "

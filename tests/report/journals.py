@@ -50,7 +50,7 @@ class Job:
         self.num_ranks = num_ranks
         self.parallel: Parallel | None = None
         self.state: State = coordinator.initial(Config(**config))
-        header = {"version": 1, "config": {}, "start_unix_s": 1.0, "argv": ["resilient-run"]}
+        header = {"version": 2, "config": {}, "start_unix_s": 1.0, "argv": ["resilient-run"]}
         path.write_bytes(line(header))
         self.feed(0.0, ev.NodeJoined(NODE, num_ranks))
         self.feed(0.1, ev.StoreOpened(self.state.num_restarts, "127.0.0.1", 1000))

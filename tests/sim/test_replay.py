@@ -297,9 +297,9 @@ def test_torn_and_unreadable_lines(journal: Path, capsys: pytest.CaptureFixture[
     [
         ({"argv": []}, "is not a journal"),
         ({"version": 99}, "is a journal of version 99"),
-        ({"version": 1}, "does not have the configuration of the job"),
-        ({"version": 1, "config": {"num_spares": "many"}}, "is damaged"),
-        ({"version": 1, "config": {"num_spares": -1}}, "must not be negative"),
+        ({"version": 2}, "does not have the configuration of the job"),
+        ({"version": 2, "config": {"num_spares": "many"}}, "is damaged"),
+        ({"version": 2, "config": {"num_spares": -1}}, "must not be negative"),
     ],
 )
 def test_bad_files_are_one_line(

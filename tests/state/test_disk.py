@@ -260,7 +260,7 @@ def test_a_state_that_cannot_be_loaded_is_not_chosen(tmp_path, state):
     path = save(tmp_path, 20)
     data = (path / "__0_0.distcp").read_bytes()
     index = json.loads((path / "tensors.json").read_text())
-    index["resilient.metadata"] = ["uint8", [len(state)], len(data)]
+    index["resilient.small"] = ["uint8", [len(state)], len(data)]
     replace_file(path, "__0_0.distcp", data + state)
     replace_file(path, "tensors.json", json.dumps(index).encode())
     assert checkpoint_writer.newest_complete(tmp_path) == 10

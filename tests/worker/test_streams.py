@@ -548,7 +548,7 @@ def test_a_state_that_is_not_this_streams_is_refused_in_one_line():
     with pytest.raises(ConfigError, match="seed was 0 and is 1"):
         stream(Making(), seed=1).load_state_dict(state)
     with pytest.raises(ConfigError, match="not a stream's"):
-        stream(Making()).load_state_dict({"consumed": 3, "num_microbatches": 3})
+        stream(Making()).load_state_dict({"consumed": 3, "num_parts": 3})
     adopts = stream(Making(), num_microbatches=None, default_num_microbatches=8)
     adopts.load_state_dict(state)
     assert adopts.num_microbatches == 3
