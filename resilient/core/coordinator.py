@@ -1,5 +1,13 @@
 """The decisions of the leader: who is in the next generation, and what must be done to start it.
 
+Theory of operation
+-------------------
+
+A job is a sequence of *generations*. Within a generation, the ranks and their process groups stay
+the same. A fault ends the generation, but the surviving processes keep the training state in their
+memory. The coordinator then publishes a *plan* for the next generation. The plan says which worker
+has which rank, from which step the training continues, and which ranks have the state of this step.
+
 Everything is one pure function, `step(state, event, now_s) -> Decision`. The agent feeds it with
 events and carries out the effects that it returns. `TABLE` names the handler of each event in each
 phase. A handler records what the event says, and reacts if the reaction depends on this event
@@ -11,6 +19,46 @@ are made after every event.
                  ▲     │         │
                  │     └──► STOPPING ◄┘
                  └─ COLLECTING ◄┘
+
+FORMING: The job waits for its nodes, and starts a worker in each slot. The first generation begins
+when the workers have reached the train function. An unmodified script has no train function, so it
+runs in this phase, and all its processes are restarted after a fault.
+
+RESTORING: The ranks create their process groups. Ranks that lack the state receive it from other
+ranks, or read a checkpoint. A fault in this phase leads to STOPPING, like a fault in the training.
+
+RUNNING: The ranks train, and need no decision for a step. The phase ends with a fault, with a
+planned change such as a scale-up or a drain, or when the train function has returned on every rank.
+
+STOPPING: The generation is aborted. Each rank leaves the train function, and reports which copies
+of the state it has. A rank that does not leave in time is killed. Then policy.py chooses the root
+cause, and decides whether the job continues.
+
+COLLECTING: The coordinator waits for replacements, and chooses the next members (membership.py) and
+the resume point (resume_point.py). If the job ends instead, a worker may first write the newest
+step to disk.
+
+CLOSED: The outcome is decided. The job waits for its processes to end, and kills the late ones.
+
+The decisions keep these invariants. The simulator checks their consequences (sim/checkers.py).
+
+1. A decision depends only on the arguments of `step`. So the journal is enough to repeat all
+   decisions of a real job.
+2. No plan is published while the last generation may still train on unreachable nodes. Two
+   generations would otherwise write different states for the same step.
+3. The root cause is chosen only when every rank has reported or is dead. With half of the reports,
+   a broken connection would look like the cause of the death that broke it.
+4. The resume point is the newest step of which every shard is available. It is computed from the
+   reported copies, because an aborted collective may have completed on only some of the ranks.
+5. If an unreachable node may have a newer step, the job waits for it for a limited time. A short
+   network fault would otherwise lose committed steps.
+6. A plan discards all copies of steps after its resume point. A rank that used such a copy later
+   would have other parameters than its replicas.
+7. An excluded slot keeps its rank while it has the only copy of the state. It is left out after the
+   next committed step, when other ranks have the state too.
+8. Every wait in a recovery has a time limit, so a stuck process cannot block the job.
+9. A job that makes no progress ends. The coordinator counts repeated errors, the deaths in each
+   slot, and the generations without progress.
 """
 
 from __future__ import annotations
@@ -72,6 +120,7 @@ def step(state: State, event: Event, now_s: float) -> Decision:
 
     Args:
         now_s: the monotonic clock of the caller, which never goes back.
+
     Returns:
         The effects in their order: PublishPlan comes before its StartGeneration, and DumpStacks
         before the abort. After Finish, nothing more is decided.
