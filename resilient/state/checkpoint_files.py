@@ -98,6 +98,7 @@ def summaries(
 
     Args:
         check: raises a CheckpointError if a checkpoint cannot be used.
+
     Raises:
         ConfigError: the directory cannot be read.
     """
@@ -133,8 +134,10 @@ def check_files(path: Path, *, thorough: bool = False, of: str = "") -> Manifest
     Args:
         thorough: compare the checksums, and not only the sizes.
         of: compare the checksums only of files whose path begins with this text.
+
     Returns:
         The manifest.
+
     Raises:
         CheckpointCorrupt: the checkpoint is damaged or incomplete. The message says how.
     """

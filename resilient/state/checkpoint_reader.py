@@ -190,6 +190,7 @@ def read_tensors(path: Path, only: Container[str] | None = None) -> Tensors:
 
     Args:
         only: the names of the tensors to read. None: all tensors.
+
     Raises:
         CheckpointCorrupt: the data file or its index cannot be read.
     """
@@ -210,6 +211,7 @@ def _snapshot_of(path: Path, step: int, tensors: Mapping[str, Any]) -> StateSnap
 
     Args:
         tensors: the tensors of the shard by name. `check` passes their places instead.
+
     Raises:
         CheckpointCorrupt: the metadata cannot be decoded, or belongs to another step.
     """
@@ -231,6 +233,7 @@ def load(
     Returns:
         The snapshot, on the CPU, and the random number generators of this rank. The latter are None
         if the checkpoint does not have them, for example because it was written by fewer ranks.
+
     Raises:
         CheckpointMissing: there is no checkpoint of this step.
         CheckpointCorrupt: the checkpoint is damaged.

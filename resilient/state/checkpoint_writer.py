@@ -81,7 +81,7 @@ STALE_TIMEOUT_S = 1.0
 
 NUM_HELD_STEPS = 2
 """A rank can be asked to write a step that is up to so many steps older than the newest committed
-step. A rank is at most one step behind the others, and can undo one step."""
+step. A rank is at most one step behind the others, and can roll back one step."""
 
 _HIDDEN = re.compile(r"\.(?:pending|removing|rng|shard)-step-(\d{8,})(?:-.*)?")
 _LEFT_RNG = re.compile(r"\.rng-step-(\d{8,})-(\d{5,})")
@@ -230,6 +230,7 @@ def save(
             of some ranks.
         attempt: see `leave_shard`.
         replace: see `_publish`.
+
     Raises:
         CheckpointMissing: the file of a rank did not come in time. Nothing is published.
         CheckpointError, OSError: the files cannot be written.

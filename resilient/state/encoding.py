@@ -36,7 +36,7 @@ Get = Callable[[str, str], torch.Tensor]
 """A function (key, type of the device that the tensor was on) that returns the tensor."""
 
 ABSENT: Any = torch.empty(0)
-"""Stands for each tensor in a value that was unpacked without its tensors."""
+"""The placeholder for a tensor whose data was not stored."""
 
 _LIST, _TUPLE, _DICT, _ORDERED, _COUNTER, _DEFAULT, _SET, _FROZENSET, _DEQUE = range(9)
 _TENSOR, _ARRAY, _NUMPY, _BIG, _SIZE, _DTYPE, _DEVICE, _COMPLEX = range(9, 17)
@@ -89,6 +89,7 @@ def pack(value: Any, path: str, put: Put) -> Node:
         path: the place of the value, such as "scheduler._last_lr.0". It is used in keys and
             messages.
         put: is called for every tensor. For the same tensor, it must return the same key.
+
     Raises:
         ConfigError: a value inside has a type that cannot be encoded. The message names both.
     """
@@ -162,6 +163,7 @@ def unpack(node: Node, get: Get) -> Any:
 
     Args:
         get: returns the tensors.
+
     Raises:
         CheckpointCorrupt: this is not a node.
     """

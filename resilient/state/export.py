@@ -33,8 +33,10 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
         checkpoint: the directory of one step, or a checkpoint directory, of which the newest step
             is used.
         name: the name of the module in `job.protect()`. "": the only module.
+
     Returns:
         A line that tells the user what was written.
+
     Raises:
         ConfigError: an argument is wrong, the checkpoint is damaged, or the file cannot be written.
     """

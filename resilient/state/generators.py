@@ -1,12 +1,14 @@
-"""This rank's random number generators at its last steps, and where they outlive the process.
+"""Keeps the states of this rank's random number generators, so that they outlive its process.
+
+No other rank has these states. So each commit writes them to the shared memory page that the agent
+holds. If the process is killed, its replacement reads them there. They are also written when the
+rank sends the last gradients of a step, because another rank may commit the step from then on.
 
 The local variables of the training loop are kept with the generators, since they also belong to one
 rank alone.
 
-The random number generators are the only state that no other rank has, unless they are *derived* (a
-function of seed, step and part, which nobody has to keep). They are kept at each commit in the page
-that the agent holds. They are also kept when the last gradients of a step leave: from then on
-another rank may commit the step. If this rank is killed, its successor must get its generators.
+*Derived* generators need not be kept, because their state is a function of the seed, the step and
+the microbatch.
 """
 
 from __future__ import annotations
@@ -21,10 +23,10 @@ MAX_BEFORE = 4
 
 
 class Generators:
-    """Those of the last two steps.
+    """The states of the random number generators at the last two steps.
 
     Attributes:
-        by_step: what they were at so many committed steps; b"" where they are derived.
+        by_step: the state for each number of committed steps; b"" if the generators are derived.
         variables: the encoded variables that `keep` adds.
     """
 
@@ -34,14 +36,14 @@ class Generators:
         self._are_derived = are_derived
         self.by_step: dict[int, bytes] = {}
         self.variables = b""
-        self._before: dict[int, list[bytes]] = {}  # that step's of earlier in it, oldest first
+        self._before: dict[int, list[bytes]] = {}  # earlier states within each step, oldest first
         self._page = page
         self._note = note
         self._random = RandomState()
-        self._newest: tuple[int, bytes] = (-1, b"")  # of what the page was given
+        self._newest: tuple[int, bytes] = (-1, b"")  # the last state written to the page
 
     def keep(self, step: int) -> None:
-        """As they are now, for `step` committed steps."""
+        """Record the current state as the state after `step` committed steps."""
         if self._are_derived:
             self.by_step[step] = b""
             return
@@ -55,8 +57,7 @@ class Generators:
             self._newest = (step, rng)
 
     def pin(self, step: int, others: Collection[int]) -> None:
-        """Keep those of this step for longer, because there is a memory checkpoint of it. Also keep
-        those of the other steps."""
+        """Keep the states of `step` and `others` for longer, for their memory checkpoints."""
         if self._page is not None and self.by_step.get(step):
             self._page.pin(step, self.by_step[step], others)
 
@@ -67,24 +68,30 @@ class Generators:
             del self._before[step]
 
     def course(self, step: int) -> list[bytes]:
-        """For a twin that did not get to the end of the step: what they were since its last
-        backward began, and at its end. Empty: nothing was drawn in between."""
+        """Return the states from the last backward pass of the step to its end.
+
+        A replica that did not finish the step passes them to `follow`. The list is empty if no
+        random number was drawn in this time.
+        """
         before = self._before.get(step)
         return [*before, self.by_step[step]] if before else []
 
     def follow(self, step: int, course: list[bytes]) -> None:
-        """A rank that is behind, and drew as its twin did, draws on (in an optimizer) as it did."""
+        """Catch up with the random numbers that a replica has drawn, for example in its optimizer.
+
+        This applies only if both ranks had drawn the same numbers before.
+        """
         mine = self.by_step.get(step)
         if mine and course:
             self.adopt(step, 0, drawn_on(step, mine, course))
 
     def rewind(self, step: int) -> None:
-        """Sets them to what they were at that step, if it is known."""
+        """Restore the state of this step, if it is known."""
         if self.by_step.get(step):
             self._random.write(self.by_step[step])
 
     def write(self, rng: bytes) -> None:
-        """Sets the generators, whatever step that is of."""
+        """Set the generators to this state, which can belong to any step."""
         self._random.write(rng)
 
     def restore(
@@ -94,8 +101,7 @@ class Generators:
         predecessor: Page | None,
         on_disk: Callable[[int], bytes | None] = lambda step: None,
     ) -> None:
-        """Set them to what they were at that step. For a rank that had another process, they come
-        from the page of this process."""
+        """Restore the state of this step. A new process finds it in the page of its predecessor."""
         rng = self.by_step.get(step)
         if rng is None and self._page is not None:
             rng = self._page.kept(step)
@@ -106,7 +112,8 @@ class Generators:
         self.adopt(step, rank, rng)
 
     def adopt(self, step: int, rank: int, rng: bytes | None) -> None:
-        """Sets them to what was found of that step; to a seed where nothing was."""
+        """Use `rng` as the state of this step. If it is missing, seed from the rank and the
+        step."""
         if self._are_derived:
             self.by_step[step] = b""
             return
@@ -114,7 +121,7 @@ class Generators:
             self.by_step[step] = rng
             self._random.write(rng)
             return
-        if step == 0:  # they are what the function has made of them, as in an unbroken run
+        if step == 0:  # keep what the train function has set, as in a run without faults
             return
         seed_all(rank, step)
         self._note(
@@ -123,7 +130,7 @@ class Generators:
         )
 
     def leave(self, disk: Any, directory: str, rank: int) -> None:
-        """Another rank may be asked to persist a step: it needs every rank's generators."""
+        """Write the states to disk, because another rank may need them to write a checkpoint."""
         for step, rng in self.by_step.items():
             try:
                 disk.write_rng(directory, step, rank, rng)

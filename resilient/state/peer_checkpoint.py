@@ -173,6 +173,7 @@ def receive_copy(
         get: receives into a tensor.
         placement: the sharding of the state, and the rank that the part belongs to.
         stored: memory for the copy.
+
     Raises:
         CheckpointCorrupt: the checksum is wrong.
     """
@@ -221,6 +222,7 @@ class PeerCopies:
             the time.
         last: the interval of the generation before, which must be equal on all ranks. None: there
             was none.
+
     Attributes:
         is_needed: some shard needs a copy. Otherwise, there must be no rounds.
         num_bytes: the bytes that this rank sends in a round.

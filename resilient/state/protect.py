@@ -2,7 +2,7 @@
 
 There is one `Protected` object in each process. After a fault, the train function is called again,
 and creates new modules and optimizers. `Protected` restores the state of the last committed step
-into them. Each of these calls is an *entry*.
+into them.
 
 The tensor state (parameters and optimizer state) is kept by reference, with a rollback copy if one
 may be needed; see rollback.py. The metadata, such as buffers, schedulers and the position in the
@@ -133,14 +133,14 @@ class Protected:
         self._rank = 0
         self._world_size = 1
         self._hooks: list[Any] = []
-        # The state, which is kept between two entries.
+        # The state, which is kept between two generations.
         self._tensor_state = RollbackState()  # the tensor state
         self._metadata: dict[int, _Metadata] = {}  # the metadata, by step
         self._generation = -1  # the generation that has restored the state
         self._shard = Shard()  # the shard of this state
         self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
         self._voted: step_replay.Voted | None = None
-        # The current entry.
+        # The current generation.
         self._num_stepped = 0  # optimizer steps since the last commit
         self._scalers_seen: list[Any] = []
         self._sequence: int | None = None  # `_collectives()` after the first of these steps
@@ -181,8 +181,10 @@ class Protected:
             predecessor: the progress page of the process that had this rank before.
             shard: the part of the state that these objects have.
             shared: names of objects that are equal on all ranks, whatever their shard.
+
         Returns:
             The number of committed steps.
+
         Raises:
             ConfigError: an object cannot be protected, or differs from the one that was saved.
             CheckpointMissing, CheckpointCorrupt: the state of the resume point is missing or
@@ -272,6 +274,7 @@ class Protected:
 
         Returns:
             The shard of each rank, and the transfers.
+
         Raises:
             ConfigError: the ranks have declared shards that do not fit together.
             CheckpointMissing: no rank with the right shard has the state of the resume point.
@@ -368,7 +371,7 @@ class Protected:
         """Release the resources of a generation that has ended."""
 
     def release(self) -> None:
-        """Release the user's objects at the end of an entry. The state of the last commit is
+        """Release the user's objects at the end of a generation. The state of the last commit is
         kept."""
         for hook in self._hooks:
             hook.remove()
@@ -624,8 +627,10 @@ class Protected:
             self._scalers_seen = _scaler_marks(registry)  # this was no step of the scalers
 
     def rewind_modules(self) -> None:
-        """Restore the modules and the state of the optimizers to the committed step. Call
-        `begin_section` before the code whose changes this method discards."""
+        """Restore the modules and the state of the optimizers to the committed step.
+
+        This needs the rollback copy, so call `begin_section` before the code that changes them.
+        """
         self._tensor_state.discard_changes()
         live, registry = self._tensor_state.live, self._registry
         if live is not None and registry is not None:
@@ -735,7 +740,7 @@ class Protected:
         self._generators.keep(step)
 
     def set_variables(self, step: int, state: dict[str, Any]) -> None:
-        """Set the variables that `tentative` keeps. They were read after `step` steps."""
+        """Record the loop variables after `step` steps. `tentative` writes them to the page."""
         node = pack(state, VARIABLES, lambda key, tensor: key)
         self._generators.variables = encode([[step, 0], node])
 
@@ -848,7 +853,7 @@ class Protected:
         if live is None or registry is None or self._tensor_state.is_dirty:
             return
         if getattr(registry.objects.get(VARIABLES), "repeats_code", False):
-            return  # the state has had the changes of this section since before the fault
+            return  # the restored state already includes the changes of this section
         self._tensor_state.end_section(registry)
         step = live.step
         known = self._sections.get(step, _Sections(0, self._metadata[step]))
@@ -940,7 +945,7 @@ class Protected:
         return self._tensor_state.held(step) if step in self._metadata else None
 
     def state_copies(self) -> tuple[StateCopy, ...]:
-        """Return the copies that this process can give, newest first. This ends the entry.
+        """Return the copies that this process can give, newest first, and leave the generation.
 
         It also releases the user's objects, which may keep the process groups of the generation
         open.

@@ -1,8 +1,8 @@
-"""Reads and writes what the user protects: modules, optimizers, scalers, and anything else.
+"""Reads and writes the state of the protected objects, such as modules, optimizers and scalers.
 
-The one idea: modules and optimizers are read directly, not through state_dict(). That gives each
-tensor once (tied weights, a module given under two names), and a survivor's copies nothing.
-Everything else speaks for itself through state_dict() and load_state_dict().
+Modules and optimizers are read directly, and not through `state_dict()`. So each tensor appears
+once, even with tied weights or a module that has two names, and a surviving rank copies nothing.
+All other objects are read with `state_dict()` and written with `load_state_dict()`.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ VARIABLES = "job.variables"
 """The name of the local variables of the training loop among the protected objects."""
 
 LARGE_VARIABLES = "job.variables.large"
-"""The name of those that are too large to be copied at each step."""
+"""The name of the local variables that are too large to be copied at each step."""
 
 
 class _Buffer(NamedTuple):
-    """Where a buffer lives; it is read anew each time, since scripts replace the tensor."""
+    """The location of a buffer. It is looked up each time, because scripts may replace the
+    tensor."""
 
     key: str
     owner: nn.Module
@@ -37,18 +38,18 @@ class _Buffer(NamedTuple):
 
 
 class ProtectedObjects:
-    """Everything given to protect(), sorted by kind.
+    """All objects that were passed to `protect()`, sorted by kind.
 
     Attributes:
-        parameters: each once, by the first name it is met under; those of modules, then those that
-            only an optimizer knows.
-        always: keys of buffers that change without moving their version counter.
-        static: keys of parameters that nothing trains (a frozen backbone).
-        aliases: further name of a parameter (tied weights) -> the one that it is listed under.
+        parameters: each parameter once, under its first name. The parameters of modules come before
+            those that only an optimizer has.
+        always: keys of buffers that change without increasing their version counter.
+        static: keys of parameters that are not trained, such as those of a frozen backbone.
+        aliases: for each further name of a tied parameter, its name in `parameters`.
     """
 
     def __init__(self, objects: Mapping[str, Any], *, sharded: bool = False) -> None:
-        """sharded: DTensors are admitted, of which each rank has a part."""
+        """Sort the objects by kind. DTensors are allowed only if `sharded` is set."""
         self.objects = dict(objects)
         self.is_sharded = sharded
         self.parameters: Tensors = {}
@@ -76,7 +77,7 @@ class ProtectedObjects:
         trained = {id(p) for entry in self.optimizers for p in entry.params}
         for keys in modules.values():
             if any(id(self.parameters[key]) in trained for key in keys):
-                # only beside trained ones: a module without any is an average that code updates
+                # A module without any trained parameter may be an average that the script updates.
                 self.static.update(
                     key
                     for key in keys
@@ -91,7 +92,7 @@ class ProtectedObjects:
 
     @property
     def others(self) -> list[tuple[str, Any]]:
-        """By name, what is neither module nor plain optimizer."""
+        """The objects that are neither modules nor plain optimizers, by name."""
         return self._others
 
     @property
@@ -99,10 +100,10 @@ class ProtectedObjects:
         return bool(self._extra)
 
     def name_of(self, optimizer: Any) -> str | None:
-        """Of a plain protected optimizer; None: it keeps its state in a way of its own."""
+        """Return the name of a plain protected optimizer, or None if it manages its own state."""
         return next((e.name for e in self.optimizers if e.optimizer is optimizer), None)
 
-    # ------------------------------------------------------------ what is there
+    # ------------------------------------------------------------ registering
 
     def _add_module(self, name: str, module: nn.Module) -> list[str]:
         keys = []
@@ -205,8 +206,11 @@ class ProtectedObjects:
             )
 
     def param_names(self, entry: OptimizerEntry) -> list[str]:
-        """Of the optimizer's parameters, in its order; of a tied one the first in the alphabet, so
-        that it is the same whatever the order in which modules have it."""
+        """Return the names of the optimizer's parameters, in the order of the optimizer.
+
+        A tied parameter gets the name that comes first in the alphabet. So the result does not
+        depend on the order of the modules.
+        """
         least: dict[str, str] = {}
         for alias, name in self.aliases.items():
             least[name] = min(least.get(name, name), alias)
@@ -264,7 +268,7 @@ class ProtectedObjects:
         return node, tensors
 
     def state_dict_names(self) -> dict[str, dict[str, str]]:
-        """For each module, the keys of its `state_dict()`, and the names of these tensors here.
+        """Return the keys of each module's `state_dict()`, and the names of these tensors here.
 
         The keys are those of the module without wrappers (DistributedDataParallel, torch.compile),
         since the wrappers are not there for inference.
@@ -278,20 +282,23 @@ class ProtectedObjects:
         }
 
     def read_buffers(self) -> Tensors:
-        """The buffers as they are now, by reference."""
+        """Return the current buffers, without copying them."""
         found = ((b.key, module_buffers(b.owner).get(b.attribute)) for b in self._buffers)
         return {key: tensor for key, tensor in found if tensor is not None}
 
     # ------------------------------------------------------------ writing
 
     def begin_scales(self) -> None:
-        """Has each scaler make its scale, as it would when it scales its first loss: a rank without
-        a part in a batch scales none, and yet unscales the others' gradients."""
+        """Initialize the scale of each scaler, which normally happens at its first loss.
+
+        A rank without a microbatch scales no loss, but must unscale the gradients of other ranks.
+        """
         for scaler in self.scalers:
             init_scale(scaler)
 
     def check(self, snapshot: StateSnapshot, modules_only: bool = False) -> None:
-        """Raises ConfigError when the image is not of these objects; names what differs."""
+        """Raise a ConfigError that names the differences, if the snapshot does not fit the
+        objects."""
         for key, tensor in snapshot.parameters.items():
             self.check_parameter(key, tensor.dtype, tensor.shape)
         for key in self.parameters:
@@ -330,10 +337,10 @@ class ProtectedObjects:
     def memory_for(
         self, section: str, key: str, dtype: torch.dtype, shape: Any, kind: str
     ) -> Tensor:
-        """Where a tensor that arrives is to be written.
+        """Return the tensor into which a received tensor is written.
 
-        Parameters and buffers: the objects' own memory. Optimizer state: new memory that `restore`
-        will adopt.
+        Parameters and buffers are written in place. Optimizer state gets new memory, which
+        `restore` passes to the optimizer.
         """
         if section == "parameters":
             return self.check_parameter(key, dtype, shape).detach()
@@ -348,10 +355,10 @@ class ProtectedObjects:
         return torch.empty(shape, dtype=dtype)
 
     def restore(self, snapshot: StateSnapshot, modules_only: bool = False) -> None:
-        """Makes the objects what the image says; what is already in place is not copied.
+        """Load the snapshot into the objects. Tensors that are already in place are not copied.
 
         Raises:
-            ConfigError: the image is of other objects; nothing was written.
+            ConfigError: the snapshot belongs to other objects. Nothing was written.
         """
         self.check(snapshot, modules_only)
         slots = self._slots_for(snapshot.buffers)
@@ -373,8 +380,7 @@ class ProtectedObjects:
         self.restore_others(snapshot)
 
     def restore_rest(self, snapshot: StateSnapshot) -> None:
-        """Buffers, schedulers and the like, and hyperparameters, of an image whose parameters and
-        optimizer state are in place already."""
+        """Restore everything except the parameters and the optimizer state, which are in place."""
         slots = self._slots_for(snapshot.buffers)
         with torch.no_grad():
             for key, slot in slots.items():
@@ -382,7 +388,7 @@ class ProtectedObjects:
         self.restore_others(snapshot)
 
     def restore_others(self, snapshot: StateSnapshot) -> None:
-        """Schedulers and the like, and hyperparameters."""
+        """Restore the hyperparameters, and objects such as schedulers."""
         for name, value in self._others:
             state = self._unpack(snapshot, name)
             if isinstance(value, torch.amp.GradScaler):
@@ -415,7 +421,8 @@ class ProtectedObjects:
         return {key: slots[key] for key in saved}
 
     def _find_slot(self, key: str) -> _Buffer | None:
-        """A buffer that this object registered as None, or will register at its first forward."""
+        """Find a buffer that the module has registered as None, or registers in its first
+        forward."""
         name, _, path = key.partition(".")
         owner = self.objects.get(name)
         *parents, attribute = path.split(".")
@@ -436,7 +443,7 @@ class ProtectedObjects:
 def _state_dict_names(
     prefix: str, module: nn.Module, names: Mapping[int, str]
 ) -> Iterator[tuple[str, str]]:
-    """names: of tensors, by id."""
+    """Map the keys of the unwrapped module to names. `names` has the name for each tensor's id."""
     module = getattr(module, "_orig_mod", module)  # torch.compile(DDP(module))
     if isinstance(module, nn.parallel.DistributedDataParallel):
         module = module.module

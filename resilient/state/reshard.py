@@ -103,6 +103,7 @@ def reshard(
         may_miss: leave boxes that no rank has as they are, and return them, instead of raising an
             error.
         progress: is called after each message.
+
     Raises:
         ConfigError: the names or shapes differ from the old ones. All ranks raise this error.
         CheckpointMissing: no rank has some box. All ranks raise this error before anything is sent.

@@ -6,7 +6,7 @@ The state is kept by reference. It is *clean* from a commit until a protected op
 *rollback copy*, which was taken just before the optimizer step. The copy needs memory, and time in
 each step. So it is taken only if it may be needed:
 
-* in the first steps of an entry, until it is known what the script does,
+* in the first steps of a generation, until it is known what the script does,
 * if a collective or an evaluation may run between the optimizer step and the commit, because a rank
   can be interrupted there when another rank fails,
 * if the state is sharded, because a step is then useful only if all other shards of it exist, and
@@ -17,8 +17,8 @@ each step. So it is taken only if it may be needed:
 Some scripts change parameters before the optimizer steps. Examples are a moving average that the
 forward pass updates, and the ascent step of SAM. Other scripts have no torch optimizer at all. Then
 a copy before the optimizer step is too late. Version counters do not always show this, because a
-write through `.data` does not change them. So in the first steps of an entry, the copy is taken at
-the commit, and compared with the state when the optimizer steps. If they differ, the state is
+write through `.data` does not change them. So in the first steps of a generation, the copy is taken
+at the commit, and compared with the state when the optimizer steps. If they differ, the state is
 copied at each commit from then on, and only the copy is used after a fault.
 """
 
@@ -34,7 +34,7 @@ from resilient.state.snapshot import Copies, Tensors, checksum, same_bits, versi
 from resilient.torch_private.tensors import version_of
 
 STEPS_WITH_ROLLBACK = 2
-"""The number of steps after each entry in which a rollback copy is always taken. After these steps,
+"""The number of steps at the start of a generation that always get a rollback copy. After them,
 it is known whether the script runs collectives between its optimizer step and the commit, and
 whether it changes parameters before the optimizer step."""
 
@@ -76,11 +76,11 @@ class RollbackState:
         live: the state of the last commit, by reference.
         rollback: the rollback copy, of the same step or of the one before.
         is_dirty: an optimizer has begun to step since the commit.
-        num_commits: the number of commits in this entry.
+        num_commits: the number of commits in this generation.
         votes: the ranks vote before each step, because some shard has no replica.
         needs_peers: the state is sharded, so a step is useful only if other ranks have it, too.
         is_split: a collective or an evaluation may come between the first optimizer step and the
-            commit. Once this was found, it stays set in later entries. The same is true for the
+            commit. Once this was found, it stays set in later generations. The same is true for the
             next two attributes.
         is_moved_early: parameters change before an optimizer steps, or without one.
         is_static_moved: parameters that no optimizer trains change, too.
@@ -105,7 +105,7 @@ class RollbackState:
 
     @property
     def is_early(self) -> bool:
-        """Whether the entry has just begun, so that it is not known yet what the script does."""
+        """Whether the generation is too new to know what the script does."""
         return self.num_commits < STEPS_WITH_ROLLBACK
 
     @property
@@ -125,6 +125,7 @@ class RollbackState:
         Args:
             has_closure: the optimizer calls a closure, which runs a backward pass, and so
                 collectives, between two updates of the parameters.
+
         Returns:
             False if the state was changed since the commit, so that no copy can be taken.
         """

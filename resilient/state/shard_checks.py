@@ -169,6 +169,7 @@ def values_of(tree: Mapping[str, Node], param_names: Mapping[str, Sequence[str]]
     Args:
         tree: the metadata.
         param_names: for each optimizer, the names of its parameters.
+
     Raises:
         ConfigError: a value cannot follow its parameter to another rank. The message names it.
     """

@@ -11,7 +11,7 @@ A step is useful only if all of its parts exist. But ranks with different parts 
 apart. So if there are such ranks, all ranks make a rollback copy before each step, and can return
 to the older step together.
 
-A rank keeps the part that it had before an entry until a step is committed in this entry. Before
+A rank keeps the part that it had before a generation until this generation commits a step. Before
 that, a fault may leave some ranks without their new part, and then only the old parts are complete.
 
 A checkpoint on disk contains the parts of the ranks that have written it, and the sharding
@@ -108,7 +108,7 @@ class ShardedState(Protected):
         self._mesh: Mesh = (1, 1, 1)
         self._node = 0
         self._placement: ShardPlacement | None = None  # of the live state
-        self._older: _HeldPart | None = None  # from before this entry, until a step is committed
+        self._older: _HeldPart | None = None  # from before this generation, until a commit
         self._param_names: dict[str, list[str]] = {}  # for each optimizer, in its order
         self._aliases: dict[str, str] = {}  # see `ProtectedObjects`
         self._copied_bytes = -1  # size of the parameters in the last note about copies
@@ -119,7 +119,7 @@ class ShardedState(Protected):
         self._interval: int | None = None  # of the last generation, between peer checkpoints
 
     def enter(self, mesh: Mesh, node: int, copy_every: int | None = None) -> None:
-        """Set the mesh of the next entry.
+        """Set the mesh of the next generation.
 
         Args:
             node: the same number on all ranks of a node.
@@ -210,6 +210,7 @@ class ShardedState(Protected):
 
         Args:
             parts: see `_parts_of`.
+
         Returns:
             The new sharding metadata.
         """
@@ -440,6 +441,7 @@ class ShardedState(Protected):
 
         Args:
             slots: the optimizer state that each parameter had before.
+
         Raises:
             CheckpointCorrupt: an element is missing, replicas differ, or optimizer state is
                 incomplete.
@@ -536,7 +538,7 @@ class ShardedState(Protected):
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, including those that belong to other ranks.
-        This ends the entry."""
+        The process leaves the generation with this call."""
         found = list(super().state_copies())
         if self._copies is not None:
             self._interval = self._copies.interval

@@ -512,6 +512,7 @@ def with_states(layouts: Layouts, states: Iterable[StateTensor]) -> Layouts:
 
     Args:
         states: the optimizer state that ranks have reported.
+
     Raises:
         CheckpointCorrupt: no table lists the parameter of a tensor.
     """

@@ -209,7 +209,7 @@ class Copies:
 class AlternatingCopies:
     """Copies of the buffers at the last two commits, with separate memory for even and odd steps.
 
-    If a step is recorded again at the beginning of an entry, it replaces only its own copies.
+    If a step is recorded again when a generation begins, it replaces only its own copies.
 
     A large buffer that nobody changes, such as a causal mask, is copied once, and both steps share
     the copy. The version counter shows whether a buffer was changed, with two exceptions. Batch

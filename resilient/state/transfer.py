@@ -35,7 +35,7 @@ def receivers_of(resume_point: ResumePoint, rank: int, world_size: int) -> list[
     """Return the ranks to which this rank sends the state.
 
     The receivers are numbered in ascending order, and receiver i gets the state from
-    `source_ranks[i % len(holders)]`.
+    `source_ranks[i % len(source_ranks)]`.
     """
     if resume_point.kind is not ResumeKind.MEMORY or rank not in resume_point.source_ranks:
         return []
