@@ -1,4 +1,4 @@
-"""What the benchmarks share: launching a run, and reading what its ranks have logged."""
+"""Helpers for the benchmarks, which start a job and read what its ranks have logged."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ TURN_NS = 500_000_000  # two workloads that run at the same time take turns of t
 
 
 def environment(**more: str) -> dict[str, str]:
-    """For children: one thread a rank, and this tree first on the import path."""
+    """Return the environment of a job: one thread per rank, and this tree first in sys.path."""
     path = os.pathsep.join([str(ROOT), str(ROOT / "launcher"), os.environ.get("PYTHONPATH", "")])
     return {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": path, **more}
 
 
 def command_of(launcher: str) -> list[str]:
-    """resilient-run or torchrun, by module: the same interpreter as this one."""
+    """Return the command that starts resilient-run or torchrun with this interpreter."""
     module = {"resilient-run": "resilient_run.cli", "torchrun": "torch.distributed.run"}[launcher]
     return [sys.executable, "-m", module, "--standalone"]
 
 
 def run(command: Sequence[str], out: Path, **more_environment: str) -> None:
-    """Runs to the end. What it prints goes to a file, shown if it fails.
+    """Run a command to its end. Its output goes to a file, which is shown if the command fails.
 
     Raises:
-        SystemExit: it failed, or took longer than RUN_TIMEOUT_S.
+        SystemExit: the command failed, or took longer than RUN_TIMEOUT_S.
     """
     out.mkdir(parents=True)
     log = out / "output.txt"
@@ -62,7 +62,7 @@ def run(command: Sequence[str], out: Path, **more_environment: str) -> None:
 
 
 class Step(NamedTuple):
-    """A step that one rank has committed; processor_ns: what its process had used by then."""
+    """A step that one rank has committed. `processor_ns` is the CPU time of its process so far."""
 
     ns: int
     num_steps: int
@@ -71,7 +71,7 @@ class Step(NamedTuple):
 
 
 def logged_steps(out: Path) -> list[Step]:
-    """Of all ranks, in the order of time."""
+    """Return the commits of all ranks, sorted by time."""
     return sorted(
         Step(*map(int, line.split()))
         for path in out.glob("steps-*.txt")

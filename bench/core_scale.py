@@ -1,11 +1,14 @@
-"""What the coordinator costs at scale: a month of a large fleet, and single decisions.
+"""Measures how much CPU time the coordinator needs for a very large job.
 
-First thirty days of 10,000 nodes of 8 ranks, in simulation around the production's coordinator
-(resilient/sim/fleet.py): nodes fail once in 1,000 days each, now and then a switch takes hundreds
-at once, ranks die and hang; every plan is checked. Then each kind of decision in a world of 100,000
-ranks, the slowest of its kind, and the choice of a mesh for as many slots. The limits are for one
-core, in time of the processor: what else the machine does is left out. The exit code is 1 where a
-limit is missed.
+First, the real coordinator runs a simulated job of 10,000 nodes with 8 ranks each for thirty days
+(resilient/sim/fleet.py). Each node fails once in 1,000 days, and ranks die and hang. Sometimes a
+switch fails and disconnects hundreds of nodes. Every plan is checked.
+
+Then the benchmark measures the slowest decision of each kind for 100,000 ranks, and the choice of a
+mesh for as many slots.
+
+The limits are CPU time on one core, so other programs do not count. The exit code is 1 if a limit
+is exceeded.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from resilient.core.parallel import Parallel
 from resilient.core.ranks import from_ranks, full, spans
 from resilient.sim import fleet
 
-SEED = 1  # a month in which a switch fails, too: with 1 failure in 1,000 most have none
+SEED = 1  # in this month a switch fails, which is rare
 FLEET_S, FLEET_BYTES = 60.0, 2e9
 NUM_NODES, NUM_SLOTS, NUM_STANDBY = 12_500, 8, 50
 DECISION_S = 0.5
@@ -33,7 +36,7 @@ NUM_REPEATS = 3
 
 
 class Stopwatch:
-    """`coordinator.step`, timed. slowest: seconds and what it was, by what is in `label`."""
+    """Times `coordinator.step`. `slowest` describes the slowest decision for each `label`."""
 
     def __init__(self) -> None:
         self.slowest: dict[str, float] = {}
@@ -52,7 +55,7 @@ class Stopwatch:
 
 
 def month(num_nodes: int, days: float) -> bool:
-    """Whether a month of the fleet stays within its limits."""
+    """Simulate a month of the fleet, and return whether it stays within its limits."""
     share = num_nodes / 10_000
     config = Config(min_nodes=int(9_000 * share), max_nodes=int(9_950 * share))
     settings = fleet.FleetSettings(num_nodes, NUM_SLOTS, days, config=config)
@@ -82,8 +85,7 @@ def month(num_nodes: int, days: float) -> bool:
 
 
 class Script:
-    """A job, told what happens. What it orders is known beforehand and not followed up, except
-    that processes come up."""
+    """A job that gets a fixed sequence of events. Only effects that start workers are simulated."""
 
     def __init__(self, watch: Stopwatch, num_nodes: int) -> None:
         self.watch = watch
@@ -118,7 +120,7 @@ class Script:
             sys.exit(f"in {self.state.phase.value}, where it should be in {phase.value}")
 
     def train(self) -> None:
-        """From a plan that is published to its first step."""
+        """Send the events between a published plan and its first step."""
         self.expect(Phase.RESTORING)
         number, first = self.plan.generation, self.plan.members[0].worker
         everybody = ((0, self.plan.world_size - 1),)
@@ -131,7 +133,7 @@ class Script:
         self.tell("a first step", ev.WorkerStepped(first, number, self.step))
 
     def leave(self, gone: Iterable[int], label: str) -> None:
-        """The others of the generation come out of it, in portions."""
+        """Let the other ranks leave the generation, in several groups."""
         self.expect(Phase.STOPPING)
         plan, here = self.plan, full(self.plan.world_size) & ~from_ranks(gone)
         held = (StateCopy(self.step, "live", plan.generation),)
@@ -152,7 +154,7 @@ class Script:
 
 
 def live(script: Script) -> None:
-    """A life in which each kind of decision comes up."""
+    """Run a job in which each kind of decision occurs."""
     names = script.names
     num_nodes = len(names) - NUM_STANDBY
     script.tell("a node joins", *(ev.NodeJoined(n, NUM_SLOTS, 1) for n in names[: num_nodes - 1]))
@@ -206,8 +208,10 @@ def shown(slowest: dict[str, float]) -> Iterator[str]:
 
 
 def decisions(num_nodes: int) -> bool:
-    """Whether every decision stays within its limit: of each run, the slowest of its kind; of some
-    runs, the best."""
+    """Return whether every decision stays within its limit.
+
+    Each run measures the slowest decision of each kind. The best of several runs counts.
+    """
     best: dict[str, float] = {}
     for _ in range(NUM_REPEATS):
         watch = Stopwatch()
@@ -220,8 +224,10 @@ def decisions(num_nodes: int) -> bool:
 
 
 def layouts(num_nodes: int) -> bool:
-    """Whether choosing a mesh stays within the limit, where one node in ten lacks a slot: of each
-    kind of change the slowest, of some runs the best."""
+    """Return whether the choice of a mesh stays within its limit, if one node in ten lacks a slot.
+
+    Each run measures the slowest choice for each kind of change. The best of several runs counts.
+    """
     names = [f"n{index:05d}" for index in range(num_nodes)]
     alive = {name: range(NUM_SLOTS - (index % 10 == 0)) for index, name in enumerate(names)}
     fewer = {name: alive[name] for index, name in enumerate(names) if index % 20}

@@ -1,13 +1,14 @@
-"""What exact=True costs: the same steps with DDP, with ours and with exact, interleaved.
+"""Measures the cost of exact=True, compared with DDP and with the default gradient exchange.
 
 Run: python bench/exact_cost.py [--ranks 4] [--rounds 12]
 
-A step's compute is a pause, spread over the layers' forward and backward (one third and two
-thirds), so that what is seen is what the exchange adds: more ranks than cores would otherwise
-compete for them. All figures of a line are from the same run, in turns; only their ratios mean
-something on a shared machine. Below that, the exchange alone: gloo's all-reduce of the same
-buckets, the ordered sum that is used, and the order-free sum that was tried instead (a common grid,
-exact in int64).
+The layers sleep instead of computing, so that the ranks do not compete for the cores. The forward
+pass takes one third of this time, and the backward pass two thirds. The variants in one line of the
+output take turns in the same run. On a shared machine, only their ratios are meaningful.
+
+Then the benchmark measures the exchange alone, in three variants: the all-reduce of gloo, the
+ordered sum that exact=True uses, and a sum that does not depend on the order. The last one rounds
+the gradients to a common grid, and adds them as int64.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ PIECE = 1 << 16
 
 
 class Pause(torch.autograd.Function):
-    """What a layer computes."""
+    """A pause that stands for the computation of a layer."""
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, seconds: list[float]) -> torch.Tensor:
@@ -83,7 +84,7 @@ class Way:
         self.x = torch.randn(1, width)
 
     def step(self, compute_s: float, num_microbatches: int) -> None:
-        """num_microbatches: of this rank."""
+        """Run one step, in which this rank computes `num_microbatches` microbatches."""
         self.net.seconds[0] = compute_s / NUM_LAYERS / num_microbatches
         if self.exchanges is not None:
             self.exchanges.begin_microbatches(num_microbatches * self.world_size, num_microbatches)
@@ -112,14 +113,17 @@ def timed(call: Callable[[], object]) -> float:
 
 
 def slowest(seconds: list[float]) -> float:
-    """The median; of the slowest rank."""
+    """Return the median time of the slowest rank."""
     worst = torch.tensor(statistics.median(seconds))
     dist.all_reduce(worst, op=dist.ReduceOp.MAX)
     return worst.item()
 
 
 def order_free_sum(grad: torch.Tensor, num_microbatches: int, total: torch.Tensor) -> None:
-    """Of one part a rank: rounded to a common grid, summed in int64. total: scratch, as grad."""
+    """Round the gradient of each rank to a common grid, and add the results as int64.
+
+    Each rank has one microbatch. `total` is a scratch tensor with the shape of `grad`.
+    """
     largest = grad.abs().max().view(1)
     dist.all_reduce(largest, op=dist.ReduceOp.MAX)
     exponent = math.frexp(largest.item())[1]

@@ -1,9 +1,10 @@
-"""Memory of what is there besides the ranks: the agent, the zygote and a spare.
+"""Measures the memory of the agent, the zygote and a spare.
 
-The agent and the zygote share most of what they have imported, and the zygote shares it with the
-workers forked from it. So pages are counted, each once: *together* is the number of distinct
-physical pages that the agent and the zygote map (/proc/PID/pagemap, for root; else the sum of both
-resident sizes, an upper bound). A spare counts by the pages that no other process maps (its USS).
+The agent, the zygote and the workers share most of the modules that they have imported. So the
+benchmark counts each physical page once. *Together* is the number of distinct pages that the agent
+and the zygote map. Only root can read them from /proc/PID/pagemap. Other users get the sum of both
+resident sizes, which is an upper bound. For a spare, only the pages that no other process maps
+count (its USS).
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ PRESENT, FRAME = 1 << 63, (1 << 55) - 1
 
 
 def frames(pid: int) -> set[int]:
-    """Numbers of the physical pages that a process maps; empty where they are hidden."""
+    """Return the numbers of the physical pages of a process, or none if the kernel hides them."""
     page_bytes = os.sysconf("SC_PAGE_SIZE")
     found: set[int] = set()
     with open(f"/proc/{pid}/maps") as maps, open(f"/proc/{pid}/pagemap", "rb", 0) as pagemap:
@@ -51,7 +52,7 @@ def frames(pid: int) -> set[int]:
 
 
 def together_bytes(processes: Iterable[psutil.Process]) -> tuple[int, str]:
-    """Distinct memory of several processes, and how that was found."""
+    """Return the distinct memory of several processes, and how it was measured."""
     processes = list(processes)
     try:
         counted = set().union(*(frames(process.pid) for process in processes))
@@ -63,7 +64,7 @@ def together_bytes(processes: Iterable[psutil.Process]) -> tuple[int, str]:
 
 
 def wait_trained(out: Path, agent: psutil.Process) -> tuple[psutil.Process, psutil.Process]:
-    """Waits until every rank has trained and a spare is at the decorator.
+    """Wait until every rank has trained and a spare has reached the train function.
 
     Returns:
         The zygote and the spare.
@@ -86,7 +87,7 @@ def wait_trained(out: Path, agent: psutil.Process) -> tuple[psutil.Process, psut
 
 
 def spare_ready(logs: Path) -> bool:
-    """Whether a worker that was started without a slot has said that it waits."""
+    """Return whether a worker that was started without a slot has reported that it is ready."""
     spares, ready = set(), set()
     for record in read_journal(find_journal(str(logs))).records:
         for effect in record.effects_of("StartWorker"):

@@ -1,19 +1,18 @@
-"""A host is lost: the time to the next committed step, resilient-run against torchrun.
+"""Measures the recovery from the loss of a host, with resilient-run and with torchrun.
 
-Two hosts (network namespaces on a bridge) train together, one rank each, with a third one for etcd.
-At a step after the 40th, one of the two is lost in one of two ways:
+Two hosts train together, with one rank each. A third host runs etcd. The hosts are network
+namespaces on a bridge, so the benchmark needs root. After step 40, one of the two hosts is lost:
 
-    gone     SIGKILL of all of its processes: its machine says at once that they are gone
-    silent   the switch passes on nothing any more: nobody says anything
+    gone     All its processes get SIGKILL, so its kernel closes their connections at once.
+    silent   The switch drops all its packets, so the other host gets no error.
 
-Measured from just before that to the moment the other rank has committed a step that was not
-committed before, on the clock that all hosts share. For `silent` the lease (10 s, the default) is
-part of it, and what lies beyond it is shown as well. The host that is lost leads, in every second
-run of ours. torchrun meets by its c10d backend, whose store is on the host that stays, with its
-default timings, and gets what it needs: a checkpoint on every step, restarts, names that resolve,
-and the setting without which its restarts read the keys of the attempt before. Runs alternate.
+The time runs from just before the fault until the other rank commits a new step. For `silent`, it
+includes the lease (10 s by default), and the time beyond the lease is also shown. In every second
+run of resilient-run, the lost host is the leader.
 
-Needs root, for the namespaces.
+torchrun uses its c10d backend with the default timeouts, and its store is on the surviving host. It
+gets a checkpoint at every step, restarts, and host names that resolve. It also gets a setting that
+keeps a restart from reading the keys of the previous attempt. The two launchers take turns.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ def start(host: Host, command: Sequence[str], out: Path, **more: str) -> subproc
 
 
 def wait_step(out: Path, num_steps: int, timeout_s: float, what: str) -> int:
-    """Until so many steps are committed; returns how many are."""
+    """Wait until this number of steps is committed, and return the actual number."""
     deadline_s = time.monotonic() + timeout_s
     while True:
         steps = [step.num_steps for step in logged_steps(out)]
@@ -72,14 +71,14 @@ def wait_step(out: Path, num_steps: int, timeout_s: float, what: str) -> int:
 
 
 def lose(net: Network, host: Host, kind: str, out: Path) -> float:
-    """Loses the host; returns the time to the next step of the other one, in seconds."""
+    """Let the host fail, and return the seconds until the other host commits its next step."""
     wait_step(out, LOSE_STEP, START_TIMEOUT_S, "training")
     lost_ns = time.monotonic_ns()
     if kind == "gone":
         host.kill()
     else:
         net.forward(host, is_on=False)
-        wait_stalled(out)  # until it needs the other one, the rank that is left goes on
+        wait_stalled(out)  # the surviving rank runs until it needs the lost one
     done_ns = time.monotonic_ns()
     before = max(step.num_steps for step in logged_steps(out) if step.ns <= done_ns)
     deadline_s = time.monotonic() + RUN_TIMEOUT_S
@@ -92,7 +91,7 @@ def lose(net: Network, host: Host, kind: str, out: Path) -> float:
 
 
 def wait_stalled(out: Path) -> None:
-    """Until no step has been committed for a while."""
+    """Wait until no step has been committed for a while."""
     deadline_s = time.monotonic() + START_TIMEOUT_S
     while time.monotonic_ns() - max(step.ns for step in logged_steps(out)) < STALL_S * 1e9:
         if time.monotonic() > deadline_s:

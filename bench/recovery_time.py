@@ -1,10 +1,11 @@
-"""SIGKILL of one of four ranks to the next committed step: resilient-run against torchrun.
+"""Measures the recovery from SIGKILL of one of four ranks, with resilient-run and with torchrun.
 
-Both run the same training and lose rank 2 at the beginning of step 40. Measured from just before
-the kill to the moment a rank has committed a step that was not committed before, on the clock that
-all processes share. torchrun gets what it needs: a checkpoint on every step, restarts, and the
-setting without which its restarts read the keys of the attempt before. Runs alternate, so that a
-busy moment of the machine meets both. The last line is `ratio R`: torchrun's median over ours.
+Both run the same training, and lose rank 2 at the beginning of step 40. The time runs from just
+before the kill until a rank commits a new step. torchrun gets a checkpoint at every step, and
+restarts. It also gets a setting that keeps a restart from reading the keys of the previous attempt.
+
+The launchers take turns, so that other load on the machine affects both. The last line is `ratio
+R`, where R is the median of torchrun divided by the median of resilient-run.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ KILL_STEP = 40
 
 
 def measured_s(out: Path) -> float:
-    """From the kill to the first commit of a step beyond those that were committed before it."""
+    """Return the time from the kill to the first commit of a new step."""
     killed_ns = int((out / "killed").read_text())
     steps = logged_steps(out)
     after = [step.ns for step in steps if step.ns > killed_ns and step.num_steps > KILL_STEP]
@@ -33,7 +34,7 @@ def measured_s(out: Path) -> float:
 
 
 def run_ours(out: Path) -> tuple[float, dict[str, float]]:
-    """Returns the time, and the phases by name, in seconds."""
+    """Return the recovery time and the time of each phase, in seconds."""
     command = [*command_of("resilient-run"), f"--nproc-per-node={NUM_RANKS}"]
     command += [f"--log-dir={out / 'logs'}", str(WORKLOAD), "--mode=managed", f"--out={out}"]
     run([*command, f"--kill-step={KILL_STEP}"], out)

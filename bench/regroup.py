@@ -179,7 +179,7 @@ def main() -> None:
         times: dict[str, list[float | None]] = {way: [] for way in ways}
         rounds = arguments.rounds if name == "killed" else max(1, arguments.rounds // 10)
         for _ in range(rounds):
-            for way in ways:  # alternating, so that a busy moment of the machine meets both
+            for way in ways:  # in turns, so that other load affects both
                 times[way].append(measure_s(way, signum))
         for way in ways:
             done = sorted(span for span in times[way] if span is not None)

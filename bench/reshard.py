@@ -1,9 +1,11 @@
-"""What it costs to lay state out anew, in two parts.
+"""Measures the cost of resharding the state.
 
-The whole call, tables and planning too, beside plain messages of as many bytes between the same
-ranks with as many bytes copied in each of them, in turns, over loopback: as fast as it is, where
-sending costs no more than copying, or as fast as a network (--gbit; needs Linux's unshare and tc).
-And the planning alone, that each of a thousand ranks has to do.
+`transfer` measures the whole call, including the sharding metadata and the planning. The baseline
+sends the same number of bytes between the same ranks as plain messages, and copies the same number
+within each rank. Both use the loopback device, where sending costs no more than copying. --gbit
+limits this device to the speed of a network, and needs the Linux programs unshare and tc.
+
+`plan` measures only the planning that each of a thousand ranks has to do.
 
 Run: python bench/reshard.py [--mib 1536] [--turns 5] [--only transfer|plan] [--gbit 8]
 """
@@ -36,7 +38,7 @@ WIDTH = 1024
 
 
 def shapes_of(num_bytes: int) -> dict[str, tuple[int, ...]]:
-    """Layers of a transformer: a few large tensors and as many small ones."""
+    """Describe the layers of a transformer: a few large tensors, and as many small ones."""
     layer = {
         "attention.in": (3 * WIDTH, WIDTH),
         "attention.out": (WIDTH, WIDTH),
@@ -52,7 +54,7 @@ def shapes_of(num_bytes: int) -> dict[str, tuple[int, ...]]:
 def laid_out(
     shapes: Mapping[str, tuple[int, ...]], ranks: Sequence[int], dim: int
 ) -> dict[str, torch.Tensor]:
-    """Over these ranks, in equal chunks of that dim, or of the last one there is."""
+    """Shard the tensors evenly over these ranks, along `dim` or else along their last dimension."""
     mesh = DeviceMesh("cpu", list(ranks))
     found: dict[str, torch.Tensor] = {}
     place = ranks.index(dist.get_rank()) if dist.get_rank() in ranks else None
@@ -70,8 +72,8 @@ def laid_out(
 
 
 def plain(sends: Mapping[int, int], receives: Mapping[int, int], num_copied: int) -> float:
-    """As many bytes from and to each rank, in messages of 64 MiB, all posted at once; and as many
-    copied in this one meanwhile."""
+    """Run the baseline: post all messages at once, 64 MiB each, and copy the local bytes
+    meanwhile."""
     source, target = torch.ones(2, num_copied, dtype=torch.uint8)
     buffer = {
         peer: torch.ones(size, dtype=torch.uint8)
@@ -94,7 +96,7 @@ def plain(sends: Mapping[int, int], receives: Mapping[int, int], num_copied: int
 
 
 def between(plan_of_rank: Any) -> tuple[dict[int, int], dict[int, int]]:
-    """Bytes to and from each rank."""
+    """Return the number of bytes that go to each rank and come from it."""
     sends: dict[int, int] = {}
     receives: dict[int, int] = {}
     for found, transfers in ((sends, plan_of_rank.sends), (receives, plan_of_rank.receives)):
@@ -199,7 +201,7 @@ exec "$@"
 
 
 def run_on_link(gbit: float, options: Sequence[str]) -> None:
-    """In a network namespace of its own whose loopback carries no more than that. Never returns."""
+    """Run this program again in a network namespace with limited bandwidth. Never returns."""
     command = [sys.executable, __file__, "--only", "transfer", *options]
     limited = ["sh", "-c", LIMIT_LOOPBACK, "sh", f"{gbit}gbit", *command]
     os.execvp("unshare", ["unshare", "--map-root-user", "--net", *limited])
@@ -212,7 +214,7 @@ NUM_RANKS = 1024
 
 
 def tensors(distinct: bool) -> dict[str, tuple[int, ...]]:
-    """Two matrices for each vector; of twelve sizes, or no two of the same."""
+    """Describe two matrices for each vector. They have twelve sizes, or all sizes differ."""
     return {
         f"{i:05}": (4096 + (i if distinct else i % 12 * 64), 1024)[: 2 if i % 3 else 1]
         for i in range(NUM_TENSORS)
@@ -235,7 +237,7 @@ def fsdp(shapes: Mapping[str, tuple[int, ...]], num: int) -> Layouts:
 
 
 def tp_dp(shapes: Mapping[str, tuple[int, ...]], num_tp: int, num_dp: int) -> Layouts:
-    """Matrices in columns over tp; all else, and all over dp, in replicas."""
+    """Shard the columns of the matrices over tp, and replicate everything else."""
     columns = Holders([range(t, num_tp * num_dp, num_tp) for t in range(num_tp)])
     replicas = whole((1,), range(num_tp * num_dp)).holders
     return layouts(
@@ -249,7 +251,7 @@ def tp_dp(shapes: Mapping[str, tuple[int, ...]], num_tp: int, num_dp: int) -> La
 
 
 def fsdp_tp(shapes: Mapping[str, tuple[int, ...]], num_tp: int, num_dp: int) -> Layouts:
-    """The same, with the rows over dp."""
+    """Shard the columns of the matrices over tp, and the rows over dp."""
     ranks = range(num_tp * num_dp)
     cells = Holders([[rank] for rank in ranks])
     rows = Holders([ranks[d * num_tp : (d + 1) * num_tp] for d in range(num_dp)])

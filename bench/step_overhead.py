@@ -1,16 +1,15 @@
-"""What a healthy step costs more than with plain DDP under torchrun.
+"""Measures how much longer a step without faults takes than with plain DDP under torchrun.
 
-Two numbers. *Own cost*: the decorated loop of one process without an agent against the same loop
-written plainly, in microseconds of processor time a step. *Against torchrun*: both launchers on the
-same training, at steps of 5 and 50 ms. A step's length is made by sleeping, not by computing: on a
-machine with fewer cores than ranks arithmetic would measure the scheduler, while whatever we add is
-added to a sleep in full.
+*Own cost* compares a managed loop with a plain loop, in one process without an agent. Its unit is
+microseconds of CPU time per step. *Against torchrun* compares both launchers on the same training,
+with steps of 5 and 50 ms. A step sleeps instead of computing. Otherwise a machine with fewer cores
+than ranks would measure its scheduler.
 
-Both trainings run at the same time and take turns by the clock: one steps while the other sleeps.
-Two turns in a row see the same machine, so their median steps are compared. The result is the
-median of these differences. Each pair of trainings is started several times, so that no placement
-of a process in memory decides the result. The agent polls during both turns: the difference does
-not contain its polls.
+Both trainings run at the same time and take turns: one trains while the other sleeps. Two
+consecutive turns see the same load, so their median steps are compared. The result is the median of
+these differences. Each pair of trainings is started several times, so that the memory layout of a
+process does not decide the result. The agent polls during both turns, so the difference does not
+include its polls.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ TARGET = 0.01
 
 
 def median_steps_ms(steps: list[Step], *, of_processor: bool) -> dict[int, float]:
-    """The median step of each turn. Steps that began in an earlier turn are left out."""
+    """Return the median step of each turn. Steps that began in an earlier turn are left out."""
     slowest = {step.num_steps: step for step in steps}  # the last rank's log of each step
     times_ms: dict[int, list[float]] = defaultdict(list)
     for before, after in itertools.pairwise(slowest[number] for number in sorted(slowest)):
@@ -44,7 +43,7 @@ def median_steps_ms(steps: list[Step], *, of_processor: bool) -> dict[int, float
 def train(
     mode: str, turn: int, num_steps: int, pause_ms: float, num_ranks: int
 ) -> dict[int, float]:
-    """Runs one training to its end, and returns the median step of each of its turns."""
+    """Run one training to its end, and return the median step of each of its turns."""
     with tempfile.TemporaryDirectory(prefix="resilient-bench-") as directory:
         out = Path(directory, mode)
         command = [sys.executable]
@@ -60,7 +59,7 @@ def train(
 def compare(
     title: str, loop: str, num_runs: int, num_steps: int, pause_ms: float, num_ranks: int
 ) -> None:
-    """loop: a mode of the workload. num_ranks 0: single processes, without a launcher."""
+    """Compare the mode `loop` of the workload with a plain loop. 0 ranks means no launcher."""
     theirs_ms: list[float] = []
     more_us: list[float] = []
     for _ in range(num_runs):

@@ -1,9 +1,9 @@
-"""What the vote before each step costs, where a shard of the state has no twin.
+"""Measures the cost of the vote before each step, which is needed if a shard has no replica.
 
-Each rank owns a slice of a layer, so that every step has collectives of the script's own. The same
-steps with `job.shard` for each rank (the ranks vote, and copy their state before the optimizer) and
-without it, in turns; of the former also the time inside the vote, which is mostly waiting for the
-slowest rank, and inside the copy.
+Each rank owns a slice of a layer, so the script runs its own collectives in every step. The same
+steps run in turns with and without `job.shard`. With it, the ranks vote and take a rollback copy
+before the optimizer step. The benchmark also prints the time of the vote and of the copy. Most of
+the vote is spent waiting for the slowest rank.
 
 Run: python bench/vote_cost.py [--ranks 2 4] [--steps 200] [--width 1024]
 """
@@ -33,7 +33,7 @@ WARMUP_STEPS = 10
 
 
 def timed(owner: type, name: str, times_s: list[float]) -> None:
-    """Has every call of the method add its duration to the list."""
+    """Wrap the method, so that each call appends its duration to the list."""
     method = getattr(owner, name)
 
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -95,7 +95,7 @@ def run(num_ranks: int, num_steps: int, width: int, votes: bool, out: Path) -> l
             try:
                 os.environ.update(RANK=str(rank), WORLD_SIZE=str(num_ranks), LOCAL_RANK=str(rank))
                 os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
-                if rank or votes:  # the notes once
+                if rank or votes:  # print the notes only once
                     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
                 rank_main(rank, num_ranks, num_steps, width, votes, out)
                 code = 0

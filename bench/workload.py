@@ -1,12 +1,13 @@
-"""The training that the benchmarks run: the same model, data and optimizer, decorated or plain.
+"""The training that the benchmarks run. All modes have the same model, data and optimizer.
 
-Decorated, it is run by resilient-run. "ddp" is the same with the loop of an ordinary script. Plain,
-it is what one writes for torchrun: DDP, and, where it has to come back after a failure, a
-checkpoint on every step that is loaded at the start. Bare is the loop of a single process, without
-DDP.
+* "managed" is a managed script for resilient-run.
+* "ddp" is a managed script with the loop of an ordinary DDP script.
+* "plain" is a DDP script for torchrun. If it must survive a fault, it writes a checkpoint at every
+  step, and loads it at the start.
+* "bare" is the loop of a single process, without DDP.
 
-Each rank appends what it has committed to a file of its own, with the time on CLOCK_MONOTONIC: one
-clock for all processes of a machine.
+Each rank appends its committed steps to its own file. The times come from CLOCK_MONOTONIC, which
+all processes of a machine share.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def build() -> nn.Module:
 
 
 class Log:
-    """Lines "ns committed-steps generation processor-ns", written at once."""
+    """A log with the lines "ns committed-steps generation processor-ns", without buffering."""
 
     def __init__(self, rank: int) -> None:
         self._fd = os.open(
@@ -83,7 +84,7 @@ class Log:
 
 
 def maybe_die(rank: int, step: int) -> None:
-    """At the beginning of the step, so that nobody can finish it."""
+    """Inject the fault at the beginning of its step, so that no rank can finish this step."""
     if step != args.kill_step or rank != args.kill_rank:
         return
     try:

@@ -1,10 +1,10 @@
-"""A small GPT that learns to write Python, from the standard library's own sources, on any mesh.
+"""A small GPT that learns to write Python from the sources of the standard library, on any mesh.
 
     python examples/char_gpt.py
     resilient-run --standalone --nproc-per-node 8 examples/char_gpt.py --tensor 2,1 --pipeline 2,1
 
-The mesh follows from what is allowed and from the ranks that are alive; it is laid out anew when
-some are lost or come, and the model and its optimizer go on from memory.
+The job chooses a mesh from the allowed sizes and the number of ranks. When ranks are lost or added,
+it chooses a new mesh, and reshards the model and the optimizer in memory.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ PARALLEL = resilient.Parallel(
 
 
 def read_text() -> Tensor:
-    """Sequences of context + 1 characters, each a row: (number, context + 1), uint8."""
+    """Return a uint8 tensor in which each row is a sequence of context + 1 characters."""
     text, size = [], 0
     for path in sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py")):
         text.append(path.read_bytes())
@@ -109,7 +109,7 @@ class GPT(nn.Module):
     def __init__(self, first: int, stop: int, layers: int) -> None:
         super().__init__()
         width = ARGS.width
-        torch.manual_seed(0)  # the same model, whoever builds which part of it
+        torch.manual_seed(0)  # the weights do not depend on the mesh
         blocks = {str(layer): Block(width, ARGS.heads) for layer in range(layers)}
         embed, position = nn.Embedding(VOCABULARY, width), nn.Embedding(ARGS.context, width)
         norm, head = nn.LayerNorm(width), nn.Linear(width, VOCABULARY, bias=False)
@@ -129,7 +129,7 @@ class GPT(nn.Module):
 
 
 def build(job: resilient.Job) -> nn.Module:
-    """This rank's part of the model."""
+    """Build this rank's part of the model."""
     stages, stage = job.mesh["pp"].size(), job.mesh.get_local_rank("pp")
     first, stop = (ARGS.layers * number // stages for number in (stage, stage + 1))
     model = GPT(first, stop, ARGS.layers)
@@ -170,7 +170,7 @@ def main(job: resilient.Job) -> None:
         stage = PipelineStage(
             model, mesh.get_local_rank("pp"), stages, job.device, group=mesh.get_group("pp")
         )
-        schedule = ScheduleGPipe(  # of each of two micro-batches half the loss
+        schedule = ScheduleGPipe(  # each pipeline microbatch counts half of the loss
             stage, 2, loss_fn=lambda y, x: loss_of(y, x) / 2, scale_grads=False
         )
     for batch in batches:

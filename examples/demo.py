@@ -1,7 +1,7 @@
-"""The demo: digits.py twice on four ranks, once unbroken and once with two faults, compared.
+"""Runs digits.py on four ranks, once without faults and once with two, and compares the results.
 
-In the second run one rank is killed and later another one is frozen. It passes when both runs end
-with the same parameters, bit for bit.
+In the second run, one rank is killed, and later another one is frozen. The demo passes if both runs
+end with the same parameters, bit for bit.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ HERE = Path(__file__).resolve().parent
 
 
 def train(title: str, log_dir: str, *options: str) -> dict[str, str]:
-    """Runs digits.py and shows what it prints. Returns its last lines, by their first word."""
+    """Run digits.py and show its output. Return its last lines, by their first word."""
     command = [
         str(Path(sys.executable).parent / "resilient-run"),
         "--standalone",
@@ -48,7 +48,7 @@ def train(title: str, log_dir: str, *options: str) -> dict[str, str]:
 
 
 def main() -> None:
-    directory = Path("build", "demo")  # left there, to look at
+    directory = Path("build", "demo")  # kept for inspection
     shutil.rmtree(directory, ignore_errors=True)
     unbroken = train("unbroken", f"{directory}/unbroken")
     injections = [option for injection in INJECTIONS for option in ("--inject", injection)]

@@ -2,8 +2,8 @@
 
     resilient-run --standalone --nproc-per-node 4 --inject kill:rank=2,step=30 examples/fsdp.py
 
-`shard_data=True` asks for a mesh over which `fully_shard` cuts the model. The parts of a rank that
-is killed come from a copy in the memory of another process. So the job may repeat a few steps.
+`shard_data=True` asks for a mesh over which `fully_shard` shards the model. If a rank is killed,
+its shards come from a copy in the memory of another process. So the job may repeat a few steps.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Eight ranks as pp 2 x dp 2 x tp 2 lose a node and get it back; the loss over an unbroken run's.
+"""Eight ranks (pp 2 x dp 2 x tp 2) lose a node and get it back.
 
     python examples/mesh_demo.py [--plot char_gpt.png]
 
-Four agents with two ranks each stand for four nodes. Takes some minutes on two cores.
+The plot compares the loss with that of a run without faults. Four agents with two ranks each stand
+for four nodes. The demo takes some minutes on two cores.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def agent(logs: Path, *options: str) -> subprocess.Popen[bytes]:
 
 
 def step_of(logs: Path) -> int:
-    """Newest step that was logged."""
+    """Return the newest step that was logged."""
     steps = [-1]
     for path in logs.glob("*/metrics/*.jsonl"):
         lines = path.read_bytes().split(b"\n")[:-1]
@@ -70,7 +71,7 @@ def is_served(port: int) -> bool:
 
 
 def pull_the_plug(node: subprocess.Popen[bytes]) -> None:
-    """All processes of a node at once."""
+    """Kill all processes of a node at once."""
     processes = [psutil.Process(node.pid)]
     processes += processes[0].children(recursive=True)
     for process in processes:

@@ -2,7 +2,7 @@
 
     resilient-run --standalone --nproc-per-node 4 --inject kill:rank=2,step=30 examples/stream.py
 
-The stream is cut into shards. A shard moves to another rank together with its place, so no sample
+The stream is split into shards. A shard moves to another rank with its read position, so no sample
 is skipped or repeated.
 """
 
