@@ -10,19 +10,19 @@ endif
 BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c $(VENV)/constraints.txt
 
-# Where the digits are learnt on more cores than the machine has, one thread a rank is fastest.
+# One thread per rank is fastest if a job has more ranks than the machine has cores.
 export OMP_NUM_THREADS ?= 1
-# Output is for pipes and logs as well: no colours, no progress bars of pip.
+# The output may go to a pipe or a log, so it has no progress bars and is not buffered.
 export PIP_PROGRESS_BAR ?= off
 export PYTHONUNBUFFERED := 1
-# Many interpreters import the same modules: none compiles what another one has compiled.
+# Many interpreters import the same modules, so let them share the compiled bytecode.
 export PYTHONDONTWRITEBYTECODE :=
 
-# Three tests at a time, because most of a test is waiting. The tests of one file share references, so
+# Three tests run at a time, because most of a test is waiting. The tests of one file share references, so
 # one process runs all of them.
 BESIDE := -n 3 --dist loadfile --no-loadscope-reorder
 
-# For the device tests on a machine without a network: its Python, its torch, and this directory.
+# On a machine without a network, the GPU tests use its Python and torch, and the packages in BUNDLE.
 BUNDLE        ?= build/gpu-bundle
 BUNDLE_PYTHON ?= 3.12
 BUNDLE_TAGS   := manylinux_2_28_x86_64 manylinux_2_17_x86_64 manylinux2014_x86_64 manylinux2010_x86_64
@@ -30,19 +30,19 @@ BUNDLE_TAGS   := manylinux_2_28_x86_64 manylinux_2_17_x86_64 manylinux2014_x86_6
 .PHONY: help demo test test-fast test-all test-frameworks test-multinode test-security test-gpu test-gpu-bare gpu-bundle ci docs lint bench clean
 
 help:
-	@echo 'make demo    train on real data, kill one rank, freeze another, compare with an unbroken run'
-	@echo 'make test    ruff, mypy, import-linter and a test of every kind of behaviour'
-	@echo 'make test TORCH=2.14.1   the same with another release of torch'
-	@echo 'make test-fast        the decisions, the simulator and the report: no training process'
-	@echo 'make test-all         every test, also the slow ones, on one and on several hosts'
-	@echo 'make test-frameworks  the Trainer of Hugging Face, Accelerate and Lightning'
-	@echo 'make test-multinode   the command on several hosts (network namespaces: root), with a real etcd'
-	@echo 'make test-security    the part of make test that docs/security.md relies on'
-	@echo 'make test-gpu         what only a GPU shows (docs/gpu.md); skips itself where there is none'
-	@echo 'make test-gpu-bare    the same with PYTHON and its torch, nothing installed; make gpu-bundle first'
-	@echo 'make docs    the documentation as a site, in build/site'
-	@echo 'make bench   recovery time, step overhead, memory, the cost of exact=True, a fleet of 10,000 nodes'
-	@echo 'make clean   remove what the targets made'
+	@echo 'make demo               train on real data with two faults, and compare with a run without faults'
+	@echo 'make test               run ruff, mypy, import-linter and the tests that are not slow'
+	@echo 'make test TORCH=2.14.1  do the same with another release of torch'
+	@echo 'make test-fast          test the decisions, the simulator and the report, without training'
+	@echo 'make test-all           run all tests, including the slow ones and those on several hosts'
+	@echo 'make test-frameworks    test Hugging Face Trainer, Accelerate and Lightning'
+	@echo 'make test-multinode     test several hosts with a real etcd (needs root for network namespaces)'
+	@echo 'make test-security      run the tests that docs/security.md relies on'
+	@echo 'make test-gpu           run the tests that need a GPU (docs/gpu.md)'
+	@echo 'make test-gpu-bare      run them with PYTHON and its torch, after make gpu-bundle'
+	@echo 'make docs               build the documentation site in build/site'
+	@echo 'make bench              run the main benchmarks of docs/benchmarks.md'
+	@echo 'make clean              remove everything that these targets have created'
 
 $(VENV)/.run: pyproject.toml constraints.txt
 	@echo 'setting up $(VENV) (once)'
@@ -70,7 +70,7 @@ test: lint
 test-fast: $(VENV)/.dev
 	$(BIN)/python -m pytest -n 2 -m 'not slow' tests/core tests/sim tests/report tests/test_imports.py
 
-# Three tests at a time: they wait for leases and timeouts more than the other ones do.
+# Three tests run at a time, because they mostly wait for leases and timeouts.
 test-multinode: $(VENV)/.dev
 	$(BIN)/python -m pytest -n 3 --dist worksteal -m 'not slow' multinode_tests
 
@@ -80,7 +80,7 @@ test-security: $(VENV)/.dev
 test-gpu: $(VENV)/.dev
 	$(BIN)/python -m pytest -m gpu tests/gpu
 
-# Made where there is a network, for the Python of where there is none.
+# Run this on a machine with a network. BUNDLE_PYTHON is the Python version of the GPU machine.
 gpu-bundle:
 	@rm -rf $(BUNDLE)
 	$(PYTHON) -m pip --disable-pip-version-check install --quiet -c constraints.txt \
