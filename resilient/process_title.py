@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import sys
 
-_ARG_START, _ARG_END = 45, 46  # fields of /proc/self/stat behind the name of the process
+_ARG_START, _ARG_END = 45, 46  # fields of /proc/self/stat after the name of the process
 
 
 def set_process_title(title: str) -> None:

@@ -1,13 +1,13 @@
-"""Keeps torch's TCPStore from asking a name server what the loopback address is called.
+"""Keeps torch's TCPStore from asking a name server for the name of the loopback address.
 
-Torch looks up the names of both ends of each store connection, only to be able to print them.
-Where the addresses are IPv4 mapped into IPv6, /etc/hosts does not answer and the question goes out;
-a name server that is slow, or loses one packet in a thousand, then makes a connection of 1 ms take
-5 s (seen: one start of a generation in 25). Torch has no switch for it.
+torch looks up the names of both ends of each store connection, only to print them. /etc/hosts has
+no answer for an IPv4 address that is mapped into IPv6, so the query goes to a name server. If this
+server is slow or loses a packet, connecting takes 5 s instead of 1 ms. This was observed in one of
+25 starts of a generation. torch has no option that disables the lookup.
 
-In glibc each thread has a resolver state of its own: without a name server in it such a question
-ends at once. Torch then logs a warning that it has no name to print; the launcher sets
-TORCH_CPP_LOG_LEVEL=ERROR unless the user has set it.
+In glibc, each thread has its own resolver state. If this state lists no name server, the lookup
+fails at once. torch then logs a warning, so the launcher sets TORCH_CPP_LOG_LEVEL=ERROR unless the
+user has set this variable.
 """
 
 from __future__ import annotations
@@ -37,9 +37,10 @@ class _State(ctypes.Structure):
 
 @contextlib.contextmanager
 def without_name_servers() -> Iterator[None]:
-    """In this thread, names and addresses come from /etc/hosts alone.
+    """Let this thread resolve names and addresses only from /etc/hosts.
 
-    With another C library nothing is changed. Only for connections whose address is a number.
+    Use this only to connect to numeric addresses. It has no effect with a C library other than
+    glibc.
     """
     state = _state_of_thread()
     if state is None:
@@ -70,7 +71,7 @@ def _state_of_thread() -> _State | None:
     state: _State = pointer.contents
     if not state.options & _RES_INIT and hasattr(libc, "__res_ninit"):
         libc.__res_ninit(pointer)
-    # A last look before anything is written: this is what such a state looks like.
+    # Before writing to this memory, check that it looks like a resolver state.
     looks_right = (
         state.options & _RES_INIT
         and 0 < state.retrans <= _MAX_RETRANS_S

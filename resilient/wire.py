@@ -80,7 +80,7 @@ class Stepped(Message, frozen=True):
 class LeftAfterAbort(Message, frozen=True):
     """The worker has left the train function because the generation was aborted.
 
-    holdings: the copies of the state that the worker has.
+    state_copies: the copies of the state that the worker has.
     """
 
     generation: int
@@ -147,7 +147,7 @@ class Start(Message, frozen=True):
     descriptor. It has the state of the rank's random number generators.
 
     Attributes:
-        environment: variables to set in os.environ before the entry, such as RANK and MASTER_ADDR.
+        environment: the environment variables of the generation, such as RANK and MASTER_ADDR.
         resume_point: the resume point: the step from which the generation continues, and the ranks
             that have it.
         first_world_size: the world size of the first generation, from which the size of a

@@ -47,6 +47,7 @@ def own_address(endpoints: Sequence[str], local_addr: str | None) -> str:
     Args:
         endpoints: the endpoints of the rendezvous, as "host:port".
         local_addr: the value of --local-addr: an address, or a name that is looked up once.
+
     Raises:
         ConfigError: local_addr is not an address of this machine.
     """
@@ -144,6 +145,7 @@ def listen(host: str, ports: Iterable[int] | None = None, *, backlog: int = 2048
 
     Args:
         ports: None: any port.
+
     Raises:
         ConfigError: no port is free, or the address cannot be used.
     """

@@ -18,6 +18,7 @@ async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]
 
     Args:
         say: prints one line for the user.
+
     Raises:
         ConfigError: the options are wrong, or the port of the endpoint is in use on this machine.
     """

@@ -114,6 +114,7 @@ def read(
     Args:
         translated: calls a parser of torchrun, and turns its exceptions into a ConfigError.
         secret: the value of RESILIENT_RDZV_SECRET. None: it is not set.
+
     Raises:
         ConfigError: an option is wrong.
     """
@@ -270,6 +271,7 @@ def check_run_id(run_id: str, *, needed: bool = True) -> str:
 
     Args:
         needed: an id must be given. Otherwise two jobs could have the same one.
+
     Raises:
         ConfigError: the id cannot be used.
     """
@@ -321,6 +323,7 @@ def _times(
 
     Args:
         others: further keys that are allowed.
+
     Raises:
         ConfigError: a time is impossible, or a key belongs to another backend. Such a key may be a
             secret or a certificate, and the job would run without that protection.

@@ -88,6 +88,7 @@ class RendezvousSession:
             This node does not register while it cannot reach the leader, because it would only
             disturb the others.
         changed: is called when a node has joined or left, or when the leader has changed.
+
     Attributes:
         addresses: the nodes that are registered now, by name.
         roles: the role of each node. Nodes that have left stay here, because a plan may still name

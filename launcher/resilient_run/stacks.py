@@ -154,6 +154,7 @@ def place_of_crash(path: str) -> str:
 
     Args:
         path: of the file with the stacks.
+
     Returns:
         "file:line in function", or "" if the process has not crashed or no line is known.
     """

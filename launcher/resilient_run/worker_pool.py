@@ -67,6 +67,7 @@ class WorkerPool:
         resume: is called when `is_holding` has become False.
         lost: is called when the zygote has ended or does not answer.
         fail: is called with the error if the job cannot begin.
+
     Attributes:
         processes: every worker from the request to fork it until it is reaped.
         plan: the newest plan that the workers were told to enter, or were started with.

@@ -133,6 +133,7 @@ class ZygoteChannel:
         Args:
             attach: give the worker a socket, a progress page and a stacks file. A command gets
                 none.
+
         Raises:
             OSError: this machine has no file descriptor or memory left for the worker.
         """

@@ -438,6 +438,7 @@ class _Zygote:
 
         Args:
             data: the encoded request, which the successor gets unchanged.
+
         Returns:
             In a new worker, its `Child`. In the zygote, None.
         """

@@ -1,0 +1,1 @@
+"""All decisions about a job, as pure functions. Begin to read at coordinator.py."""

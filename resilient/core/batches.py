@@ -28,7 +28,7 @@ Its device may not have enough memory for more."""
 
 MIN_GAIN = 0.05
 """`BatchSchedule.rebalance` changes nothing if a step would become shorter by less than this
-part."""
+fraction."""
 
 
 class Microbatch(NamedTuple):
@@ -79,11 +79,12 @@ class BatchSchedule:
             multiple of the number of ranks. Then the size of a microbatch depends on the world
             size. This is needed if each backward pass of a rank takes part in a collective with all
             other ranks.
-        per_rank: if not 0, each rank gets the same number of parts of every batch: this number, or
+        per_rank: if not 0, each rank gets this number of microbatches of every batch, or
             more because of `max_microbatch`. The samples are divided as evenly as possible, and
             `num_microbatches` is not used.
-        min_microbatch: with `per_rank`, the smallest part of a batch that has enough samples.
-        max_microbatch: with `per_rank`, the largest part. Ranks get more parts in a smaller world.
+        min_microbatch: with `per_rank`, the smallest microbatch if the batch has enough samples.
+        max_microbatch: with `per_rank`, the largest microbatch. With fewer ranks, each rank gets
+            more microbatches.
         min_last: the last batch of an epoch gets samples of the batch before it, if it has fewer
             than this number.
         shares: with `per_rank`, the number of samples of each rank in a full global batch. Empty:
@@ -183,7 +184,7 @@ class BatchSchedule:
         )
 
     def num_microbatches_per_rank(self, world_size: int) -> int:
-        """Return the number of parts that each rank gets of every batch, with `per_rank`."""
+        """Return the number of microbatches that each rank gets of every batch, with `per_rank`."""
         if self.max_microbatch is None:
             return self.per_rank
         largest_share = -(-self.global_batch_size // world_size)
@@ -192,12 +193,12 @@ class BatchSchedule:
     def _microbatches_per_rank(
         self, span: Span, rank: int, world_size: int
     ) -> tuple[Microbatch, ...]:
-        """Return the parts of a rank if every rank gets the same number of parts.
+        """Return the microbatches of a rank if every rank gets the same number of them.
 
         Every rank must run the same number of backwards, and BatchNorm cannot train on one sample.
         The last batch of an epoch may have too few samples for that. Then some ranks get samples
-        that count for nothing, and a rank gets the same samples in several parts, where they count
-        for a fraction.
+        that count for nothing, and a rank gets the same samples in several microbatches, where they
+        count for a fraction.
         """
         num_microbatches = self.num_microbatches_per_rank(world_size)
         num_ranks = min(world_size, max(1, span.num_samples // self.min_microbatch))

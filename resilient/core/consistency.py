@@ -111,6 +111,7 @@ def check(tables: Sequence[Table], step: int) -> tuple[Finding, ...]:
     Args:
         tables: what each rank has, for all ranks of the generation.
         step: the step from which the generation resumes.
+
     Returns:
         Findings in the order of their kinds, then of the tables. More than three findings of one
         kind and cause are folded into one, which has all of their names.
@@ -343,6 +344,7 @@ def tile(
 
     Args:
         places: different boxes with elements, which are all inside the shape.
+
     Returns:
         Boxes that cover every missing element once, and all pairs of boxes that overlap.
     """

@@ -422,7 +422,7 @@ class PublishPlan:
 
 @dataclass(frozen=True)
 class StartGeneration:
-    """Let the members of the plan on this node enter the generation."""
+    """Record the start of a generation in the journal. The agents act on the published plan."""
 
     plan: Plan
 

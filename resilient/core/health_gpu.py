@@ -124,7 +124,7 @@ def complete(devices: Iterable[Device], known: Mapping[str, Device]) -> list[Dev
     """Return the readings together with those of devices that have disappeared, in the order in
     which the devices were first seen.
 
-    NVML numbers the remaining devices anew. Without this function, every rank after a lost device
+    NVML renumbers the remaining devices. Without this function, every rank after a lost device
     would be assigned to the device of its neighbour.
 
     Args:

@@ -97,7 +97,7 @@ class LeaderState:
     stopped: bool = False
 
 
-# ---------------------------------------------------------------- events, beside the stream's
+# ---------------------------------------------------------------- events that are not in the log
 
 
 @dataclass(frozen=True)

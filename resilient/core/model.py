@@ -193,11 +193,11 @@ class ResumePoint:
             `resume_point.source_of` and `resume_point.sources` say who sends to whom.
         replay_ranks: ranks that have the state of the step before and the gradients of this step.
             They replay the step, and then have its state too. They are only used for shards that no
-            holder has.
+            source rank has.
         lost: shards that no rank has any more. This is why an older step has to do.
         num_shards: the number of shards that `lost` counts in.
         sharding_id: the sharding metadata of the copies; see StateCopy. If it is set, a rank that
-            has any of the shards is a holder.
+            has any of the shards is a source rank.
     """
 
     kind: ResumeKind
@@ -303,7 +303,7 @@ class Plan:
     def share_index(self, older: Plan, changed: tuple[int, ...]) -> None:
         """Reuse the index by node of the older plan, and update it for the ranks that changed.
 
-        Building the index anew would take time for every rank, although only a few change.
+        Rebuilding the index would take time for every rank, although only a few change.
 
         Args:
             changed: the result of `changes_since(older)`.
@@ -730,7 +730,7 @@ class State:
         """Return whether the rank with this copy may still replay the next step.
 
         It may not if a later generation has resumed from the step of the copy, and has made the
-        next step anew.
+        next step again.
         """
         return state_copy.ready and self._continues(state_copy.generation, state_copy.step + 1)
 

@@ -107,7 +107,7 @@ _FAULTS = (ev.WorkerExited, ev.WorkerFailed, ev.WorkersHung)
 
 _OF_A_LEASE = (ev.StartWorker, ev.KillWorker, ev.TerminateWorker, ev.Persist, ev.ScanCheckpoints)
 """Effects that a node must not carry out without a lease. The leader believes that this node is
-gone, or soon will, and then it decides anew."""
+gone, or soon will, and then it decides again."""
 
 _OF_THE_NODE = (ev.DrainRequested,)
 """Events that a new incarnation must report again. The inventory contains everything else."""
@@ -261,6 +261,7 @@ def step(state: NodeState, event: NodeEvent, now_s: float) -> NodeDecision:
 
     Args:
         now_s: the monotonic clock of this node.
+
     Returns:
         The effects in their order. wake_s is the next time at which a report must be repeated, at
         which the node must stop because its lease ends, or at which workers that do not stop are
@@ -384,7 +385,7 @@ def _gone(state: NodeState, change: ch.NodeGone, now_s: float) -> _Result:
 def _leader_changed(state: NodeState, change: ch.LeaderChanged, now_s: float) -> _Result:
     """Note which leader is the newest, and stop leading if it is another node."""
     if change.term > state.leader_term:
-        # The new leader gets the inventory of this node, and decides anew.
+        # The new leader gets the inventory of this node, and decides again.
         state = replace(state, leader_term=change.term, deferred=())
     mine = change.node == state.config.node and change.term == state.term
     if state.term is None or mine or change.term < state.term:

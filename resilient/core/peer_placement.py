@@ -38,16 +38,17 @@ def place(
 ) -> tuple[PeerCopy, ...]:
     """Return the copies that are needed, in the order of their shards.
 
-    A shard whose holders are on several nodes needs no copy. If all holders are on one node, the
-    copy goes to another node. If there is only one node, the copy of a shard with a single holder
+    A shard whose sources are on several nodes needs no copy. If all sources are on one node, the
+    copy goes to another node. If there is only one node, the copy of a shard with a single source
     goes to another rank. A single rank has nowhere to put a copy.
 
     Args:
         source_ranks: for each shard, the ranks that hold it.
         nodes: for each rank, its node.
         num_bytes: the size of each shard, or one size for all shards.
+
     Raises:
-        ValueError: a shard has no holder, a holder that is not a rank, or no size.
+        ValueError: a shard has no source, a source that is not a rank, or no size.
     Invariant: if there are two nodes, every shard survives the loss of any node. If there are two
         ranks, every shard survives the loss of any rank.
     Balance: let *share* be the lowest possible maximum load if shards could be divided. It is the
@@ -104,7 +105,7 @@ def _ring(nodes: Sequence[str]) -> tuple[list[int], list[int], list[int], list[i
 
 
 class _Assigner:
-    """Deals copies to positions in the ring. The positions are numbered from 0.
+    """Assigns copies to positions in the ring. The positions are numbered from 0.
 
     Attributes:
         target: for each shard, the position that keeps its copy.
@@ -124,7 +125,7 @@ class _Assigner:
         self.target: dict[int, int] = {}
 
     def assign(self) -> None:
-        """Give all copies of one source to one target if they fit there. Deal the others singly."""
+        """Assign all copies of a source to one target if they fit there, or else one by one."""
         level = self._level()
         largest = max(size for *_, size in self._needed)
         # A load may exceed the level by less than one shard, but the first pass avoids this.
@@ -166,6 +167,7 @@ class _Assigner:
         Args:
             limit: the highest load that is allowed.
             margin: the room that a position must have to be used, in bytes.
+
         Returns:
             The bundles for which only positions at home were left.
         """
@@ -265,8 +267,10 @@ def interval(
             does not change the interval all the time.
         bounds: the lowest and the highest result. The upper bound limits how many steps may have to
             be repeated after a fault, so it is more important than the share.
+
     Returns:
         Without `last`, the smallest n with copy_s <= share * n * step_s.
+
     Raises:
         ValueError: a time is not a positive number, the share is not in (0, 1], or the bounds are
             not in order.

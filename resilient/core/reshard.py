@@ -33,7 +33,7 @@ FEW = 8
 takes part in the transfers of a few cells only."""
 
 
-# ---------------------------------------------------------------- how a tensor lies
+# ---------------------------------------------------------------- placement of a tensor
 
 
 class Even(NamedTuple):
@@ -363,6 +363,7 @@ def plan(
     Args:
         old, new: the sharding of all tensors by name, which must be the same on every rank. A
             tensor that is only in `new` is missing. A tensor that is only in `old` is ignored.
+
     Raises:
         ValueError: a tensor has another shape than before. The message names it.
     Invariant: the plans of all ranks match, and each needed element is written once. Cost: for each

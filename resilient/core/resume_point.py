@@ -54,6 +54,7 @@ def newest_resume_point(
         committed_step: the newest step that any rank is known to have committed. This rank may be
             dead.
         persisted_step: the step of the newest complete checkpoint on disk, or None.
+
     Returns:
         None if steps were committed and no copy of any of them is left.
     Invariant: the step is the newest whole one. If memory and disk have the same step, the state
@@ -216,9 +217,11 @@ def sources(resume_point: ResumePoint, wanted: Sequence[int], held: Sequence[int
     Args:
         wanted: for each rank, the shard that it must have.
         held: for each rank, the shard that it has a copy of; -1 if it has none.
+
     Returns:
         The receivers of a shard are in ascending order, and divided evenly among the ranks that
         have it.
+
     Raises:
         CheckpointMissing: a rank needs a shard that no rank with the same shard has.
     Invariant: no two ranks wait for each other. Ranks with the state only send. Ranks that replay

@@ -16,11 +16,13 @@ from resilient.worker.loop_variables import attributes_of, is_equal, set_attribu
 
 
 class Attributes:
-    """The attributes of some objects, from the first change on."""
+    """Tracks the attributes of some objects. An attribute is kept once it has changed."""
 
     def __init__(self, objects: Iterable[Any]) -> None:
-        """objects: in the same order at each call of the train function. Only those whose class the
-        script defines count, and the metrics in them."""
+        """Track the objects whose class the script defines, and the metrics in them.
+
+        The objects must have the same order in each call of the train function.
+        """
         self._objects: list[Any] = []
         for value in objects:
             if not is_library_module(type(value).__module__):
@@ -46,7 +48,8 @@ class Attributes:
         return {key: value for key, value in now.items() if key in self._changed}
 
     def write(self, values: dict[str, Any]) -> None:
-        """Set the attributes to these values. Tensors that are absent in them stay as they are."""
+        """Set the attributes to these values. Where a value is `ABSENT`, keep the current
+        tensor."""
         values = with_tensors(values, self._read())
         self._changed.update(values)
         for key, value in values.items():

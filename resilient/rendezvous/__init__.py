@@ -137,6 +137,7 @@ class Rendezvous(Protocol):
                 `NameTaken`.
             evict: the incarnation of a node with this name that is known to be dead. It is removed
                 first, as by `expel` with certain=True.
+
         Raises:
             NameTaken, RendezvousClosed, RendezvousTimeout, StoreLost.
             ConfigError: another job has this id (see JobSpec), or the store refuses the
@@ -172,6 +173,7 @@ class Rendezvous(Protocol):
             term: the term of this node's leadership. None: this node need not be the leader, which
                 is only allowed if `certain` is True. So any node can report the death of a leader.
             certain: the agent of the other node is known to be dead.
+
         Raises:
             NotLeader, LeaseLost, RendezvousTimeout.
         """
@@ -181,9 +183,11 @@ class Rendezvous(Protocol):
 
         Args:
             timeout_s: None: wait without a limit.
+
         Returns:
             The new term, which is greater than all terms before. If this node is already the
             leader, a new term begins as well.
+
         Raises:
             LeaseLost, RendezvousClosed, RendezvousTimeout.
         """
@@ -206,6 +210,7 @@ class Rendezvous(Protocol):
             reports: pairs of a number and an event, with increasing numbers. A report whose number
                 is not greater than that of the newest stored report is ignored. So a call can be
                 repeated.
+
         Raises:
             LeaseLost, RendezvousClosed, RendezvousTimeout.
         """

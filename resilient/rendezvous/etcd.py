@@ -77,6 +77,7 @@ class EtcdRendezvous:
         spec: see JobSpec. None: the options of the other nodes are accepted.
         ttl_s: the time that a lease of this node lasts without a renewal.
         prefix: the beginning of all keys of all jobs.
+
     Raises:
         ConfigError: the id cannot be used.
     """

@@ -269,6 +269,7 @@ class EtcdClient:
     Args:
         endpoints: "host:port" each, with IPv6 addresses in brackets.
         attempt_s: the time limit for one attempt of a call.
+
     Raises:
         ConfigError: there is no endpoint, or a certificate file cannot be read.
     """

@@ -62,6 +62,7 @@ class EtcdJob:
 
     Args:
         spec: see JobSpec. None: the options of the other nodes are accepted.
+
     Attributes:
         is_member: this node has registered in the job.
     """

@@ -1,4 +1,4 @@
-"""The names of a job's keys in etcd, and the values that are not records.
+"""The names of a job's keys in etcd, and the values that codec.py does not encode.
 
 All keys begin with `{prefix}/{run_id}/`. The second column says whose lease a key has: that of the
 job, or that of a node.
@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 
 class JobValue(msgspec.Struct, frozen=True):
-    """instance: a random name, because several jobs can use the same id one after the other."""
+    """The job. Its `instance` is a random name, because a later job can use the same id."""
 
     instance: str
     spec: dict[str, str]

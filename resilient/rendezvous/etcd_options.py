@@ -86,8 +86,10 @@ def etcd_options(endpoint: str, conf: Mapping[str, str]) -> tuple[EtcdOptions, d
     Args:
         endpoint: the value of `--rdzv-endpoint`.
         conf: the parsed value of `--rdzv-conf`.
+
     Returns:
         The options, and the keys of `conf` that do not belong to etcd.
+
     Raises:
         ConfigError: a value is wrong, or the file with the password cannot be read.
     """

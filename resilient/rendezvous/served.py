@@ -50,6 +50,7 @@ async def open_served(
         is_host: whether this node starts the server. None: `is_served_here` decides, and a second
             agent on the same machine uses the server of the first one.
         say: prints one line for the user.
+
     Raises:
         ConfigError: the server cannot listen on this port.
     """

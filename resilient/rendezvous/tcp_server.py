@@ -184,6 +184,7 @@ class Server:
 
         Returns:
             None: the client already has a newer connection.
+
         Raises:
             ConfigError: the client has other options than the server.
         """

@@ -76,6 +76,7 @@ def find_journal(directory: str) -> str:
 
     Args:
         directory: the directory, or the journal itself.
+
     Raises:
         ConfigError: there is no journal.
     """
@@ -157,6 +158,7 @@ def read_journal(path: str, unwritten: bytes = b"") -> Journal:
 
     Args:
         unwritten: the end of the journal, if a full disk has not taken it.
+
     Raises:
         ConfigError: the file cannot be read, or its first line is not a journal's.
     """

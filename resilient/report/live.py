@@ -31,7 +31,7 @@ class Follower:
     """
 
     def __init__(self, journal: str, name: str = "loss") -> None:
-        """name: of the logged value that the page draws."""
+        """name: the name of the logged value that the page draws."""
         self.curve = Curve(name)
         self._journal = GrowingFile(journal)
         self._logged: dict[str, GrowingFile] = {}

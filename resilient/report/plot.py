@@ -26,6 +26,7 @@ def plot(
         curve: the value by step.
         summary: of the job, for the marks.
         over: the value by step in another run without faults, which is drawn below.
+
     Raises:
         ConfigError: matplotlib is not installed, or the file cannot be written.
     """

@@ -102,6 +102,7 @@ def read_run(directory: str) -> RecordedRun:
 
     Args:
         directory: the log directory, or the directory with the fingerprints.
+
     Raises:
         ConfigError: there are no fingerprints, or they cannot be read.
     """

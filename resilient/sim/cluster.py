@@ -140,6 +140,7 @@ class Cluster:
 
         Args:
             bound_s: how long the job may take after all faults were repaired.
+
         Raises:
             CheckFailed: a promise was broken.
         """

@@ -584,6 +584,7 @@ def run(
 
     Args:
         decide: another coordinator, to measure it or to test the checks.
+
     Raises:
         CheckFailed: a promise was broken. The error says which one, and when.
     """

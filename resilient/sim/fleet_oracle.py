@@ -85,6 +85,7 @@ class FleetOracle:
         Returns:
             The ranks that have the state from which it resumes, and the generation from which this
             state comes.
+
         Raises:
             ValueError: the plan is wrong.
         """

@@ -94,6 +94,7 @@ def replay(
 
     Args:
         to_json: converts an effect to the form that the journal has.
+
     Raises:
         ConfigError: the configuration is not possible with the current code.
     """

@@ -28,8 +28,10 @@ def shrink(
         run: `run(seed, faults=[...])`, which must always give the same result.
         result: the result of the failing run, with its faults.
         max_runs: the maximum number of calls of `run`.
+
     Returns:
         A result of `run`, or `result` itself if no smaller set of faults fails.
+
     Raises:
         ValueError: the result breaks no promise.
     """

@@ -2,7 +2,7 @@
 
 While a train function runs, DDP neither broadcasts the parameters nor creates its reducer, for two
 reasons. The constructor of DDP broadcasts the parameters of rank 0, and this would overwrite the
-state that a surviving rank has. And the reducer of DDP arranges its buckets anew after the first
+state that a surviving rank has. And the reducer of DDP rebuilds its buckets after the first
 step. This changes the order of the sums, so a run with a recovery would have other bits than a run
 without. The class itself stays the same, so `isinstance`, subclasses, and frameworks that create
 the module themselves keep working.

@@ -31,7 +31,7 @@ because the progress of an evaluation cannot be measured."""
 
 
 class EpochNumbers:
-    """The numbers of the remaining epochs. A progress bar reads their length."""
+    """The numbers of the remaining epochs. It has a length, so a progress bar can show a total."""
 
     def __init__(self, numbers: Iterator[int], length: int) -> None:
         self._numbers, self._length = numbers, length

@@ -1,7 +1,7 @@
-"""All gradient exchanges of one generation, also if some ranks have no microbatch.
+"""Averages the gradients of all modules over the ranks, even if some ranks have no microbatch.
 
-An *exchange* averages the gradients of one module over the ranks. `Exchanges` has one for each
-module, and tells all of them about the microbatches of a batch.
+An *exchange* does this for one module, like the reducer of DDP. `Exchanges` has one for each module
+of a generation, and tells all of them about the microbatches of a batch.
 
 A batch is *uneven* if some ranks have no microbatch. For example, the last batch of an epoch can be
 short, or shards of a stream can have ended. The loop over the microbatches is empty on these ranks.

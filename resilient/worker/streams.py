@@ -318,7 +318,7 @@ class Stream(MicrobatchSource):
         return tensor.tolist()
 
     def _batch(self, microbatches: dict[int, tuple[Any, int]], sizes: list[int]) -> Batch:
-        """Return the next global batch, and move the position behind it."""
+        """Return the next global batch, and move the position past it."""
         step = self._consumed
         self._consumed = step + 1
         self._ended = bytes(0 if size else 1 for size in sizes)
