@@ -24,7 +24,7 @@ import types
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from typing import Any, NoReturn, TypeVar, overload
+from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
 from resilient import wire
 from resilient.core.layout import MeshLayout, choose
@@ -58,11 +58,12 @@ MEMORY_VARIABLE = "RESILIENT_MEMORY"
 REBALANCE_VARIABLE = "RESILIENT_REBALANCE"
 DEVICE_LOST_EXIT_CODE = 71
 
-Function = TypeVar("Function", bound=Callable[..., Any])
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 @overload
-def train(fn: Function) -> Function: ...
+def train(fn: Callable[Concatenate[Job, P], R]) -> Callable[P, R]: ...
 
 
 @overload
@@ -72,7 +73,7 @@ def train(
     exact: bool = False,
     parallel: Parallel | None = None,
     init_process_group: bool = True,
-) -> Callable[[Function], Function]: ...
+) -> Callable[[Callable[Concatenate[Job, P], R]], Callable[P, R]]: ...
 
 
 def train(
