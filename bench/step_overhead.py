@@ -48,9 +48,9 @@ def train(
         out = Path(directory, mode)
         command = [sys.executable]
         if num_ranks:
-            launcher = "torchrun" if mode == "plain" else "resilient-run"
+            launcher = "torchrun" if mode.startswith("plain") else "resilient-run"
             command = [*command_of(launcher), f"--nproc-per-node={num_ranks}"]
-            command += [f"--log-dir={out / 'logs'}"] if mode != "plain" else []
+            command += [f"--log-dir={out / 'logs'}"] if launcher != "torchrun" else []
         command += [str(WORKLOAD), f"--mode={mode}", f"--out={out}", f"--turn={turn}"]
         run([*command, f"--steps={num_steps}", f"--pause-ms={pause_ms}"], out)
         return median_steps_ms(logged_steps(out), of_processor=not num_ranks)
@@ -66,7 +66,10 @@ def compare(
         with ThreadPoolExecutor() as pool:
             settings = num_steps, pause_ms, num_ranks
             managed = pool.submit(train, loop, 0, *settings)
-            plain = pool.submit(train, "plain" if num_ranks else "bare", 1, *settings)
+            other = "plain" if num_ranks else "bare"
+            plain = pool.submit(
+                train, "plain-trainer" if loop == "trainer" else other, 1, *settings
+            )
         for turn, ours_ms in managed.result().items():
             if turn + 1 in plain.result():
                 theirs_ms.append(plain.result()[turn + 1])
@@ -91,16 +94,16 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=2, help="default: 2")
     parser.add_argument(
         "--loop",
-        choices=("managed", "ddp"),
+        choices=("managed", "ddp", "trainer"),
         default="managed",
-        help="with microbatches (default), or as in a DDP script",
+        help="with microbatches (default), as in a DDP script, or with the Trainer",
     )
     args = parser.parse_args()
     print(
         f"medians with 95 % intervals, {args.runs} runs of each pair; to reach: under {TARGET:.0%}"
     )
     compare("own cost, processor time of one process", args.loop, args.runs, 1000, 0.0, 0)
-    for pause_ms, num_steps in ((5.0, 600), (50.0, 120)):
+    for pause_ms, num_steps in ((5.0, 600), (50.0, 120), (150.0, 80)):
         title = f"{args.ranks} ranks, steps with a pause of {pause_ms:g} ms"
         compare(title, args.loop, args.runs, num_steps, pause_ms, args.ranks)
 

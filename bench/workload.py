@@ -27,11 +27,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 parser = argparse.ArgumentParser()
-parser.add_argument("--mode", choices=("managed", "ddp", "plain", "bare"), required=True)
+MODES = ("managed", "ddp", "plain", "bare", "trainer", "plain-trainer")
+parser.add_argument("--mode", choices=MODES, required=True)
 parser.add_argument("--out", type=Path, required=True, help="a directory for this run")
 parser.add_argument("--steps", type=int, default=80)
 parser.add_argument("--kill-step", type=int, help="SIGKILL --kill-rank in this step, once")
 parser.add_argument("--kill-rank", type=int, default=2)
+parser.add_argument("--kill-delay-s", type=float, default=0.0, help="wait before the kill")
 parser.add_argument("--checkpoint", action="store_true", help="plain: save every step, and load")
 parser.add_argument("--pause-ms", type=float, default=0.0, help="what a longer step would take")
 parser.add_argument("--pause-ms-per-sample", type=float, default=0.0, help="with --mode=ddp")
@@ -91,6 +93,7 @@ def maybe_die(rank: int, step: int) -> None:
         fd = os.open(args.out / "killed", os.O_WRONLY | os.O_CREAT | os.O_EXCL)
     except FileExistsError:
         return  # once
+    time.sleep(args.kill_delay_s)
     os.write(fd, f"{time.monotonic_ns()}\n".encode())
     os.kill(os.getpid(), signal.SIGKILL)
 
@@ -211,5 +214,53 @@ def run_bare() -> None:
             log.committed(step, 0)
 
 
+def run_trainer() -> None:
+    """Train with the Trainer of Hugging Face. With "plain-trainer", the script is unmodified,
+    and continues from the trainer's own checkpoint."""
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+    from transformers.trainer_utils import get_last_checkpoint
+
+    class Model(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.layers = build()
+
+        def forward(self, inputs: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
+            return {"loss": F.cross_entropy(self.layers(inputs), labels)}
+
+    def main(job=None) -> None:
+        options = TrainingArguments(
+            str(args.out),
+            max_steps=args.steps,
+            use_cpu=True,
+            disable_tqdm=True,
+            ddp_find_unused_parameters=False,
+            save_strategy="steps" if args.checkpoint else "no",
+            save_steps=args.kill_step or 1,
+        )
+        log = Log(options.process_index)
+
+        class Steps(TrainerCallback):
+            def on_step_begin(self, options, state, control, **_) -> None:
+                maybe_die(options.process_index, state.global_step)
+                time.sleep(args.pause_ms / 1000)
+
+            def on_step_end(self, options, state, control, **_) -> None:
+                log.committed(state.global_step, 0)
+
+        samples = torch.utils.data.StackDataset(inputs=features, labels=data.tensors[1])
+        trainer = Trainer(Model(), options, train_dataset=samples, callbacks=[Steps()])
+        if job is not None:
+            job.adapt(trainer)
+        trainer.train(get_last_checkpoint(args.out))
+
+    if args.mode == "trainer":
+        import resilient
+
+        main = resilient.train(main)
+    main()
+
+
 if __name__ == "__main__":
-    {"managed": run_managed, "ddp": run_ddp, "plain": run_plain, "bare": run_bare}[args.mode]()
+    loops = {"managed": run_managed, "ddp": run_ddp, "plain": run_plain, "bare": run_bare}
+    loops.get(args.mode, run_trainer)()
