@@ -79,7 +79,7 @@ MAX_ROUNDING = 1e-6
 different devices round differently."""
 
 MAX_NAMED = 10
-"""Number of variables that one message names."""
+"""The maximum number of variables that one warning lists."""
 
 _ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a connection was lost. It usually comes within
@@ -502,11 +502,12 @@ class Job:
         if not self._is_within_epoch:
             variables.begin_batches(context.random_state.read())
             if VARIABLES in (self._objects or {}):
-                # A rank that is lost in the first step must not get the sums of the last epoch.
+                # Record the variables now. Otherwise a rank that dies in the first step would get
+                # the running sums of the previous epoch.
                 context.protected.set_variables(
                     context.step, variables.state_dict(with_large=False)
                 )
-        elif not self._committed:  # this code has run again, but the state has its changes already
+        elif not self._committed:  # the restored state already includes the changes of this code
             context.protected.rewind_modules()
             self._rewind()
             variables.write(in_batches=True)

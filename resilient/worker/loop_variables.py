@@ -306,8 +306,8 @@ class LoopVariables:
 
     Attributes:
         large: the variables that are too large to be copied at each step.
-        of_lost_process: names of large variables whose values only the last process of this rank
-            had.
+        of_lost_process: names of the large variables that were lost with the previous process of
+            this rank.
         repeats_code: the code before the batches of an epoch runs again after a fault. The
             variables have older values meanwhile, so they are not read.
         is_last_step: the epoch has no batches left, so the code after the epoch comes next.
@@ -322,7 +322,7 @@ class LoopVariables:
     def __init__(self, changes: dict[str, dict[str, Any]] | None = None, place: str = "") -> None:
         self._place = self._place_of_values = place
         self._epoch_start = _EpochStart()
-        # By function and name, for the large tensors that the batches read, but do not change.
+        # Checksums of large tensors that the loop reads but does not change, by function and name.
         self._checksums: dict[str, dict[str, int]] = {}
         self._first_settings: dict[str, Any] = {}  # see `_read_settings`
         self._settings: dict[str, Any] = {}  # those that the loops have changed
@@ -437,7 +437,8 @@ class LoopVariables:
         self._settings = {name: its for name, its in now.items() if first.get(name, its) != its}
 
     def check_settings(self, *, is_within_epoch: bool) -> None:
-        """Find the settings that a fault may have reset. Call this before the first step after it.
+        """Find the settings that may have been reset. Call this before the first step after a
+        fault.
 
         Within an epoch, the code before the batches may have computed the same values again.
         """
@@ -532,8 +533,8 @@ class LoopVariables:
                 self._before_batches[name].large.update(now.large)
 
     def _prefer_own_tensors(self, function: str, scope: _Scope) -> None:
-        """Keep the large tensors that the code before the batches has computed again with the same
-        result. In a new process, the restored ones come from another rank."""
+        """Use a recomputed large tensor if it has the checksum from before the fault. In a new
+        process, the restored tensor comes from another rank."""
         restored = self.large.values_for(function)
         for name, number in self._checksums.get(function, {}).items():
             if name not in restored or _checksum(restored[name]) == number:
@@ -545,8 +546,8 @@ class LoopVariables:
                 self.of_lost_process.add(name)
 
     def _computed_differently(self, function: str) -> dict[str, Any]:
-        """Return the old values of the variables for which the code before the batches has other
-        results than before the fault, for example because the model has changed since.
+        """Return the original values of the variables that the repeated code has computed
+        differently, for example because the model has changed since.
 
         With another rank or world size, the new results are the right ones. Strings and whole
         numbers may stand for something that only this call has, such as a temporary directory or a
@@ -738,8 +739,8 @@ def _checksum(value: Any) -> int | None:
 
 
 def with_tensors(values: dict[str, Any], source: dict[str, Any]) -> dict[str, Any]:
-    """Complete variables that were encoded without their tensors, with the tensors at the same
-    places in `source`. If `source` has none there, take its whole variable instead."""
+    """Replace each `ABSENT` in `values` by the tensor at the same position in `source`. If there
+    is none, use the whole variable from `source`."""
 
     def complete(value: Any, other: Any) -> Any:
         if value is ABSENT:
@@ -879,7 +880,7 @@ def _read_results(frame: FrameType, now: _Read, before: _Read, first: _Read) -> 
     carried = live & first.marks.keys()
     for name in live_variables(frame, ends_loop=True) & now.marks.keys() - carried:
         value = _variable(frame, name)
-        # A new object can have the address of the last one of the epoch before.
+        # A new object can reuse the id of the object from the previous epoch.
         is_old = now.marks[name] == before.marks.get(name)
         if type(value) is bool:
             now.kept[name] = now.not_kept.pop(name)
@@ -1509,8 +1510,8 @@ def count_on(num_done: int) -> None:
 
 
 def find_restarting_iterator() -> str:
-    """Return a description of an iterator around the loader that loses its position in a fault, or
-    "". Call this while the loop waits for a batch."""
+    """Describe a wrapper of the loader that would lose its position after a fault, such as
+    `islice`. Return "" if there is none. Call this while the loop waits for a batch."""
     for found in gc.get_objects():
         if type(found) is islice and any(map(_is_of_loader, gc.get_referents(found))):
             return "islice()"
