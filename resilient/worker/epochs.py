@@ -39,6 +39,9 @@ class EpochNumbers:
     def __iter__(self) -> Iterator[int]:
         return self._numbers
 
+    def __next__(self) -> int:
+        return next(self._numbers)
+
     def __len__(self) -> int:
         return self._length
 
@@ -48,12 +51,14 @@ class Epochs:
 
     Attributes:
         num_ended: number of epochs that have ended on every rank.
+        first: the number of the first epoch of the current loop over `job.epochs`.
         was_in_loop: the restored step was made in the current loop over `job.epochs`, or in a later
             one. So the restored state already has the changes of the code before this loop.
     """
 
     def __init__(self, begin_section: Callable[[str, float], Section]) -> None:
-        self.num_ended = 0
+        self.num_ended = self.first = 0
+        self._lines: list[int] = []  # the line of each loop in the script
         self._begin_section = begin_section
         self._section: Section | None = None
         self._is_running = False
@@ -73,11 +78,16 @@ class Epochs:
         """Whether the restored step was made in a later loop than the current one."""
         return self._restored[0] > self._num_loops
 
-    def enter_loop(self, num_epochs: int | None, *, is_after_fault: bool) -> None:
+    @property
+    def is_first_loop(self) -> bool:
+        return self._num_loops == 1
+
+    def enter_loop(self, num_epochs: int | None, line: int, *, is_after_fault: bool) -> None:
         """Handle the beginning of a loop over `job.epochs`.
 
         Args:
             num_epochs: the argument of `job.epochs`.
+            line: the line of the loop in the script.
             is_after_fault: the train function was called before, so its loops must not have
                 changed.
 
@@ -87,7 +97,14 @@ class Epochs:
         self._num_loops += 1
         self._total = num_epochs
         number, before = self._restored
+        later = self._lines[self._num_loops - 1 :]
+        if line in later:  # this call may have skipped loops, such as a warm-up
+            self._num_loops += later.index(line)
+        elif not later:
+            self._lines.append(line)
         self.was_in_loop = number >= self._num_loops
+        if not self.was_in_loop:
+            self.first = self.num_ended + self.is_in_code_after
         if is_after_fault and number == self._num_loops and before != num_epochs:
             raise ConfigError(
                 f"job.epochs({num_epochs}) was job.epochs({before}) before the fault: give it the "
@@ -148,8 +165,10 @@ class Epochs:
 
     def state_dict(self) -> dict[str, Any]:
         number, total = self._restored if self.has_left_loop else (self._num_loops, self._total)
-        return {"num_ended": self.num_ended, "loop": number, "total": total}
+        state = {"num_ended": self.num_ended, "loop": number, "total": total}
+        return state if number < 2 else {**state, "first": self.first, "lines": self._lines}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.num_ended = int(state["num_ended"])
         self._restored = state["loop"], state["total"]
+        self.first, self._lines = state.get("first", 0), state.get("lines", self._lines)

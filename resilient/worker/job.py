@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
@@ -52,7 +53,13 @@ from resilient.worker.device import is_capturing
 from resilient.worker.epochs import NAME as EPOCHS
 from resilient.worker.epochs import EpochNumbers, Epochs
 from resilient.worker.gradients import Gradients
-from resilient.worker.loop_variables import LargeVariables, LoopVariables, find_restarting_iterator
+from resilient.worker.loop_variables import (
+    LargeVariables,
+    LoopVariables,
+    count_on,
+    find_restarting_iterator,
+    is_left_by_script,
+)
 from resilient.worker.sections import NAME as RECURRING
 from resilient.worker.sections import Recurring, Sections, Task
 from resilient.worker.step_clock import NUM_STEPS, StepClock
@@ -141,6 +148,10 @@ class Job:
             context.changes_in_modules, f"{self.rank}/{self.world_size}"
         )
         self._lost_variables: set[str] = set()  # that a message has named
+        # While the code before the batches runs again: the step that it saw the first time, and a
+        # hook that notices whether it runs a model.
+        self._step_of_repeated_code: int | None = None
+        self._forward_hook: RemovableHandle | None = None
         self._module_versions: dict[str, list[int]] = {}  # of the last step
         self.before_protect: Callable[[], None] | None = None  # called at the start of `protect`
         # The variables of a loop without a loader are kept. None: the loop has not begun.
@@ -160,6 +171,8 @@ class Job:
         """
         if self._follows_loop is None and self._objects is not None:
             self._follow_loop(sys._getframe(1))
+        if self._step_of_repeated_code is not None:
+            return self._step_of_repeated_code
         if self._restored or self._has_ended:
             return self._context.step
         return self._generation_context.resume_point.step
@@ -426,7 +439,7 @@ class Job:
         self._follows_loop = False
         frameworks.adapt(self, trainer)
 
-    def epochs(self, num_epochs: int | None = None) -> Iterable[int]:
+    def epochs(self, num_epochs: int | None = None) -> Iterator[int]:
         """Return the numbers of the epochs that are left.
 
         The epochs have the numbers from 0 to `num_epochs` - 1. The code after the loop over the
@@ -463,33 +476,71 @@ class Job:
                 "optimizer=optimizer, loader=loader) before the loop, with a loader that "
                 "job.loader() returned"
             )
-        epochs = self._sections.epochs
-        epochs.enter_loop(num_epochs, is_after_fault=self.generation > 0)
-        if epochs.was_in_loop and not self._committed:
+        epochs, variables, frame = self._sections.epochs, self._variables, sys._getframe(1)
+        epochs.enter_loop(num_epochs, frame.f_lineno, is_after_fault=self.generation > 0)
+        continues = epochs.was_in_loop and not self._committed
+        if continues:
+            self._context.protected.rewind_modules()
             self._rewind()
-        variables, random = self._variables, self._context.random_state
-        variables.watch(sys._getframe(1), has_batches=False)
-        variables.repeats_code = (
-            self._is_within_epoch and not self._committed and epochs.was_in_loop
-        )
-        if epochs.was_in_loop and not self._committed:
-            variables.write(in_batches=False)
-        if epochs.has_left_loop:  # the script may have left this loop with `break`
+        variables.watch(frame, has_batches=False)
+        del frame  # the frame refers to this generator, which must end with a `break`
+        if epochs.has_left_loop:
+            variables.skip_loop()
             return
+        if continues:
+            variables.repeats_code = self._is_within_epoch
+            variables.write(in_batches=False)
+            count_on(epochs.num_ended - epochs.first)
+            if not epochs.is_first_loop:
+                self._warn_of_newer_model("between the loops over job.epochs()")
         if epochs.is_in_code_after:  # the last epoch of an earlier loop over job.epochs()
             self._end_epoch(loaders)
         while num_epochs is None or epochs.num_ended < num_epochs:
-            epochs.begin()
-            if not variables.repeats_code:
-                variables.begin_epoch(random.read())
-            else:
-                self._context.protected.begin_section()
-                if variables.generators_at_epoch_start:
-                    random.write(variables.generators_at_epoch_start)
-            yield epochs.num_ended
+            self._begin_epoch()
+            try:
+                yield epochs.num_ended
+            except GeneratorExit:
+                if is_left_by_script(sys._getframe().f_back):
+                    variables.end_loop()
+                raise
+            finally:
+                self._end_repeated_code()
             if epochs.num_ended + 1 == num_epochs:
-                return  # the epoch ends with the train function
+                break  # the epoch ends with the next loop, or with the train function
             self._end_epoch(loaders)
+        variables.end_loop()
+
+    def _begin_epoch(self) -> None:
+        """Prepare for the code between `for epoch` and the loop over the batches."""
+        variables, random = self._variables, self._context.random_state
+        self._sections.epochs.begin()
+        if not variables.repeats_code:
+            variables.begin_epoch(self._context.step, random.read())
+            return
+        if variables.epoch_start.generators:
+            random.write(variables.epoch_start.generators)
+        self._step_of_repeated_code = variables.epoch_start.step
+
+        def warn(*_: Any) -> None:
+            if not torch.compiler.is_compiling():
+                hook.remove()
+                self._warn_of_newer_model("before the batches of the epoch")
+
+        # A hook of the model itself would also get into its copies, and into pickles of it.
+        hook = self._forward_hook = register_module_forward_pre_hook(warn)
+
+    def _end_repeated_code(self) -> None:
+        self._step_of_repeated_code = None
+        if self._forward_hook is not None:
+            self._forward_hook.remove()
+
+    def _warn_of_newer_model(self, where: str) -> None:
+        if self.rank == 0:
+            say(
+                f"the code {where} runs again, but with the model of step {self._context.step}. If "
+                "this code evaluates or saves the model, its results differ from the first time. "
+                "To avoid this, move it into the epoch, after the batches"
+            )
 
     @property
     def _is_within_epoch(self) -> bool:
@@ -499,6 +550,7 @@ class Job:
     def _begin_batches(self) -> None:
         """Handle the end of the code between `for epoch` and the loop over the batches."""
         context, variables = self._context, self._variables
+        self._end_repeated_code()
         if not self._is_within_epoch:
             variables.begin_batches(context.random_state.read())
             if VARIABLES in (self._objects or {}):
@@ -717,6 +769,7 @@ class Job:
             # The code between `protect` and `job.epochs` runs again, and may draw a fixed random
             # tensor. `job.epochs` then sets the generators to those of the restored step.
             self._context.random_state.write(random)
+            self._context.protected.begin_section()  # for `rewind_modules`
         if self._context.protected.votes:
             self._vote = Vote(dist.group.WORLD, self.world_size, self._message_device)
         if not self._gradients.are_exchanged and self.world_size > 1:
@@ -909,7 +962,8 @@ class Job:
             self._begin_batches()
         if not self._has_requested_batch:
             self._has_requested_batch = True
-            if self.generation == 0 and not self._context.protected.is_untouched():
+            is_rewound = self._sections.epochs.was_in_loop
+            if self.generation == 0 and not (is_rewound or self._context.protected.is_untouched()):
                 raise ConfigError(
                     "parameters were changed between job.protect() and the first batch. After a "
                     "fault, this code would overwrite trained parameters. Initialise or load the "
@@ -933,9 +987,9 @@ class Job:
     def _warn_of_restarting_iterator(self) -> None:
         if self.rank == 0 and self._loaders and (what := find_restarting_iterator()):
             say(
-                f"{what} starts again after a fault, but the loader continues. This changes the "
-                "result. Count the batches with enumerate() and leave the loop with `break`. Read "
-                "a second data set with another protected job.loader()"
+                f"{what} starts again after a fault, but the training continues. This changes the "
+                "result. Count with enumerate(), look values up by this number, and leave the loop "
+                "with `break`. Read a second data set with another protected job.loader()"
             )
 
     def _between_steps(self) -> None:
@@ -1345,6 +1399,7 @@ class Job:
         reference to this object."""
         self._has_ended = True
         ddp.restore_reducer()
+        self._end_repeated_code()
         self._sections.epochs.close()
         self._variables.close()
         self._gradients.detach()

@@ -44,6 +44,7 @@ import os
 import random
 import sys
 import weakref
+import zlib
 from argparse import Namespace
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterator, Mapping
@@ -60,7 +61,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from resilient.errors import ConfigError
 from resilient.imports import is_library
 from resilient.state.encoding import ABSENT, check_tensor, decode, encode, pack, unpack
-from resilient.state.snapshot import checksum
+from resilient.torch_private.ddp import unwrap
 from resilient.torch_private.tensors import version_of
 from resilient.worker.liveness import live_variables
 
@@ -187,10 +188,12 @@ class _EpochStart(NamedTuple):
     Attributes:
         variables: the changed variables, by function. They are encoded once for the whole epoch.
         generators: the state of the random number generators; b"" if the code draws nothing.
+        step: the value of `job.step`.
     """
 
     variables: bytes = b""
     generators: bytes = b""
+    step: int | None = None
 
 
 class LargeVariables:
@@ -266,7 +269,7 @@ class LargeVariables:
         self._values = {name: its for name, its in self._values.items() if name != function}
         self._at_steps.pop(function, None)
 
-    def put(self, function: str, name: str, value: Tensor) -> None:
+    def put(self, function: str, name: str, value: Any) -> None:
         """Replace a restored value."""
         self._values = {**self._values, function: {**self._values[function], name: refer(value)}}
 
@@ -308,7 +311,8 @@ class LoopVariables:
         large: the variables that are too large to be copied at each step.
         of_lost_process: names of the large variables that were lost with the previous process of
             this rank.
-        repeats_code: the code before the batches of an epoch runs again after a fault. The
+        epoch_start: the inputs of the code before the batches of the current epoch.
+        repeats_code: code before the batches, or between two loops, runs again after a fault. The
             variables have older values meanwhile, so they are not read.
         is_last_step: the epoch has no batches left, so the code after the epoch comes next.
 
@@ -321,9 +325,10 @@ class LoopVariables:
 
     def __init__(self, changes: dict[str, dict[str, Any]] | None = None, place: str = "") -> None:
         self._place = self._place_of_values = place
-        self._epoch_start = _EpochStart()
+        self.epoch_start = _EpochStart()
         # Checksums of large tensors that the loop reads but does not change, by function and name.
         self._checksums: dict[str, dict[str, int]] = {}
+        self._loop_ends: dict[int, bytes] = {}  # the encoded variables after each loop over epochs
         self._first_settings: dict[str, Any] = {}  # see `_read_settings`
         self._settings: dict[str, Any] = {}  # those that the loops have changed
         self._num_steps = 0  # since the beginning of the newest loop
@@ -399,15 +404,28 @@ class LoopVariables:
         self._num_steps = 0
         return is_of_script
 
-    def begin_epoch(self, generators: bytes) -> None:
+    def begin_epoch(self, step: int, generators: bytes) -> None:
         """Keep the inputs of the code before the batches, which runs next."""
-        node = pack(self._values, "", lambda path, tensor: path)
-        self._epoch_start = _EpochStart(encode(node), generators)
+        self.epoch_start = _EpochStart(self._encode_values(), generators, step)
+
+    def end_loop(self) -> None:
+        """Keep the results of a loop over the epochs, for a later call that skips this loop."""
+        self.state_dict()
+        self._loop_ends[self._num_loops] = self._encode_values()
+
+    def skip_loop(self) -> None:
+        """Write the results of a loop over the epochs that had ended before the fault."""
+        self.repeats_code = True
+        self.write(in_batches=False, older=self._loop_ends.get(self._num_loops, b""))
+
+    def _encode_values(self) -> bytes:
+        values = {function: self._values.get(function, {}) for function in self._scopes}
+        return encode(pack(values, "", lambda path, tensor: path))
 
     def begin_batches(self, generators: bytes) -> None:
         """Handle the end of the code before the batches, when it has run for the first time."""
-        if generators == self._epoch_start.generators:
-            self._epoch_start = self._epoch_start._replace(generators=b"")
+        if generators == self.epoch_start.generators:
+            self.epoch_start = self.epoch_start._replace(generators=b"")
         self._checksums = {}
         for function, scope in self._scopes.items():
             before, first = self._before_batches[function], self._first[function]
@@ -415,10 +433,6 @@ class LoopVariables:
                 is_new = before.marks[name] != first.marks.get(name)
                 if is_new and (number := _checksum(_variable(scope, name))) is not None:
                     self._checksums.setdefault(function, {})[name] = number
-
-    @property
-    def generators_at_epoch_start(self) -> bytes:
-        return self._epoch_start.generators
 
     def count_step(self) -> None:
         """Handle a commit. From time to time, note which settings the loops have changed."""
@@ -449,16 +463,19 @@ class LoopVariables:
         """Return the *settings* by name. These are numbers and strings that cannot be restored, so
         that a message has to name them: attributes of modules, of classes and of objects with
         `__slots__`, and variables of closures."""
-        found = [
-            pair for name, its in self._models.items() for pair in _settings_of_model(name, its)
-        ]
+        found: list[tuple[str, Any]] = []
+        visited: set[nn.Module] = set()
+        for name, model in self._models.items():
+            found += _settings_of_model(name, model, visited)
         for scope in self._scopes.values():
             own = scope.variables if isinstance(scope, _Module) else scope.f_locals
             variables = dict(own)
             if isinstance(scope, FrameType):
                 _release(own)
             for name, value in variables.items():
-                if id(value) not in self._protected:
+                if issubclass(type(value), nn.Module):
+                    found += _settings_of_model(name, unwrap(value), visited)
+                elif id(value) not in self._protected:
                     found += _settings_of(name, value, variables)
         return {k: repr(v) for k, v in found if type(v) in (int, float, bool, str)}
 
@@ -496,17 +513,19 @@ class LoopVariables:
         _write(module, first)
         self._add(name, module)
 
-    def write(self, *, in_batches: bool) -> None:
+    def write(self, *, in_batches: bool, older: bytes = b"") -> None:
         """Write the restored values to the variables.
 
         Args:
             in_batches: the loop over the batches begins, and the code before it has run again.
+            older: the encoded values for code that runs again. By default, they are those from the
+                beginning of the epoch.
         """
-        at_start = None
+        at_start, older = None, older or self.epoch_start.variables
         if in_batches:
             self.repeats_code = False
-        elif self.repeats_code and self._epoch_start.variables:
-            at_start = unpack(decode(self._epoch_start.variables), lambda key, kind: ABSENT)
+        elif self.repeats_code and older:
+            at_start = unpack(decode(older), lambda key, kind: ABSENT)
         for name, scope in self._scopes.items():
             values = newest = self._values.get(name, {})
             if in_batches:
@@ -516,6 +535,7 @@ class LoopVariables:
                 values = with_tensors(at_start.get(name, {}), newest)
             if in_batches:
                 self._prefer_own_tensors(name, scope)
+                self._reset += self._new_modules(name, scope)
             values = {**values, **self.large.values_for(name)}
             if values:
                 missing = _write(scope, values)
@@ -531,6 +551,18 @@ class LoopVariables:
                 now = self._read(scope)
                 self._before_batches[name].marks.update(now.marks)
                 self._before_batches[name].large.update(now.large)
+
+    def _new_modules(self, function: str, scope: _Scope) -> list[str]:
+        """Return the variables with modules that the code before the batches has created, such as a
+        copy of the model. Their parameters are not restored."""
+        new = (
+            self._before_batches[function].not_kept.items() - self._first[function].not_kept.items()
+        )
+        names = {name for name, _ in new} & _live_variables(scope, ends_loop=False)
+        if not names:
+            return []
+        protected = {id(param) for model in self._models.values() for param in model.parameters()}
+        return list(names & self.versions_of_modules(protected).keys())
 
     def _prefer_own_tensors(self, function: str, scope: _Scope) -> None:
         """Use a recomputed large tensor if it has the checksum from before the fault. In a new
@@ -624,7 +656,7 @@ class LoopVariables:
             before = self._before_batches.get(function, first)
             now = self._read(scope, before.marks if self.is_last_step else None)
             if self.is_last_step and not self._is_after_epoch and isinstance(scope, FrameType):
-                _read_results(scope, now, before, first)
+                reset |= _read_results(scope, now, before, first)
             known = self._values.get(function, {})
             # Most loops change nothing in their modules. This comparison is much faster than those
             # below. `LargeVariables` must have seen two steps, to notice a later change.
@@ -688,6 +720,7 @@ class LoopVariables:
                 changed = {name for name, _ in now.not_kept.items() - first.not_kept.items()}
                 # The code before the batches creates its variables again, with their first values.
                 flags = {k for k, v in before.not_kept.items() if now.not_kept.get(k) is (not v)}
+                flags |= {k for k, v in before.not_kept.items() if type(v) is object}  # iterators
                 changed &= first.not_kept.keys() | first.marks.keys() | flags
                 if isinstance(scope, FrameType):
                     live = live_variables(scope, ends_loop=self.is_last_step)
@@ -700,8 +733,9 @@ class LoopVariables:
             "reset": sorted(reset),
             "large": {function: self.large.names(function) for function in self._scopes},
             "settings": self._settings,
+            "loop_ends": self._loop_ends,
             "checksums": self._checksums,
-            "epoch_start": self._epoch_start._asdict(),
+            "epoch_start": self.epoch_start._asdict(),
             "place": self._place_of_values,
         }
 
@@ -714,9 +748,9 @@ class LoopVariables:
     def _load_epoch(self, state: dict[str, Any]) -> None:
         """Load what the rank has noted about the current epoch, if the state has it."""
         if "epoch_start" in state:
-            self._epoch_start = _EpochStart(**state["epoch_start"])
+            self.epoch_start = _EpochStart(**state["epoch_start"])
             self._settings, self._checksums = state["settings"], state["checksums"]
-            self._place_of_values = state["place"]
+            self._place_of_values, self._loop_ends = state["place"], state["loop_ends"]
 
     def adopt(self, state: dict[str, Any]) -> None:
         """Replace the values that came from another rank by this rank's own values."""
@@ -731,10 +765,15 @@ class LoopVariables:
 
 
 def _checksum(value: Any) -> int | None:
-    """Return the checksum of a dense tensor, and None for other values."""
+    """Return a checksum of some elements of a dense tensor or a plain list, and None for other
+    values. It depends on their order, so that it distinguishes permutations."""
     with contextlib.suppress(NotKept, ConfigError):
         if type(value) is Tensor:
-            return checksum(refer(value))
+            value = refer(value).flatten()[:: value.numel() // MAX_MARKED + 1].tolist()
+        if type(value) is list:
+            items = value[:: len(value) // MAX_ITEMS + 1]
+            if {*_UNCHANGEABLE, bool}.issuperset(map(type, items)):
+                return zlib.crc32(repr(items).encode())
     return None
 
 
@@ -763,13 +802,22 @@ def with_tensors(values: dict[str, Any], source: dict[str, Any]) -> dict[str, An
     return found
 
 
-def _settings_of_model(name: str, model: nn.Module) -> Iterator[tuple[str, Any]]:
-    """Yield the attributes of a model that are not in its `state_dict()`, with their names."""
-    for path, module in model.named_modules(prefix=name):
+def _settings_of_model(
+    name: str, model: nn.Module, visited: set[nn.Module]
+) -> Iterator[tuple[str, Any]]:
+    """Yield the attributes of a model that are not in its `state_dict()`, with their names.
+
+    Args:
+        visited: the modules that were read before. Those of this model are added.
+    """
+    if model in visited:
+        return
+    for path, module in model.named_modules(visited, name):
+        yield f"{path}.training", module.training == model.training
         if type(module).get_extra_state is nn.Module.get_extra_state:
             for key, value in vars(module).items():
                 if key[0] != "_" and key != "training":
-                    yield f"{path}.{key}", value
+                    yield f"{path}.{key}", _checksum(value) if type(value) is Tensor else value
     num_frozen = sum(not param.requires_grad for param in model.parameters())
     yield f"requires_grad of {name}", num_frozen
 
@@ -866,7 +914,7 @@ def _read(
     return found
 
 
-def _read_results(frame: FrameType, now: _Read, before: _Read, first: _Read) -> None:
+def _read_results(frame: FrameType, now: _Read, before: _Read, first: _Read) -> set[str]:
     """Add the objects and booleans that the loop over the batches leaves for the code after it.
 
     An example is the output of the model for the last batch. If a fault interrupts this code, no
@@ -875,10 +923,14 @@ def _read_results(frame: FrameType, now: _Read, before: _Read, first: _Read) -> 
     Args:
         now, before, first: the variables at the last step of the epoch, before its batches, and
             before the first loop.
+
+    Returns:
+        The names of such objects that cannot be kept.
     """
     live = live_variables(frame, ends_loop=False)
     carried = live & first.marks.keys()
-    for name in live_variables(frame, ends_loop=True) & now.marks.keys() - carried:
+    names = live_variables(frame, ends_loop=True) & now.marks.keys() - carried
+    for name in names:
         value = _variable(frame, name)
         # A new object can reuse the id of the object from the previous epoch.
         is_old = now.marks[name] == before.marks.get(name)
@@ -891,6 +943,9 @@ def _read_results(frame: FrameType, now: _Read, before: _Read, first: _Read) -> 
                     for key in [key for key in found if key.partition(".")[0] == name]:
                         del found[key]
                 now.kept[name] = result
+    return {
+        name for name in names & now.not_kept.keys() if now.marks[name] != before.marks.get(name)
+    }
 
 
 def _can_be_created(kind: type) -> bool:
@@ -907,6 +962,8 @@ def _copy_result(value: Any) -> Any:
         return _copy_tensor(value, is_of_batch=True)
     if type(value) in (list, tuple) and len(value) <= MAX_OBJECTS:
         return type(value)(map(_copy_result, value))
+    if type(value) is dict and len(value) <= MAX_OBJECTS and _is_plain(value):
+        return {key: _copy_result(item) for key, item in value.items()}
     if not _can_be_created(type(value)):
         return _copy_item(value)
     attributes = {}

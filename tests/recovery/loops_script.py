@@ -69,7 +69,8 @@ def code_before_the_batches(job, model, optimizer, loader):
     for epoch in job.epochs(3):
         temperature *= 0.9
         model.module.temperature = temperature
-        first_step, size, noise = num_steps, random.randrange(2, 7), torch.randn(6, 4)
+        first_step, size, is_warm = num_steps, random.randrange(2, 7), job.step > 4
+        noise = torch.randperm(24).view(6, 4)
         if epoch:
             scheduler.step()
             target.load_state_dict(model.module.state_dict())
@@ -84,7 +85,7 @@ def code_before_the_batches(job, model, optimizer, loader):
             losses.append(step(model, optimizer, (target(x) + noise)[:size]).item())
             num_steps += 1
         reached(epoch, "after")
-        history.append([num_steps - first_step, before, temperature])
+        history.append([num_steps - first_step, before, temperature, is_warm])
     return history
 
 
@@ -137,13 +138,43 @@ def two_phases(job, model, optimizer, loader):
             history += [step(model, optimizer, x).item()]
         if epoch == 0:
             break
-    for epoch in job.epochs(3):
+    nn.init.eye_(model.module.layers[0].weight)
+    for number, epoch in enumerate(job.epochs(3)):
         for i, (x, y) in enumerate(zip(loader, short, strict=False)):
             reached(epoch, i)
             history.append(step(model, optimizer, x + y).item())
         reached(epoch, "after")
-        history.append(list(x.shape))
+        history.append([number, *x.shape])
     return history
+
+
+def stages(job, model, optimizer, loader):
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+
+    def fit(end: int) -> list[float]:
+        losses = []
+        for epoch in job.epochs(end):
+            for i, x in enumerate(loader):
+                reached(epoch, i)
+                loss = step(model, optimizer, x)
+            reached(epoch, "after")
+            losses.append(loss.item())
+        return losses
+
+    return [fit(end) for end in (1, 3)]
+
+
+def skipped_warm_up(job, model, optimizer, loader):
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    if job.step < len(loader):
+        for _ in job.epochs(1):
+            for x in loader:
+                step(model, optimizer, x / 2)
+    for epoch in job.epochs(3):
+        for i, x in enumerate(loader):
+            reached(epoch, i)
+            step(model, optimizer, x)
+        reached(epoch, "after")
 
 
 @dataclass(slots=True)
@@ -166,10 +197,12 @@ def values_that_are_not_restored(job, model, optimizer, loader):
     meter, advance = Meter(), make_counter()
     for epoch in job.epochs(2):
         model.module.layers[2].p = 0.2 * epoch  # this value is right after a fault
-        first_step, has_stepped = job.step, False
+        score, has_stepped = int(1000 * model.module(DATA).relu().sum()), False
+        teacher, draws = copy.deepcopy(model.module.layers[0]), random.Random(epoch)
         for x in itertools.islice(loader, 4):
             reached(job.step)
-            meter.total += step(model, optimizer, x).item() * has_stepped + first_step
+            loss = step(model, optimizer, teacher(x) + draws.random())
+            meter.total += loss.item() * has_stepped + score
             has_stepped = True
             model.module.temperature *= 0.9
             Net.num_calls += 1

@@ -238,10 +238,18 @@ LOOPS = SCRIPT.with_name("loops_script.py")
 
 
 @pytest.mark.parametrize(
-    "function", ["code_before_the_batches", "objects_of_the_last_batch", "two_phases"]
+    "function",
+    [
+        "code_before_the_batches",
+        "objects_of_the_last_batch",
+        "two_phases",
+        slow("stages"),
+        slow("skipped_warm_up"),
+    ],
 )
 def test_a_loop_computes_the_same_values_after_faults(launch, function):
     faults = ("1@1.0", "0@1.1", "1@1.2", "0@1.after", "1@1.after")
+    faults += ("0@2.0",) if function == "two_phases" else ()
     unbroken = launch(script=LOOPS, arguments=(function,), num_ranks=3).wait()
     run = launch(script=LOOPS, arguments=(function, *faults), num_ranks=3).wait()
     assert run.code == 0 and all((run.out / fault).exists() for fault in faults), run.text()
@@ -261,7 +269,8 @@ def test_values_that_are_not_restored_are_named(launch):
     arguments = ("values_that_are_not_restored", "0@6")
     run = launch(script=LOOPS, arguments=arguments, num_ranks=3).wait()
     assert named_in(run) == [
-        "Net.num_calls", "count in advance()", "first_step", "has_stepped", "meter.total",
-        "model.temperature",
+        "Net.num_calls", "count in advance()", "draws", "has_stepped", "meter.total",
+        "model.temperature", "score", "teacher",
     ], run.text()  # fmt: skip
+    assert run.stderr.count("runs again, but with the model of step 6") == 1, run.text()
     assert run.stderr.count("islice() starts again after a fault") == 1, run.text()
