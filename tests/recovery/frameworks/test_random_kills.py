@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.forms import both_forms
+from tests.forms import slow
 from tests.recovery.harness import Launch, assert_same_state
 from tests.recovery.test_endurance import kill_one, steps_committed
 
@@ -42,7 +42,8 @@ def wait_both_train(job: Launch) -> None:
 PACKAGES = {"trainer": "transformers", "accelerate": "accelerate", "lightning": "lightning"}
 
 
-@both_forms("num_kills", 3, 34)
+# Several short jobs, because one long job comes close to the time limit of a test.
+@pytest.mark.parametrize("num_kills", [3, slow(10), slow(11), slow(13)])
 @pytest.mark.parametrize("name", PACKAGES)
 def test_random_kills(launch, name, num_kills):
     pytest.importorskip(PACKAGES[name])
