@@ -177,7 +177,7 @@ class Gpus:
             if _DRIVER.exists():
                 why = "there is an NVIDIA driver, but its devices cannot be checked"
                 return [Check("gpu.driver", reading, Verdict.WARN, why)]
-            return [Check("gpu.driver", reading, Verdict.OK)]
+            return [Check("gpu.driver", reading, Verdict.UNKNOWN)]
         devices = [
             since(device, self._before.get(device.uuid))
             for device in complete(found.devices, self._before)

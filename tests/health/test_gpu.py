@@ -184,7 +184,7 @@ def test_no_driver_is_no_fault(nvml, gpus, capsys) -> None:
     nvml(refuses=["NVML Shared Library Not Found", 12])
     gpus.read(timeout_s=20)
     (check,) = gpus.checks()
-    assert (check.name, check.verdict) == ("gpu.driver", Verdict.OK)
+    assert (check.name, check.verdict) == ("gpu.driver", Verdict.UNKNOWN)
     assert "NVML Shared Library Not Found" in check.reading
     assert cli.main(["doctor"]) == 0
     assert "no GPU checks" in capsys.readouterr().out
@@ -255,7 +255,7 @@ def test_a_driver_whose_devices_nobody_can_read(nvml, gpus, tmp_path, monkeypatc
     monkeypatch.syspath_prepend(str(tmp_path / "broken"))
     readings = gpus.read(timeout_s=20)
     assert readings.state is ProbeStatus.ABSENT and "no_such_module" in readings.problem
-    assert bad(gpus.checks()) == []
+    assert bad(gpus.checks()) == [("gpu.driver", "unknown", None)]
     Path(gpu._DRIVER).touch()
     assert bad(gpus.checks()) == [("gpu.driver", "warn", None)]
     monkeypatch.setattr(gpu.importlib.util, "find_spec", lambda name: None)
