@@ -12,13 +12,22 @@ import os
 import socket
 import tempfile
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from resilient.errors import ConfigError
 from resilient.report.as_json import summary_to_json
-from resilient.report.journal import UNREADABLE, find_journal, newest_journal, read_journal
+from resilient.report.journal import (
+    FILE_NAME,
+    UNREADABLE,
+    find_journal,
+    newest_journal,
+    read_journal,
+)
 from resilient.report.live import page, page_data
 from resilient.report.metrics import curve_of, thinned_curve
 from resilient.report.plot import plot
@@ -57,7 +66,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "logdir",
         metavar="LOGDIR",
         nargs="?",
-        help="the log directory of the job (default: the newest job in the temporary directory)",
+        help="the log directory of the job (default: your newest job on this machine)",
     )
     status.set_defaults(command=_status)
 
@@ -120,11 +129,28 @@ def _now_text(now: dict[str, Any]) -> str:
 
 
 def _newest_default_journal() -> str:
-    """Return the newest journal of this user from a job without --log-dir."""
-    pattern = os.path.join(tempfile.gettempdir(), "torchelastic_*", "*")
-    found = newest_journal(glob.glob(pattern), {os.getuid()})
+    """Return the newest journal of this user. Jobs that still run come first.
+
+    A job that has ended is found if its log directory is the default one, or in the working
+    directory.
+    """
+    pattern, owners = os.path.join(tempfile.gettempdir(), "torchelastic_*", "*"), {os.getuid()}
+    found = newest_journal(_running_jobs(), owners) or newest_journal(
+        [*glob.glob(pattern), *glob.glob("*/*/")], owners
+    )
     if found is None:
-        raise ConfigError("you have started no job without --log-dir here: name the log directory")
+        raise ConfigError("you have started no job that can be found here: name the log directory")
+    return found
+
+
+def _running_jobs() -> list[str]:
+    """Return the directories of the journals that processes of this user are writing."""
+    found = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            if process.uids().real == os.getuid():
+                paths = [Path(file.path) for file in process.open_files() if file.mode != "r"]
+                found += [str(path.parent) for path in paths if path.name == FILE_NAME]
     return found
 
 

@@ -38,7 +38,7 @@ import msgspec
 from resilient.core import events as ev
 from resilient.core import hangs
 from resilient.core.mesh import in_words
-from resilient.core.model import Fault, FaultKind, Outcome, RankStack, Worker
+from resilient.core.model import NEEDS_RANK, Fault, FaultKind, Outcome, RankStack, Worker
 from resilient.core.policy import root_cause
 from resilient.report.journal import Journal, Record
 
@@ -357,7 +357,7 @@ class Summarizer:
 
     def _exited(self, event: ev.WorkerExited, now_s: float) -> list[Fault]:
         if event.worker not in self.ranks:
-            self.num_spare_deaths += event.worker not in self.killed
+            self.num_spare_deaths += event.worker not in self.killed and event.status != NEEDS_RANK
             return []
         if event.worker in self.killed:
             return []  # the agent has killed it

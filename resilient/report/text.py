@@ -233,7 +233,7 @@ def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
         ranks = f"{recovery.world_size} {_plural('rank', recovery.world_size)}"
         notes.append(f"the job continued with {ranks}")
     if recovery.collateral:
-        notes.append(f"followed from it: {_folded(recovery.collateral)}")
+        notes.append(f"errors that this fault caused: {_folded(recovery.collateral)}")
     if notes:
         lines.append(f"  {'; '.join(notes)}")
     return lines

@@ -101,6 +101,9 @@ def test_status_takes_no_job_of_another_user(
     if os.getuid() != 0:
         pytest.skip("only root can give a directory to another user")
     monkeypatch.setattr(cli.tempfile, "tempdir", str(tmp_path / "tmp"))
+    monkeypatch.setattr(cli.psutil, "process_iter", lambda: [cli.psutil.Process()])  # no other test
+    (tmp_path / "empty").mkdir()
+    monkeypatch.chdir(tmp_path / "empty")
     own, planted = (tmp_path / "tmp" / f"torchelastic_{name}" / "run" for name in ("a", "b"))
     for number, directory in enumerate((own, planted)):
         shutil.copytree(run_dir, directory)
@@ -108,6 +111,9 @@ def test_status_takes_no_job_of_another_user(
     os.chown(planted, 65534, 65534)
     assert main(["status"]) == 0
     assert f"journal: {own}" in capsys.readouterr().out
+    with open(run_dir / "journal.jsonl", "a"):  # a job with --log-dir that still runs
+        assert main(["status"]) == 0
+    assert f"journal: {run_dir}" in capsys.readouterr().out
     assert find_journal(str(planted)) == str(planted / "journal.jsonl")  # it is named
     os.chown(own, 65534, 65534)
     assert main(["status"]) == 2
