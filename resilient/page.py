@@ -26,8 +26,10 @@ commit.
 
 from __future__ import annotations
 
+import math
 import mmap
 import os
+import struct
 import time
 import zlib
 from collections.abc import Collection
@@ -47,7 +49,7 @@ _NAME_OFFSET, _NAME_BYTES = 1024, 128
 
 # Indexes of the progress words.
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
-_INJECTIONS, _SEQUENCE, _COMMIT_NS = range(8, 11)
+_INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 
 # Index of the first record. A record has five words: sequence number, step, area, length, checksum.
 _RECORDS, _RECORD_WORDS = 256, 5
@@ -95,6 +97,8 @@ class Reading:
         injections_fired: the injected faults that have happened in this worker. Bit i stands for
             the i-th option `--inject`.
         commit_ns: the time of the last commit, or 0.
+        total_steps: the step with which the training loop will end; 0 if it is not known.
+        loss: the newest value of `job.log(loss=...)`, if there is a finite one.
     """
 
     generation: int
@@ -108,6 +112,8 @@ class Reading:
     fault_ns: int
     injections_fired: int
     commit_ns: int
+    total_steps: int
+    loss: float | None
 
     @property
     def step_ns(self) -> int:
@@ -136,6 +142,7 @@ class Page:
         page._words[_GENERATION] = -1
         page._words[_PERSISTED] = -1
         page._words[_PROGRESS_NS] = time.monotonic_ns()
+        page.set_loss(None)
         return page
 
     def close(self) -> None:
@@ -172,6 +179,13 @@ class Page:
     def set_step(self, step: int) -> None:
         """Set the number of committed steps after a restore, which is not a commit."""
         self._words[_STEP] = step
+
+    def set_total_steps(self, num_steps: int) -> None:
+        self._words[_TOTAL_STEPS] = num_steps if num_steps < 2**63 else 0
+
+    def set_loss(self, loss: float | None) -> None:
+        bits = struct.pack("d", math.nan if loss is None else loss)
+        (self._words[_LOSS],) = struct.unpack("q", bits)
 
     def tick(self) -> None:
         """Count an optimizer step of an unmodified script."""
@@ -264,6 +278,7 @@ class Page:
             section = raw.split(b"\0", 1)[0].decode(errors="replace")
         activity = words[_ACTIVITY]
         persisted = words[_PERSISTED]
+        (loss,) = struct.unpack("d", struct.pack("q", words[_LOSS]))
         return Reading(
             generation=words[_GENERATION],
             step=words[_STEP],
@@ -276,6 +291,8 @@ class Page:
             fault_ns=words[_FAULT_NS],
             injections_fired=words[_INJECTIONS],
             commit_ns=words[_COMMIT_NS],
+            total_steps=words[_TOTAL_STEPS],
+            loss=loss if math.isfinite(loss) else None,
         )
 
     def step_times(self, after: int) -> list[StepTimes]:

@@ -582,7 +582,7 @@ class Agent:
             return
         self.loop.call_later(SHOW_S, self._show)
         if self.pool.managed:
-            self.console.show(self.describe(), self.state.usual_step_s or None)
+            self.console.show(self.describe())
 
     def describe(self) -> dict[str, Any]:
         """Return what this node does now, for `resilient status`, the progress line and `Web`."""

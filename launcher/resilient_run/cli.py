@@ -171,16 +171,17 @@ def make_parser() -> argparse.ArgumentParser:
     add("spares", type=int, default=1, metavar="N", help="processes to keep ready on each node, "
         "which replace failed ones (default: 1)")  # fmt: skip
     add("replace", choices=["yes", "no"], default="yes", help="whether to replace a dead rank; "
-        "no: the other ranks continue without it")  # fmt: skip
+        "no: the other ranks continue without it (default: yes)")  # fmt: skip
     add("min-world-size", type=int, default=1, metavar="N", help="do not train on fewer ranks "
         "(default: 1)")  # fmt: skip
     add("hang-timeout", default="auto", metavar="SECONDS", help="a rank without progress for so "
-        "long has hung; auto: learned from the usual step; off: no detection")  # fmt: skip
+        "long has hung; auto: learned from the usual step; off: no detection "
+        "(default: auto)")  # fmt: skip
     add("slow-ranks", choices=["report", "replace", "rebalance", "off"], default="report",
         help="whether to report a rank that is slower than the others; replace: also start a new "
         "process for it; rebalance: also give it fewer samples (default: report)")  # fmt: skip
-    seconds("first-step-timeout", 300, "the same, until the second step of a generation: building "
-            "and restoring the model takes longer than a step")  # fmt: skip
+    seconds("first-step-timeout", 300, "the hang timeout until the second step of a generation, "
+            "because building and restoring the model takes longer than a step")  # fmt: skip
     seconds("start-timeout", 600, "time for all workers to reach the train function, from the "
             "first one on")  # fmt: skip
     add("checkpoint-dir", default="", metavar="DIR", help="write checkpoints to this directory, "
@@ -198,7 +199,7 @@ def make_parser() -> argparse.ArgumentParser:
         "two checkpoints in the memory of the node, from which the job continues if all ranks die "
         "at once; 0: none (default: as few as cost about 1 %% of the time)")  # fmt: skip
     add("fingerprint-every", type=int, default=0, metavar="STEPS", help="steps between two "
-        "records of the state's checksums, for `resilient verify`")  # fmt: skip
+        "records of the state's checksums, for `resilient verify` (default: none)")  # fmt: skip
     seconds("interrupt-timeout", 5, "time to leave the train function after a fault; then the "
             "worker is killed")  # fmt: skip
     seconds("kill-timeout", 10, "time for a process to end after SIGKILL; then its local rank is "
@@ -235,7 +236,8 @@ def make_parser() -> argparse.ArgumentParser:
         default=[],
         metavar="FAULT",
         help="a fault to practise with, such as kill:rank=2,step=40; may be repeated. The kinds "
-        f"are {', '.join(KINDS)}",
+        f"are {', '.join(KINDS)}. at=optimizer chooses another point of the step, and times=3 "
+        "repeats the fault",
     )
     parser._action_groups.remove(group)
     parser._action_groups.insert(0, group)  # --help shows our options first

@@ -6,8 +6,12 @@ On a terminal, there is also a progress line. After a failure, the report has th
 
 from __future__ import annotations
 
+import os
 import sys
-from typing import Any, TextIO, cast
+from collections import deque
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, TextIO
 
 from resilient.core import events as ev
 from resilient.core.model import ErrorInfo, Fault, Outcome, Phase, Plan, ResumeKind, State, Worker
@@ -23,6 +27,7 @@ from resilient_run.journal import JournalWriter
 from resilient_run.nonblocking_stderr import NonblockingStream
 
 PROGRAM = "resilient-run"
+_PHASES = {"forming": "starting", "collecting": "waiting for ranks", "closed": "ending"}
 
 
 class Console:
@@ -30,8 +35,9 @@ class Console:
 
     def __init__(self, stream: TextIO | None = None) -> None:
         self._stream = NonblockingStream(stream or sys.stderr)
-        self._live: Any = None
-        self._text: Any = None
+        self._num_rows = 0  # of the terminal, while the progress line has the last one
+        self._is_closed = False
+        self._steps_seen: deque[tuple[float, int]] = deque(maxlen=100)  # with their times
         self._recovering_since_s: float | None = None
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
         self._shown_errors: set[tuple[str, str]] = set()  # types and lines, of tracebacks
@@ -147,49 +153,68 @@ class Console:
         self._write(one_line(text))
 
     def _write(self, text: str) -> None:
-        if self._live is not None:
-            self._live.console.print(f"{PROGRAM}: {text}", markup=False, highlight=False)
-        else:
-            self._stream.write(f"{PROGRAM}: {text}\n")
+        self._stream.write(f"{PROGRAM}: {text}\n")
 
     # ------------------------------------------------------------ the progress line
 
-    def show(self, status: dict[str, Any], usual_step_s: float | None) -> None:
+    def show(self, status: dict[str, Any]) -> None:
         """Update the progress line, if stderr is a terminal. The agent calls this a few times per
-        second."""
-        if not self._stream.isatty():
-            return
-        if self._live is None:
-            # Import rich only if it is needed, because this takes a while.
-            from rich.console import Console as RichConsole
-            from rich.live import Live
-            from rich.text import Text
+        second.
 
-            self._text = Text
-            console = RichConsole(file=cast(TextIO, self._stream))
-            # The output of the workers does not pass through rich, because this stream may drop
-            # lines.
-            self._live = Live(
-                console=console,
-                auto_refresh=False,
-                transient=True,
-                redirect_stdout=False,
-                redirect_stderr=False,
-            )
-            self._live.start()
-        steps = status["steps"].values()
-        parts = [f"step {max(steps, default=0)}", f"{status['world_size']} ranks", status["phase"]]
-        if usual_step_s:
-            parts.append(f"{1 / usual_step_s:.1f} steps/s")
+        The workers write to the same terminal at any time. So the line has the last row for itself,
+        and only the rows above it scroll.
+        """
+        num_columns, num_rows = self._terminal_size()
+        if num_rows < 3 or self._is_closed:
+            self._release_row()
+            return
+        text = f"{PROGRAM}: {self._progress(status)}"[: num_columns - 1]
+        # Move the cursor out of the last row, and erase the old line if the terminal has grown.
+        room = "" if num_rows == self._num_rows else "\x1bD\x1b7\r\x1b[J\x1b8\x1bM"
+        self._num_rows = num_rows
+        self._stream.write(room + _in_last_row(text, num_rows, num_rows - 1))
+
+    def _terminal_size(self) -> tuple[int, int]:
+        """Return the columns and rows of the terminal, or zeros if no line may be drawn on it."""
+        if not self._stream.isatty() or os.environ.get("TERM") == "dumb":
+            return 0, 0
+        with suppress(OSError):  # the terminal may belong to another session
+            if os.tcgetpgrp(self._stream.fileno()) != os.getpgrp():
+                return 0, 0  # the job runs in the background of a shell
+        with suppress(OSError):
+            return os.get_terminal_size(self._stream.fileno())
+        return 0, 0
+
+    def _progress(self, status: dict[str, Any]) -> str:
+        step, total = max(status["steps"].values(), default=0), status["total_steps"]
+        parts = [f"step {step}/{total}" if total else f"step {step}"]
+        if status["loss"] is not None:
+            parts.append(f"loss {status['loss']:.4g}")
+        seen = self._steps_seen
+        if status["phase"] != Phase.RUNNING.value:
+            seen.clear()
+            parts.append(_PHASES.get(status["phase"], status["phase"]))
+        elif not seen or step != seen[-1][1]:
+            seen.append((status["since_s"], step))
+        if seen and step > seen[0][1]:
+            step_s = (seen[-1][0] - seen[0][0]) / (step - seen[0][1])
+            parts.append(f"{1 / step_s:.1f} steps/s" if step_s < 1 else f"{step_s:.1f} s/step")
+            if total > step:
+                parts.append(f"{timedelta(seconds=round(min((total - step) * step_s, 1e9)))} left")
+        parts.append(f"ranks: {status['world_size']}")
         if status["recoveries"]:
             parts.append(f"recoveries: {status['recoveries']}")
-        self._live.update(self._text(f"{PROGRAM}: {' · '.join(parts)}"), refresh=True)
+        return ", ".join(parts)
+
+    def _release_row(self) -> None:
+        if self._num_rows:
+            self._stream.write(_in_last_row("", self._num_rows, self._num_rows))
+            self._num_rows = 0
 
     def close(self) -> None:
         """Remove the progress line, and wait until all output is written, if somebody reads it."""
-        if self._live is not None:
-            self._live.stop()
-            self._live = None
+        self._is_closed = True
+        self._release_row()
         self._stream.wait_written()
 
     # ------------------------------------------------------------ the end
@@ -218,6 +243,12 @@ class Console:
         except ConfigError as error:
             text = str(error)
         self._write(f"{text}\n{PROGRAM}: journal: {journal.path}")
+
+
+def _in_last_row(text: str, num_rows: int, num_scrolled: int) -> str:
+    """Return the VT100 codes that save the cursor, let the first `num_scrolled` rows scroll,
+    replace the last row by the text, and restore the cursor."""
+    return f"\x1b7\x1b[1;{num_scrolled}r\x1b[{num_rows};1H\x1b[2K{text}\x1b8"
 
 
 def _who(state: State, worker: Worker) -> str:

@@ -21,7 +21,7 @@ STUCK_S = 2.0
 
 
 class NonblockingStream:
-    """The methods of a text file that rich needs. `write` does not block."""
+    """A text stream whose `write` does not block."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -44,9 +44,6 @@ class NonblockingStream:
                 self._texts.append(text.encode(self.encoding or "utf-8", "backslashreplace"))
             self._changed.notify_all()
         return len(text)
-
-    def flush(self) -> None:
-        """Do nothing, because the thread writes without a buffer."""
 
     def wait_written(self) -> None:
         """Wait until everything is written, or until nothing was read for STUCK_S."""

@@ -669,7 +669,10 @@ class WorkerPool:
         living = {m.rank: self.processes[m.worker] for m in members if m.worker in self.processes}
         readings = {rank: process.page.read() for rank, process in living.items()}
         now_ns = time.monotonic_ns()
+        losses = [reading.loss for reading in readings.values() if reading.loss is not None]
         return {
+            "total_steps": max((reading.total_steps for reading in readings.values()), default=0),
+            "loss": sum(loss / len(losses) for loss in losses) if losses else None,
             "generation": self.plan.generation if self.plan is not None else -1,
             "world_size": self.plan.world_size if self.plan is not None else 0,
             "mesh": show(self.plan) if self.plan is not None else "",

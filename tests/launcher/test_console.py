@@ -3,32 +3,49 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import io
 import os
 import pty
 import socket
 import stat
+import struct
+import termios
 from pathlib import Path
 
+import pyte
 import pytest
 
 from resilient_run.console import Console
 from resilient_run.status import SOCKET_NAME, StatusServer
 
-STATUS = {"steps": {0: 41, 1: 42}, "world_size": 2, "phase": "running", "recoveries": 1}
+STATUS = {
+    "steps": {0: 41, 1: 42}, "total_steps": 1262, "loss": 0.25, "since_s": 1.0, "world_size": 2,
+    "phase": "running", "recoveries": 1,
+}  # fmt: skip
 
 
-def test_the_progress_line_is_drawn_on_a_terminal_and_removed() -> None:
+def test_the_progress_line_stays_below_the_output_of_the_script(monkeypatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
     ours, theirs = pty.openpty()
+    fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("4H", 4, 100, 0, 0))
     with os.fdopen(theirs, "w") as terminal:
         console = Console(terminal)
-        console.show(STATUS, 0.05)
-        console.say("rank 1 is back")
+        os.write(theirs, b"a\nb\nc\nepoch 0: ")  # the cursor is in the last row
+        console.show(STATUS)
+        console.show({**STATUS, "steps": {0: 62}, "since_s": 2.0})
+        console._stream.wait_written()
+        os.write(theirs, b"done\nd\n|")
         console.close()
-    drawn = _read_to_the_end(ours)
+        os.write(theirs, b"e\nf")
+    running, _, ended = _read_to_the_end(ours).partition("|")
     os.close(ours)
-    assert "step 42" in drawn and "20.0 steps/s" in drawn and "recoveries: 1" in drawn
-    assert "resilient-run: rank 1 is back\r\n" in drawn
+    screen = pyte.Screen(100, 4)
+    pyte.Stream(screen).feed(running)
+    line = "step 62/1262, loss 0.25, 20.0 steps/s, 0:01:00 left, ranks: 2, recoveries: 1"
+    assert [*map(str.strip, screen.display)] == ["epoch 0: done", "d", "", f"resilient-run: {line}"]
+    pyte.Stream(screen).feed(ended)
+    assert [*map(str.strip, screen.display)] == ["epoch 0: done", "d", "e", "f"]
 
 
 def _read_to_the_end(terminal: int) -> str:
@@ -47,7 +64,7 @@ def _read_to_the_end(terminal: int) -> str:
 def test_nothing_is_drawn_elsewhere() -> None:
     stream = io.StringIO()
     console = Console(stream)
-    console.show(STATUS, 0.05)
+    console.show(STATUS)
     console.close()
     assert stream.getvalue() == ""
 
