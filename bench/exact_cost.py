@@ -29,8 +29,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from resilient.worker.deterministic_reduce import ExactExchange
-from resilient.worker.reducers import Exchanges
+from resilient.worker.deterministic_reduce import DeterministicReducer
+from resilient.worker.reducers import Reducers
 
 NUM_LAYERS = 8
 SIZES = {"1M": 360, "20M": 1600}  # width of the layers
@@ -72,11 +72,11 @@ class Way:
         self.net = Net(width)
         self.world_size = world_size
         self.model: nn.Module = self.net
-        self.exchanges: Exchanges | None = None
+        self.exchanges: Reducers | None = None
         if name == "DDP":
             self.model = DistributedDataParallel(self.net)
         else:
-            self.exchanges = Exchanges(
+            self.exchanges = Reducers(
                 group=None, world_size=world_size, rank=rank, exact=name == "exact"
             )
             self.exchanges.add(self.net)
@@ -141,7 +141,7 @@ def order_free_sum(grad: torch.Tensor, num_microbatches: int, total: torch.Tenso
 
 def exchange_alone(rank: int, world_size: int, width: int, num_rounds: int) -> dict[str, float]:
     net = Net(width)
-    exact = ExactExchange(net, group=None, rank=rank, world_size=world_size)
+    exact = DeterministicReducer(net, group=None, rank=rank, world_size=world_size)
     sizes = [sum(p.numel() for p in bucket.params) for bucket in exact._buckets]
     flats = [torch.randn(size) * 1e-3 for size in sizes]
     totals = [torch.empty(size, dtype=torch.int64) for size in sizes]

@@ -34,7 +34,7 @@ from resilient.worker.buckets import Bucket, Flat
 from resilient.worker.local_part import mark_of
 
 
-class GradientExchange(BackwardHooks):
+class AllreduceReducer(BackwardHooks):
     """Averages the gradients of one module over the ranks, during one generation.
 
     If the script does not loop over microbatches, each backward pass exchanges the gradients with

@@ -19,7 +19,7 @@ from resilient.errors import ConfigError
 from resilient.torch_private.gloo import ConnectionWatch
 
 
-class Vote:
+class CommitBarrier:
     """The votes of one generation. Call the object to vote.
 
     Args:
@@ -38,7 +38,7 @@ class Vote:
         self.connections = ConnectionWatch()
 
     def __call__(self, *, skips: bool = False) -> None:
-        """Vote, and wait until every rank has voted.
+        """CommitBarrier, and wait until every rank has voted.
 
         If this rank raises an exception before it has voted, no other rank makes the step.
 

@@ -11,6 +11,7 @@ step can have several local batches.
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -32,6 +33,7 @@ from resilient.worker.loop_variables import is_in_for_loop, is_left_by_script
 
 _ENDLESS = 1 << 40  # a number of global batches; `job.epochs` decides when the training ends
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
+_OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
 
 
 class JobLoader(DataLoader):
@@ -78,6 +80,10 @@ class JobLoader(DataLoader):
         Raises:
             ConfigError: an argument is not supported.
         """
+        if unknown := sorted(options.keys() - _OPTIONS):
+            raise ConfigError(
+                f"job.loader() has no argument {unknown[0]}=: it takes those of a DataLoader"
+            )
         if options.get("batch_sampler") is not None:
             raise ConfigError(
                 "job.loader() does not support batch_sampler: remove "
@@ -237,6 +243,10 @@ class JobLoader(DataLoader):
             The number of samples of each rank, or () if the division has not changed.
         """
         return self._batches.rebalance(times_s)
+
+    def steps_until(self, num_epochs: int) -> int:
+        """Return the number of optimizer steps until `num_epochs` epochs are complete."""
+        return num_epochs * self._batches.steps_per_epoch - self._batches.consumed
 
     def end_epoch(self, num_epochs: int) -> None:
         """Skip the remaining batches, so that `num_epochs` epochs are complete."""

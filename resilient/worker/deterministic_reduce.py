@@ -84,7 +84,7 @@ class _Stack:
         self.num_leaves = 0
 
 
-class ExactExchange(BackwardHooks):
+class DeterministicReducer(BackwardHooks):
     """Averages the gradients of one module, with the same bits for any number of ranks.
 
     `backward()`, `microbatch`, `end_microbatches` and `flush` raise ConfigError if the result
@@ -351,7 +351,7 @@ class ExactExchange(BackwardHooks):
 
     @staticmethod
     def _is_scaled_while_copied(row: Flat, grads: list[torch.Tensor | None]) -> bool:
-        """Return whether to multiply while copying. See `GradientExchange`."""
+        """Return whether to multiply while copying. See `AllreduceReducer`."""
         return (
             row.data.device.type == "cpu"
             and row.data.numel() >= len(grads) << 14

@@ -51,6 +51,7 @@ class Epochs:
 
     Attributes:
         num_ended: number of epochs that have ended on every rank.
+        num_loops: the number of the current loop over `job.epochs`, counted from 1.
         first: the number of the first epoch of the current loop over `job.epochs`.
         was_in_loop: the restored step was made in the current loop over `job.epochs`, or in a later
             one. So the restored state already has the changes of the code before this loop.
@@ -62,7 +63,7 @@ class Epochs:
         self._begin_section = begin_section
         self._section: Section | None = None
         self._is_running = False
-        self._num_loops = 0
+        self.num_loops = 0
         self._total: int | None = None
         self.was_in_loop = False
         # The loop in which the restored step was made, counted from 1, and its number of epochs.
@@ -76,11 +77,7 @@ class Epochs:
     @property
     def has_left_loop(self) -> bool:
         """Whether the restored step was made in a later loop than the current one."""
-        return self._restored[0] > self._num_loops
-
-    @property
-    def is_first_loop(self) -> bool:
-        return self._num_loops == 1
+        return self._restored[0] > self.num_loops
 
     def enter_loop(self, num_epochs: int | None, line: int, *, is_after_fault: bool) -> None:
         """Handle the beginning of a loop over `job.epochs`.
@@ -94,18 +91,18 @@ class Epochs:
         Raises:
             ConfigError: the same loop had another number of epochs before the fault.
         """
-        self._num_loops += 1
+        self.num_loops += 1
         self._total = num_epochs
         number, before = self._restored
-        later = self._lines[self._num_loops - 1 :]
+        later = self._lines[self.num_loops - 1 :]
         if line in later:  # this call may have skipped loops, such as a warm-up
-            self._num_loops += later.index(line)
+            self.num_loops += later.index(line)
         elif not later:
             self._lines.append(line)
-        self.was_in_loop = number >= self._num_loops
+        self.was_in_loop = number >= self.num_loops
         if not self.was_in_loop:
             self.first = self.num_ended + self.is_in_code_after
-        if is_after_fault and number == self._num_loops and before != num_epochs:
+        if is_after_fault and number == self.num_loops and before != num_epochs:
             raise ConfigError(
                 f"job.epochs({num_epochs}) was job.epochs({before}) before the fault: give it the "
                 "number of epochs of the whole training, which must not depend on files that the "
@@ -164,7 +161,7 @@ class Epochs:
             section.leave()
 
     def state_dict(self) -> dict[str, Any]:
-        number, total = self._restored if self.has_left_loop else (self._num_loops, self._total)
+        number, total = self._restored if self.has_left_loop else (self.num_loops, self._total)
         state = {"num_ended": self.num_ended, "loop": number, "total": total}
         return state if number < 2 else {**state, "first": self.first, "lines": self._lines}
 

@@ -25,10 +25,10 @@ from resilient.core.parallel import Parallel
 from resilient.errors import ConfigError
 from resilient.stderr import say
 from resilient.worker.context import GenerationContext
-from resilient.worker.deterministic_reduce import ExactExchange
+from resilient.worker.deterministic_reduce import DeterministicReducer
 from resilient.worker.loss_weights import LossWeights
 from resilient.worker.mesh import check_who_averages
-from resilient.worker.reducers import Exchanges
+from resilient.worker.reducers import Reducers
 from resilient.worker.self_check import SelfCheck, check_arithmetic
 from resilient.worker.step_clock import StepClock
 
@@ -54,7 +54,7 @@ class Gradients:
         self._generation_context, self._device = generation_context, device
         self._exact, self._parallel, self._clock = exact, parallel, clock
         self._modules: list[nn.Module] = []
-        self._exchanges: Exchanges | None = None
+        self._exchanges: Reducers | None = None
         self._weights: LossWeights | None = None
         self._self_checks: list[SelfCheck] = []
 
@@ -106,7 +106,7 @@ class Gradients:
         if self._exchanges is None:
             # A single rank needs no collectives, but the weights of the microbatches still count.
             group = dist.group.WORLD if generation_context.world_size > 1 else None
-            self._exchanges = Exchanges(
+            self._exchanges = Reducers(
                 group=group,
                 world_size=generation_context.world_size,
                 rank=generation_context.rank,
@@ -116,7 +116,7 @@ class Gradients:
             if self._exact:
                 check_arithmetic(group, generation_context.rank, self._device)
         exchange = self._exchanges.add(module, on_last_bucket)
-        if isinstance(exchange, ExactExchange) and 0 in (
+        if isinstance(exchange, DeterministicReducer) and 0 in (
             generation_context.generation,
             generation_context.resume_point.step,
         ):
@@ -138,7 +138,7 @@ class Gradients:
             self._weights.add(module)
             return
         if self._exchanges is None:
-            self._exchanges = Exchanges(
+            self._exchanges = Reducers(
                 group=group, world_size=num_replicas, rank=rank, deferred=has_stages
             )
         self._exchanges.add(module, on_last_bucket)

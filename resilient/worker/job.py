@@ -45,7 +45,7 @@ from resilient.torch_private.process_groups import split_axis
 from resilient.torch_private.tensors import mark_as_stepped, scale_of
 from resilient.worker.batch_hooks import BatchHooks
 from resilient.worker.build import name_of
-from resilient.worker.commit_barrier import Vote
+from resilient.worker.commit_barrier import CommitBarrier
 from resilient.worker.context import GenerationContext, ProcessContext
 from resilient.worker.data import Batches
 from resilient.worker.dataloader import JobLoader
@@ -142,7 +142,7 @@ class Job:
         self._sections = Sections(context, generation_context)
         self._connections = ConnectionWatch()
         self._shard = WHOLE
-        self._vote: Vote | None = None  # if a shard has no replica
+        self._vote: CommitBarrier | None = None  # if a shard has no replica
         self._loaders: list[JobLoader] = []
         self._variables = LoopVariables(
             context.changes_in_modules, f"{self.rank}/{self.world_size}"
@@ -483,6 +483,7 @@ class Job:
             self._context.protected.rewind_modules()
             self._rewind()
         variables.watch(frame, has_batches=False)
+        variables.num_loops = epochs.num_loops  # they differ if this call has skipped a loop
         del frame  # the frame refers to this generator, which must end with a `break`
         if epochs.has_left_loop:
             variables.skip_loop()
@@ -491,11 +492,14 @@ class Job:
             variables.repeats_code = self._is_within_epoch
             variables.write(in_batches=False)
             count_on(epochs.num_ended - epochs.first)
-            if not epochs.is_first_loop:
+            if epochs.num_loops > 1:
                 self._warn_of_newer_model("between the loops over job.epochs()")
         if epochs.is_in_code_after:  # the last epoch of an earlier loop over job.epochs()
             self._end_epoch(loaders)
         while num_epochs is None or epochs.num_ended < num_epochs:
+            if num_epochs is not None:
+                num_left = min(loader.steps_until(num_epochs) for loader in loaders)
+                self._page.set_total_steps(self._context.step + num_left)
             self._begin_epoch()
             try:
                 yield epochs.num_ended
@@ -771,7 +775,7 @@ class Job:
             self._context.random_state.write(random)
             self._context.protected.begin_section()  # for `rewind_modules`
         if self._context.protected.votes:
-            self._vote = Vote(dist.group.WORLD, self.world_size, self._message_device)
+            self._vote = CommitBarrier(dist.group.WORLD, self.world_size, self._message_device)
         if not self._gradients.are_exchanged and self.world_size > 1:
             self._hook_foreign_exchange()
         self._known_optimizers = self._optimizers()
@@ -884,7 +888,9 @@ class Job:
             ConfigError: a value is not a number.
         """
         self._check()
-        self._context.metrics.log(self.step, self.generation, self.rank, values)
+        numbers = self._context.metrics.log(self.step, self.generation, self.rank, values)
+        if "loss" in numbers:
+            self._page.set_loss(numbers["loss"])
 
     @contextmanager
     def section(self, name: str, timeout_s: float | None = None) -> Iterator[None]:
@@ -962,6 +968,8 @@ class Job:
             self._begin_batches()
         if not self._has_requested_batch:
             self._has_requested_batch = True
+            if isinstance(hooks.batches, Batches):
+                self._page.set_total_steps(hooks.batches.schedule.num_steps)
             is_rewound = self._sections.epochs.was_in_loop
             if self.generation == 0 and not (is_rewound or self._context.protected.is_untouched()):
                 raise ConfigError(
@@ -1388,6 +1396,11 @@ class Job:
         self._begin_call()
         if self._is_commit_due():
             self._commit()
+        if self._sections.epochs.num_loops and self._sections.epochs.has_left_loop:
+            raise ConfigError(
+                "the train function has returned before it came to the loop over job.epochs() in "
+                "which the training was. Enter all loops in each call, also the finished ones"
+            )
         self._sections.epochs.close()
         if self.device.type != "cpu":
             torch.accelerator.synchronize(self.device)

@@ -208,6 +208,7 @@ class LargeVariables:
 
     def __init__(self) -> None:
         self._values: dict[str, dict[str, Any]] = {}  # by function; see `owns_state`
+        self._sums: dict[str, dict[str, tuple[Any, int | None]]] = {}  # see `checksums`
         self._marks: dict[tuple[str, str], Any] = {}  # `mark_of_large` of each value in `_values`
         self._at_steps: dict[str, list[_Read]] = {}  # by function; the last two steps, newest first
 
@@ -268,6 +269,7 @@ class LargeVariables:
         """Drop the variables of a function that has ended, or is called again."""
         self._values = {name: its for name, its in self._values.items() if name != function}
         self._at_steps.pop(function, None)
+        self._sums.pop(function, None)
 
     def put(self, function: str, name: str, value: Any) -> None:
         """Replace a restored value."""
@@ -275,6 +277,24 @@ class LargeVariables:
 
     def names(self, function: str) -> list[str]:
         return sorted(self._values.get(function, ()))
+
+    def checksums(self, function: str, live: Collection[str] | None) -> dict[str, int | None]:
+        """Return a checksum for each variable, which shows whether another rank has the same value.
+
+        Reading a tensor waits for the GPU. So a value gets a checksum only if it is still there at
+        the next call, and has None until then.
+
+        Args:
+            live: the variables that the function may read again. Only they get a checksum. None:
+                all of them.
+        """
+        old, new = self._sums.get(function, {}), {}
+        for name, value in self._values.get(function, {}).items():
+            if live is None or name.partition(".")[0] in live:
+                known, number = old.get(name, (None, None))
+                new[name] = value, (number or _checksum(value) or -1) if known is value else None
+        self._sums[function] = new
+        return {name: new[name][1] if name in new else None for name in self.names(function)}
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the variables that are tensors, by name."""
@@ -342,7 +362,7 @@ class LoopVariables:
         # The names of the variables that the loop over the batches has changed.
         self._in_batches: dict[str, list[str]] = {}
         self._num_unchanged: Counter[str] = Counter()  # steps in a row with the first values
-        self._num_loops = 0  # over the epochs, in this call of the train function
+        self.num_loops = 0  # over the epochs, in this call of the train function
         self._lost: list[str] = []
         self._reset: list[str] = []  # variables that have their first value after a fault
         self._is_restored = False  # a state was loaded, and no epoch has ended since
@@ -379,13 +399,13 @@ class LoopVariables:
         is_of_script = frame is not None and _is_function_of_script(frame.f_code)
         if frame is not None and is_of_script:
             if not has_batches:
-                self._num_loops += 1
+                self.num_loops += 1
                 self._release_ended(frame)
             for each in (frame, *functions):
                 name = f"{each.f_code.co_name}:{each.f_code.co_firstlineno}"
-                if self._num_loops > 1 and self._scopes.get(name) is not each:
+                if self.num_loops > 1 and self._scopes.get(name) is not each:
                     # Another call of the same function may have had a loop before.
-                    name += f":{self._num_loops}"
+                    name += f":{self.num_loops}"
                 if has_batches and self._scopes.get(name, each) is not each:
                     name += ":batches"  # the same generator function also yields the epochs
                 if has_batches and self._scopes and name not in self._scopes:
@@ -411,12 +431,12 @@ class LoopVariables:
     def end_loop(self) -> None:
         """Keep the results of a loop over the epochs, for a later call that skips this loop."""
         self.state_dict()
-        self._loop_ends[self._num_loops] = self._encode_values()
+        self._loop_ends[self.num_loops] = self._encode_values()
 
     def skip_loop(self) -> None:
         """Write the results of a loop over the epochs that had ended before the fault."""
         self.repeats_code = True
-        self.write(in_batches=False, older=self._loop_ends.get(self._num_loops, b""))
+        self.write(in_batches=False, older=self._loop_ends.get(self.num_loops, b""))
 
     def _encode_values(self) -> bytes:
         values = {function: self._values.get(function, {}) for function in self._scopes}
@@ -574,6 +594,7 @@ class LoopVariables:
             is_set = name in self._before_batches[function].marks
             if is_set and _checksum(_variable(scope, name)) == number:
                 self.large.put(function, name, _variable(scope, name))
+                self.of_lost_process.discard(name)
             elif self._place_of_values == self._place:
                 self.of_lost_process.add(name)
 
@@ -731,13 +752,19 @@ class LoopVariables:
             "in_batches": dict(self._in_batches),
             "lost": sorted(lost),
             "reset": sorted(reset),
-            "large": {function: self.large.names(function) for function in self._scopes},
+            "large": {function: self._checksums_of_large(function) for function in self._scopes},
             "settings": self._settings,
             "loop_ends": self._loop_ends,
             "checksums": self._checksums,
             "epoch_start": self.epoch_start._asdict(),
             "place": self._place_of_values,
         }
+
+    def _checksums_of_large(self, function: str) -> dict[str, int | None]:
+        scope, live = self._scopes[function], None
+        if self.large.names(function) and isinstance(scope, FrameType):
+            live = live_variables(scope, ends_loop=False)
+        return self.large.checksums(function, live)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._values, self._in_batches = state["values"], state["in_batches"]
@@ -761,19 +788,26 @@ class LoopVariables:
             self._in_batches[function] = sorted(in_batches & self._values[function].keys())
         self._load_epoch(state)
         for function, names in state.get("large", {}).items():
-            self.of_lost_process |= set(names).difference(self.large.names(function))
+            theirs = self.large.values_for(function)
+            for name in names:
+                number = names[name] if isinstance(names, dict) else None  # older checkpoints
+                if name not in theirs or number not in (None, -1, _checksum(theirs[name])):
+                    self.of_lost_process.add(name)
 
 
 def _checksum(value: Any) -> int | None:
-    """Return a checksum of some elements of a dense tensor or a plain list, and None for other
+    """Return a checksum of some elements of a dense tensor, list or dict, and None for other
     values. It depends on their order, so that it distinguishes permutations."""
     with contextlib.suppress(NotKept, ConfigError):
         if type(value) is Tensor:
             value = refer(value).flatten()[:: value.numel() // MAX_MARKED + 1].tolist()
+        if type(value) in (dict, OrderedDict):
+            value = list(islice(value.values(), MAX_ITEMS))
         if type(value) is list:
             items = value[:: len(value) // MAX_ITEMS + 1]
             if {*_UNCHANGEABLE, bool}.issuperset(map(type, items)):
                 return zlib.crc32(repr(items).encode())
+            return _checksum([_checksum(items[0]), _checksum(value[-1])])
     return None
 
 

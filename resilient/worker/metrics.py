@@ -30,15 +30,17 @@ class MetricsLog:
         self._directory, self._note = directory, note
         self._fd = -1
 
-    def log(self, step: int, generation: int, rank: int, values: Mapping[str, Any]) -> None:
-        """Write the values of one call of `job.log`.
+    def log(
+        self, step: int, generation: int, rank: int, values: Mapping[str, Any]
+    ) -> dict[str, float | None]:
+        """Write the values of one call of `job.log`, and return them as numbers.
 
         Raises:
             ConfigError: a value is not a number.
         """
         numbers = {name: _number(name, value) for name, value in values.items()}
         if not self._directory:
-            return
+            return numbers
         line = {"step": step, "generation": generation, "rank": rank, "values": numbers}
         data = json.dumps(line, separators=(",", ":")).encode() + b"\n"
         try:
@@ -52,6 +54,7 @@ class MetricsLog:
         except OSError as error:
             self._directory = ""
             self._note(f"the values of job.log() are no longer written: {error.strerror or error}")
+        return numbers
 
 
 def _number(name: str, value: Any) -> float | None:

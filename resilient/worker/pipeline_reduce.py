@@ -12,12 +12,12 @@ from typing import Any
 import torch
 
 from resilient.errors import ConfigError
-from resilient.worker.allreduce import GradientExchange
+from resilient.worker.allreduce import AllreduceReducer
 from resilient.worker.local_part import mark_of
 
 
-class DeferredExchange(GradientExchange):
-    """A `GradientExchange` that exchanges the gradients after the loop over the microbatches."""
+class PipelineReducer(AllreduceReducer):
+    """A `AllreduceReducer` that exchanges the gradients after the loop over the microbatches."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # For each parameter, the mark of its gradient after the newest backward pass.

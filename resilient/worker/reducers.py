@@ -1,6 +1,6 @@
 """Averages the gradients of all modules over the ranks, even if some ranks have no microbatch.
 
-An *exchange* does this for one module, like the reducer of DDP. `Exchanges` has one for each module
+An *exchange* does this for one module, like the reducer of DDP. `Reducers` has one for each module
 of a generation, and tells all of them about the microbatches of a batch.
 
 A batch is *uneven* if some ranks have no microbatch. For example, the last batch of an epoch can be
@@ -23,16 +23,16 @@ from torch import nn
 
 from resilient.errors import ConfigError
 from resilient.state.transfer import device_of
-from resilient.worker.allreduce import GradientExchange
+from resilient.worker.allreduce import AllreduceReducer
 from resilient.worker.backward import BackwardHooks
-from resilient.worker.deterministic_reduce import ExactExchange
-from resilient.worker.pipeline_reduce import DeferredExchange
+from resilient.worker.deterministic_reduce import DeterministicReducer
+from resilient.worker.pipeline_reduce import PipelineReducer
 from resilient.worker.step_clock import StepClock
 
 _END = -1  # the announcement that this loop over the microbatches has no more exchanges
 
 
-class Exchanges:
+class Reducers:
     """The gradient exchanges of all modules in one generation.
 
     Args:
@@ -55,7 +55,7 @@ class Exchanges:
         clock: StepClock | None = None,
     ) -> None:
         self._world_size, self._rank, self._exact = world_size, rank, exact
-        self._kind = DeferredExchange if deferred else GradientExchange
+        self._kind = PipelineReducer if deferred else AllreduceReducer
         self._group: Any = dist.group.WORLD if group is None and world_size > 1 else group
         self._exchanges: list[BackwardHooks] = []
         self._is_uneven = False
@@ -84,7 +84,7 @@ class Exchanges:
                 )
         exchange: BackwardHooks
         if self._exact:
-            exchange = ExactExchange(
+            exchange = DeterministicReducer(
                 module, group=self._group, rank=self._rank, world_size=self._world_size
             )
         else:

@@ -25,7 +25,7 @@ from resilient.state.transfer import device_of
 from resilient.torch_private import tensors
 from resilient.torch_private.tensors import tree_leaves, tree_map
 from resilient.worker.buckets import Buffers
-from resilient.worker.deterministic_reduce import ExactExchange
+from resilient.worker.deterministic_reduce import DeterministicReducer
 
 _SIGNATURE_BYTES = 512
 _SEED = 0x5E1F_C8EC
@@ -99,8 +99,8 @@ class SelfCheck:
         exchange: the gradient exchange of the module.
     """
 
-    def __init__(self, exchange: ExactExchange, device: torch.device) -> None:
-        self._exchange: ExactExchange | None = exchange
+    def __init__(self, exchange: DeterministicReducer, device: torch.device) -> None:
+        self._exchange: DeterministicReducer | None = exchange
         self._device = device
         self._call: tuple[Any, Any, Any] | None = None
         self._handle = exchange.module.register_forward_pre_hook(
@@ -162,7 +162,7 @@ class SelfCheck:
         self._exchange = self._call = None
 
     def _run_once(
-        self, exchange: ExactExchange, buffers: Buffers, args: Any, kwargs: Any, cast: Any
+        self, exchange: DeterministicReducer, buffers: Buffers, args: Any, kwargs: Any, cast: Any
     ) -> dict[str, torch.Tensor | None]:
         """Return the outputs and gradients of one forward and backward pass, by name."""
         buffers.go_to_start()

@@ -140,14 +140,12 @@ def train(
                     job._context.client.is_interruptible = False
 
         try:
-            _check_options(exact, parallel, init_process_group)
             try:
-                inspect.signature(fn).bind(None, *args, **kwargs)
-            except TypeError as error:
-                raise ConfigError(
-                    f"{fn.__name__}() cannot be called ({error}): its first parameter is the job, "
-                    f"as in `def {fn.__name__}(job):`"
-                ) from None
+                _check_options(exact, parallel, init_process_group)
+                _check_arguments(fn, args, kwargs)
+            except ConfigError as mistake:
+                # Raise it in a generation, so that the agent prints it once for all ranks.
+                _run(functools.partial(_raise_at, mistake, sys._getframe(1)), False, False, None)
             with deterministic_kernels() if exact else nullcontext():
                 _run(call, init_process_group, exact, parallel)
         except ConfigError as error:
@@ -261,6 +259,21 @@ def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:
             f"{path}:{fn.__code__.co_firstlineno}: the train function {fn.__name__}() "
             f"is never called: add `{fn.__name__}()` at the end of the script"
         )
+
+
+def _raise_at(mistake: ConfigError, frame: types.FrameType, job: Job) -> NoReturn:
+    """Raise the error as if it came from the current line of the frame."""
+    raise mistake.with_traceback(types.TracebackType(None, frame, frame.f_lasti, frame.f_lineno))
+
+
+def _check_arguments(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    try:
+        inspect.signature(fn).bind(None, *args, **kwargs)
+    except TypeError as error:
+        raise ConfigError(
+            f"{fn.__name__}() cannot be called ({error}): its first parameter is the job, "
+            f"as in `def {fn.__name__}(job):`"
+        ) from None
 
 
 def _check_options(exact: bool, parallel: Parallel | None, init_process_group: bool) -> None:

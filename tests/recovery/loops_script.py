@@ -194,7 +194,7 @@ def make_counter():
 
 def values_that_are_not_restored(job, model, optimizer, loader):
     job.protect(model=model, optimizer=optimizer, loader=loader)
-    meter, advance = Meter(), make_counter()
+    meter, advance, images = Meter(), make_counter(), []
     for epoch in job.epochs(2):
         model.module.layers[2].p = 0.2 * epoch  # this value is right after a fault
         score, has_stepped = int(1000 * model.module(DATA).relu().sum()), False
@@ -207,6 +207,7 @@ def values_that_are_not_restored(job, model, optimizer, loader):
             model.module.temperature *= 0.9
             Net.num_calls += 1
             advance()
+        images.append(torch.rand(8, 8))
 
 
 @resilient.train

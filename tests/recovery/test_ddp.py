@@ -273,4 +273,13 @@ def test_values_that_are_not_restored_are_named(launch):
         "model.temperature", "score", "teacher",
     ], run.text()  # fmt: skip
     assert run.stderr.count("runs again, but with the model of step 6") == 1, run.text()
+    assert "rank 0 has lost its own values of these variables: images." in run.stderr, run.text()
     assert run.stderr.count("islice() starts again after a fault") == 1, run.text()
+
+
+def test_a_train_function_without_the_job_gets_one_line(launch, tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text("import resilient\n@resilient.train\ndef main(): pass\nmain()\n")
+    run = launch(script=script, num_ranks=2).wait()
+    (line,) = run.stderr.splitlines()
+    assert run.code == 2 and f"{script}:4" in line and "`def main(job):`" in line

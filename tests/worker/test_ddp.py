@@ -77,6 +77,11 @@ class PassesABatchSampler(Script):
         return job.loader(DATA, batch_sampler=BatchSampler(RandomSampler(DATA), 8, False))
 
 
+class MisspellsAnArgument(Script):
+    def loader(self, job):
+        return job.loader(DATA, 8, shufle=True)
+
+
 class CountsEpochsItself(Script):
     def epochs(self, job):
         return range(2)
@@ -166,6 +171,7 @@ class BuildsTheWrapper(Script):
 MISTAKES: dict[Callable[[], Script], str] = {
     ReadsADataLoader: "Read the training data from a protected job.loader()",
     PassesABatchSampler: "remove batch_sampler=BatchSampler(...), and pass sampler=",
+    MisspellsAnArgument: "job.loader() has no argument shufle=",
     CountsEpochsItself: "write `for epoch in job.epochs(10):` instead of",
     ProtectsNothing: "job.protect(model=model, optimizer=optimizer, loader=loader) comes before",
     ProtectsNoLoader: "job.epochs() needs a protected loader",
@@ -185,7 +191,14 @@ MISTAKES: dict[Callable[[], Script], str] = {
 
 
 def test_the_script_without_a_mistake_ends_well(capfd):
-    resilient.train(Script().run)()
+    @resilient.train
+    def main(job):
+        Script().run(job)
+        job.log(loss=torch.tensor(0.25))
+        return job._page.read()
+
+    shown = main()
+    assert (shown.step, shown.total_steps, shown.loss) == (16, 16, 0.25)
     assert "resilient:" not in capfd.readouterr().err
 
 

@@ -17,7 +17,7 @@ from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
 from resilient.state.rng import set_seed
 from resilient.worker import buckets
-from resilient.worker.reducers import Exchanges
+from resilient.worker.reducers import Reducers
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 
@@ -60,7 +60,7 @@ class Scenario:
         self, rank: int, world_size: int, schedule: BatchSchedule, *modules: nn.Module
     ) -> None:
         self.rank, self.world_size, self.schedule = rank, world_size, schedule
-        self.exchanges = Exchanges(group=None, world_size=world_size, rank=rank, exact=True)
+        self.exchanges = Reducers(group=None, world_size=world_size, rank=rank, exact=True)
         self.modules = modules
         for module in modules:
             self.exchanges.add(module)

@@ -20,8 +20,8 @@ from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
 from resilient.state.snapshot import AlternatingCopies
 from resilient.worker import buckets
-from resilient.worker.allreduce import GradientExchange
-from resilient.worker.reducers import Exchanges
+from resilient.worker.allreduce import AllreduceReducer
+from resilient.worker.reducers import Reducers
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 
@@ -70,7 +70,7 @@ def assert_close(actual: list[Any], expected: list[Any], **tolerance: float) -> 
 
 
 def microbatches_of(
-    exchanges: Exchanges, rank: int, world_size: int, schedule: BatchSchedule, step: int = 0
+    exchanges: Reducers, rank: int, world_size: int, schedule: BatchSchedule, step: int = 0
 ) -> Iterator[slice]:
     """What a Batch does in a loop over its parts."""
     span = schedule.batch(step)
@@ -95,8 +95,8 @@ def microbatches_of(
 @contextlib.contextmanager
 def exchanging(
     *modules: nn.Module, world_size: int = WORLD_SIZE, **options: Any
-) -> Iterator[Exchanges]:
-    exchanges = Exchanges(group=None, world_size=world_size)
+) -> Iterator[Reducers]:
+    exchanges = Reducers(group=None, world_size=world_size)
     for module in modules:
         exchanges.add(module, **options)
     yield exchanges
@@ -109,11 +109,11 @@ def exchanging(
 def train_ours(rank: int, dtype: torch.dtype, num_steps: int, remake_at: int) -> list[Any]:
     model = mlp(dtype)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    exchange = GradientExchange(model, group=None, world_size=WORLD_SIZE)
+    exchange = AllreduceReducer(model, group=None, world_size=WORLD_SIZE)
     for step in range(num_steps):
         if step == remake_at:  # another generation: its own group, its own hooks
             exchange.detach()
-            exchange = GradientExchange(
+            exchange = AllreduceReducer(
                 model, group=dist.new_group(range(WORLD_SIZE)), world_size=WORLD_SIZE
             )
         x, y = samples(16, step, dtype)
@@ -204,7 +204,7 @@ def test_weighted_by_samples_whatever_the_world(
 def flush_alone(rank: int) -> list[Any]:
     """Told of a batch without the loop's begin and end: the exchange still happens, at flush()."""
     model = mlp()
-    exchange = GradientExchange(model, group=None, world_size=3)
+    exchange = AllreduceReducer(model, group=None, world_size=3)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     other = torch.optim.SGD(mlp().parameters(), lr=1.0)
     x, y = samples(8)
@@ -348,7 +348,7 @@ def branches(rank: int, use_ddp: bool) -> list[Any]:
     if use_ddp:
         ddp: Any = DistributedDataParallel(model, find_unused_parameters=True)
     else:
-        ddp, exchange = model, GradientExchange(model, group=None, world_size=WORLD_SIZE)
+        ddp, exchange = model, AllreduceReducer(model, group=None, world_size=WORLD_SIZE)
     for step in range(3):
         loss_of(lambda x, step=step: ddp(x, (rank + step) % 2 == 0), x, y).backward()
         results += grads_of(model)
@@ -544,7 +544,7 @@ class Checkpointed(nn.Module):
 def checkpoints(rank: int, use_reentrant: bool) -> list[Any]:
     model = Checkpointed(use_reentrant)
     x, y = samples(16)
-    exchange = GradientExchange(model, group=None, world_size=WORLD_SIZE)
+    exchange = AllreduceReducer(model, group=None, world_size=WORLD_SIZE)
     loss_of(model, x[4 * rank : 4 * rank + 4], y[4 * rank : 4 * rank + 4]).backward()
     exchange.detach()
     return grads_of(model)
@@ -573,7 +573,7 @@ def mixed_dtypes_and_strides(rank: int) -> list[Any]:
             "out": nn.Linear(4, 2),
         }
     )
-    exchange = GradientExchange(model, group=None, world_size=2)
+    exchange = AllreduceReducer(model, group=None, world_size=2)
     x = torch.randn(4, 3, 5, 5, generator=torch.Generator().manual_seed(rank))
     h = model["conv"](x.contiguous(memory_format=torch.channels_last)).mean((2, 3))
     model["out"](model["low"](h.bfloat16()).float()).sum().backward()
@@ -591,7 +591,7 @@ def test_several_dtypes_and_channels_last(tmp_path):
 
 def sparse(rank: int) -> str:
     model = nn.Embedding(4, 8, sparse=True)
-    GradientExchange(model, group=None, world_size=2)
+    AllreduceReducer(model, group=None, world_size=2)
     with pytest.raises(ConfigError) as raised:
         model(torch.tensor([1, 2])).sum().backward()
     return str(raised.value)
@@ -605,7 +605,7 @@ def test_sparse_gradients_are_refused(tmp_path):
 def different(rank: int) -> str:
     model = mlp() if rank else nn.Sequential(*mlp(), nn.Linear(4, 4))
     with pytest.raises(ConfigError) as raised:
-        GradientExchange(model, group=None, world_size=2)
+        AllreduceReducer(model, group=None, world_size=2)
     return str(raised.value)
 
 
@@ -616,7 +616,7 @@ def test_ranks_with_different_modules_are_refused(tmp_path):
 
 def test_a_module_without_parameters_is_refused():
     with pytest.raises(ConfigError, match="no parameter"):
-        GradientExchange(nn.ReLU(), group=None, world_size=1)
+        AllreduceReducer(nn.ReLU(), group=None, world_size=1)
 
 
 # ---------------------------------------------------------------- overlap, kept gradients
@@ -625,7 +625,7 @@ def test_a_module_without_parameters_is_refused():
 def overlap(rank: int) -> Any:
     model = mlp()
     told: list[str] = []
-    exchange = GradientExchange(
+    exchange = AllreduceReducer(
         model, group=None, world_size=2, on_last_bucket=lambda: told.append("last bucket")
     )
     group, first_grad = exchange._group, next(model.parameters())
@@ -659,7 +659,7 @@ def test_buckets_leave_while_the_backward_goes_on(tmp_path, monkeypatch):
 
 def keep_gradients(rank: int, how: str) -> tuple[list[Any], list[Any]]:
     model = mlp()
-    exchange = GradientExchange(model, group=None, world_size=2)
+    exchange = AllreduceReducer(model, group=None, world_size=2)
     kept: list[list[Any]] = []
     copies: list[list[Any]] = []
     for step in range(3):
@@ -681,7 +681,7 @@ def test_gradients_that_a_script_keeps_do_not_change(tmp_path, how):
 
 def memory_is_reused(rank: int) -> bool:
     model = mlp()
-    exchange = GradientExchange(model, group=None, world_size=2)
+    exchange = AllreduceReducer(model, group=None, world_size=2)
     places = set()
     for step in range(4):
         loss_of(model, *samples(8, step)).backward()
@@ -697,7 +697,7 @@ def test_the_buckets_are_used_again(tmp_path):
 
 def detached(rank: int) -> list[Any]:
     model = mlp()
-    GradientExchange(model, group=None, world_size=2).detach()
+    AllreduceReducer(model, group=None, world_size=2).detach()
     loss_of(model, *samples(8, rank)).backward()
     return grads_of(model)
 
@@ -712,7 +712,7 @@ def test_nothing_is_exchanged_after_detach(tmp_path):
 
 def lose_a_rank(rank: int, where: str) -> Any:
     model = mlp()
-    exchange = GradientExchange(model, group=None, world_size=2)
+    exchange = AllreduceReducer(model, group=None, world_size=2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer.register_step_pre_hook(lambda *_: exchange.flush())
     x, y = samples(8)
@@ -748,7 +748,7 @@ def test_a_failed_collective_raises_at_once(tmp_path, where):
 def broken_backward(rank: int) -> list[Any]:
     """A backward that raises half way, on every rank; the next batch is as if it had not been."""
     model = mlp()
-    exchange = GradientExchange(model, group=None, world_size=2)
+    exchange = AllreduceReducer(model, group=None, world_size=2)
     x, y = samples(8, rank)
 
     def refuse(_: torch.Tensor) -> None:

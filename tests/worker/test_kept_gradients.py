@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from resilient.core.batches import BatchSchedule
-from resilient.worker.reducers import Exchanges
+from resilient.worker.reducers import Reducers
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 
@@ -52,9 +52,9 @@ class Loop:
         self._schedule = BatchSchedule(19, 12, num_microbatches, epochs=2, drop_last=False)
         self._x = torch.randn(19, 8, generator=torch.Generator().manual_seed(1))
         self._rank, self._world_size, self._assigned = rank, world_size, assigned
-        self._exchanges: Exchanges | None = None
+        self._exchanges: Reducers | None = None
         if exact is not None:
-            self._exchanges = Exchanges(group=None, world_size=world_size, rank=rank, exact=exact)
+            self._exchanges = Reducers(group=None, world_size=world_size, rank=rank, exact=exact)
             self._exchanges.add(self.body)
             self._exchanges.add(self.head)
 
@@ -239,7 +239,7 @@ def test_gradients_that_are_kept_or_cleared(tmp_path, world_size, exact):
 
 
 @pytest.mark.parametrize(
-    "dealt", [[[0, 1], [], [2]], [[], [0], [1, 2]], [[], [0, 1, 2], []]], ids=str
+    "assigned", [[[0, 1], [], [2]], [[], [0], [1, 2]], [[], [0, 1, 2], []]], ids=str
 )
 def test_one_rank_has_several_microbatches_and_another_none(tmp_path, assigned):
     """As with the shards of a stream, some of which have ended."""

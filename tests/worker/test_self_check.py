@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from resilient.errors import ConfigError
-from resilient.worker.reducers import Exchanges
+from resilient.worker.reducers import Reducers
 from resilient.worker.self_check import SelfCheck, check_arithmetic, deterministic_kernels
 from tests.worker.ranks import run_ranks
 
@@ -45,7 +45,7 @@ def good() -> nn.Module:
 
 def first_step(module: nn.Module) -> tuple[SelfCheck, dict[str, torch.Tensor]]:
     """One part, forward and backward; the check, and the state behind them."""
-    exchanges = Exchanges(group=None, world_size=1, rank=0, exact=True)
+    exchanges = Reducers(group=None, world_size=1, rank=0, exact=True)
     check = SelfCheck(exchanges.add(module), CPU)
     exchanges.begin_microbatches(1, 1)
     exchanges.microbatch(0, True, 5, 5, 0)

@@ -9,7 +9,7 @@ import torch
 from torch.nn import functional as F
 
 from resilient.worker import buckets
-from resilient.worker.reducers import Exchanges
+from resilient.worker.reducers import Reducers
 from resilient.worker.streams import Stream
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
@@ -34,7 +34,7 @@ class Hooks:
 
     protected = True
 
-    def __init__(self, exchanges: Exchanges) -> None:
+    def __init__(self, exchanges: Reducers) -> None:
         self.exchanges = exchanges
         self.begin_microbatches, self.microbatch = (
             exchanges.begin_microbatches,
@@ -55,7 +55,7 @@ def train(rank: int, world_size: int, lengths: tuple[int, ...], exact: bool) -> 
             size = 3 + (shard + number) % 3
             yield torch.randn(size, 6, generator=draw), torch.arange(size) % 4
 
-    exchanges = Exchanges(group=None, world_size=world_size, rank=rank, exact=exact)
+    exchanges = Reducers(group=None, world_size=world_size, rank=rank, exact=exact)
     net = Net()
     if not exact:
         net.body[1], net.body[3] = torch.nn.Identity(), torch.nn.Identity()
