@@ -147,6 +147,10 @@ def make_parser() -> argparse.ArgumentParser:
     parser.description = _DESCRIPTION
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.error = _one_line_error  # type: ignore[method-assign]
+    # argparse refuses an ambiguous abbreviation even among the arguments of the script, such as
+    # `train.py --checkpoint a.pt`. It accepts unknown options there, so treat it as one of these.
+    matches = parser._get_option_tuples
+    parser._get_option_tuples = lambda text: matches(text) if len(matches(text)) == 1 else []  # type: ignore[assignment, method-assign]
     known = {option for action in parser._actions for option in action.option_strings}
     for action in parser._actions:
         if action.dest == "start_method":
@@ -261,11 +265,11 @@ def _check_options(parser: argparse.ArgumentParser, arguments: Sequence[str]) ->
         name, has_value, _ = argument.partition("=")
         action = known.get(name)
         if action is None and name.startswith("--"):
-            matches = {id(known[k]): known[k] for k in known if k.startswith(name)}
+            matches = [option for option in known if option.startswith(name)]
             if len(matches) == 1:  # an abbreviation
-                (action,) = matches.values()
+                action = known[matches[0]]
             elif matches:
-                return  # argparse names the candidates
+                raise ConfigError(f"the option {name} is ambiguous: write {' or '.join(matches)}")
         if action is None and len(argument) > 2 and known.get(argument[:2]) is not None:
             action, has_value = known[argument[:2]], "joined"  # as -r3
         if action is None:

@@ -36,6 +36,7 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     [
         ("--sparse 2 script.py", "unknown option --sparse; did you mean --spares?"),
         ("--frobnicate script.py", "unknown option --frobnicate ("),
+        ("--checkpoint a script.py", "--checkpoint is ambiguous: write --checkpoint-dir or"),
         ("", "required: training_script"),
         ("nowhere.py", "there is no script 'nowhere.py'"),
         (".", "is a directory without a __main__.py"),
@@ -290,3 +291,9 @@ def test_help_names_both_groups(script: Path, capsys: pytest.CaptureFixture[str]
 def test_a_config_error_is_what_parse_raises(script: Path) -> None:
     with pytest.raises(ConfigError):
         cli.parse(["--nnodes", "3:2", "script.py"])
+
+
+def test_arguments_of_the_script_may_look_like_abbreviations_of_our_options() -> None:
+    arguments = ["--checkpoint", "a.pt", "--n", "1", "--log=x", "--r", "--spares", "7"]
+    parsed = cli.make_parser().parse_args(["--standal", "train.py", *arguments])
+    assert parsed.standalone and parsed.training_script_args == arguments
