@@ -124,7 +124,7 @@ class Job:
 
     def entries(self) -> list[dict[str, Any]]:
         path = self.out / "entries"
-        lines = path.read_text().splitlines() if path.exists() else []
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [json.loads(line) for line in lines]
 
     def of_rank(self, rank: int) -> list[dict[str, Any]]:

@@ -111,8 +111,8 @@ class Run:
 
     @property
     def journal(self) -> list[dict[str, Any]]:
-        lines = (self.logs / "journal.jsonl").read_text().splitlines()
-        return [json.loads(line) for line in lines]
+        lines = (self.logs / "journal.jsonl").read_text().split("\n")
+        return [json.loads(line) for line in lines[:-1]]  # the last one may be incomplete
 
     def events(self, name: str) -> list[dict[str, Any]]:
         """Records of the journal with this type of event."""
