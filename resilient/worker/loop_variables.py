@@ -846,13 +846,18 @@ def _settings_of_model(
     """
     if model in visited:
         return
-    for path, module in model.named_modules(visited, name):
-        yield f"{path}.training", module.training == model.training
+    is_training = vars(model).get("training")  # a frozen TorchScript module has no mode
+    for path, module in nn.Module.named_modules(model, visited, name):
+        if unwrap(module) is not module or hasattr(type(module), "metric_state"):
+            continue  # DDP sets its own flags, and the states of metrics are restored
+        if is_training is not None:
+            yield f"{path}.training", vars(module).get("training") in (is_training, None)
         if type(module).get_extra_state is nn.Module.get_extra_state:
             for key, value in vars(module).items():
-                if key[0] != "_" and key != "training":
+                # weight_norm and spectral_norm compute `weight` in each forward pass.
+                if key[0] != "_" and key not in ("training", "weight"):
                     yield f"{path}.{key}", _checksum(value) if type(value) is Tensor else value
-    num_frozen = sum(not param.requires_grad for param in model.parameters())
+    num_frozen = sum(not param.requires_grad for param in nn.Module.parameters(model))
     yield f"requires_grad of {name}", num_frozen
 
 

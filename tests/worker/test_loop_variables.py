@@ -212,3 +212,17 @@ def test_what_the_script_has_of_its_variables_stays() -> None:
         return seen
 
     assert main()["total"] == 1
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_only_settings_that_the_script_has_changed_are_named() -> None:
+    frozen = torch.jit.freeze(torch.jit.script(nn.Linear(2, 2).eval()))
+    model = nn.Sequential(nn.utils.spectral_norm(nn.Linear(2, 2)), nn.Dropout(0.1))
+    variables = LoopVariables()
+    variables.watch(sys._getframe(), has_batches=False)
+    with torch.no_grad():
+        model.eval()(frozen(torch.ones(2)))
+    model[1].p = 0.2
+    variables.end_epoch()
+    variables.check_settings(is_within_epoch=False)
+    assert variables.reset_by_fault() == ([], ["model.1.p"])
