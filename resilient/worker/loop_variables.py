@@ -63,6 +63,7 @@ from resilient.imports import is_library
 from resilient.state.encoding import ABSENT, check_tensor, decode, encode, pack, unpack
 from resilient.torch_private.ddp import unwrap
 from resilient.torch_private.tensors import version_of
+from resilient.worker.epochs import EpochNumbers
 from resilient.worker.liveness import live_variables
 
 MAX_ITEMS = 1000
@@ -1054,11 +1055,11 @@ def _kind_of(kind: type) -> _Kind:
 
 
 def _is_of_loader(iterator: Any) -> bool:
-    """Return whether this is the iterator of a `JobLoader`, which continues at the right batch, or
-    a generator that is reading from one now."""
+    """Return whether this iterator continues at the right place after a fault. This holds for
+    those of `job.loader` and `job.epochs`, and for a generator that is reading from one now."""
     code = getattr(iterator, "gi_code", None)
     if code is None:
-        return False
+        return isinstance(iterator, EpochNumbers)
     return iterator.gi_running or code.co_filename.startswith(os.path.dirname(__file__))
 
 
