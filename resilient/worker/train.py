@@ -145,7 +145,7 @@ def train(
                 _check_arguments(fn, args, kwargs)
             except ConfigError as mistake:
                 # Raise it in a generation, so that the agent prints it once for all ranks.
-                _run(functools.partial(_raise_at, mistake, sys._getframe(1)), False, False, None)
+                _run(functools.partial(_raise_at, mistake, sys._getframe(1)), True, False, None)
             with deterministic_kernels() if exact else nullcontext():
                 _run(call, init_process_group, exact, parallel)
         except ConfigError as error:
@@ -263,6 +263,7 @@ def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:
 
 def _raise_at(mistake: ConfigError, frame: types.FrameType, job: Job) -> NoReturn:
     """Raise the error as if it came from the current line of the frame."""
+    job._sections.wait_for_all()  # a rank that still connects would print errors of torch
     raise mistake.with_traceback(types.TracebackType(None, frame, frame.f_lasti, frame.f_lineno))
 
 
