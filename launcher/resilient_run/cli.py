@@ -204,6 +204,8 @@ def make_parser() -> argparse.ArgumentParser:
         "at once; 0: none (default: as few as cost about 1 %% of the time)")  # fmt: skip
     add("fingerprint-every", type=int, default=0, metavar="STEPS", help="steps between two "
         "records of the state's checksums, for `resilient verify` (default: none)")  # fmt: skip
+    add("verify-every", type=int, default=0, metavar="STEPS", help="steps between two comparisons "
+        "of the state of all ranks, which find silent data corruption (default: none)")  # fmt: skip
     seconds("interrupt-timeout", 5, "time to leave the train function after a fault; then the "
             "worker is killed")  # fmt: skip
     seconds("kill-timeout", 10, "time for a process to end after SIGKILL; then its local rank is "
@@ -315,6 +317,21 @@ def _make_health(args: argparse.Namespace) -> Any:
     return HealthOptions(tuple(args.health_check), args.health_interval, args.checkpoint_dir)
 
 
+def _check_verify_every(args: argparse.Namespace) -> None:
+    """Refuse options with which the job could not return to a verified step."""
+    if args.verify_every < 0:
+        raise ConfigError("--verify-every must not be negative")
+    if args.checkpoint_every % args.verify_every:
+        raise ConfigError("--checkpoint-every must be a multiple of --verify-every")
+    if args.memory_checkpoint_every:
+        raise ConfigError(
+            "--verify-every also sets the steps of the memory checkpoints: remove "
+            "--memory-checkpoint-every"
+        )
+    if args.replace == "no":
+        raise ConfigError("--verify-every must be able to replace processes: remove --replace no")
+
+
 def _check_checkpoint_dir(directory: str) -> None:
     """Raise a ConfigError if nobody can write to the directory. The workers create it."""
     place = os.path.abspath(directory)
@@ -374,6 +391,8 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
         raise ConfigError("--fingerprint-every must not be negative")
     if args.checkpoint_dir:
         _check_checkpoint_dir(args.checkpoint_dir)
+    if args.verify_every:
+        _check_verify_every(args)
     if args.slow_ranks == "replace" and args.replace == "no":
         raise ConfigError("--slow-ranks replace and --replace no exclude each other")
     injections = _check_injections(args.inject, num_slots * config.max_nodes)
@@ -421,6 +440,7 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
         dashboard=_parse_address("--dashboard", args.dashboard),
         metrics=_parse_address("--metrics", args.metrics),
         slow_ranks=args.slow_ranks,
+        verify_every=args.verify_every,
     )
 
 

@@ -14,6 +14,7 @@ from datetime import timedelta
 from typing import Any, TextIO
 
 from resilient.core import events as ev
+from resilient.core.coordinator import UNVERIFIED
 from resilient.core.model import ErrorInfo, Fault, Outcome, Phase, Plan, ResumeKind, State, Worker
 from resilient.core.policy import CONFIG_ERROR
 from resilient.core.ranks import describe, from_ranks
@@ -27,6 +28,7 @@ from resilient_run.journal import JournalWriter
 from resilient_run.nonblocking_stderr import NonblockingStream
 
 PROGRAM = "resilient-run"
+_KILLS_OF_ALL = ("the job has ended", UNVERIFIED)  # these get no line for each worker
 _PHASES = {"forming": "starting", "collecting": "waiting for ranks", "closed": "ending"}
 
 
@@ -58,6 +60,8 @@ class Console:
         if isinstance(event, ev.WorkerExited) and event.note and phase is not Phase.CLOSED:
             self.say(f"{_who(before, event.worker)}: {event.note.splitlines()[0]}")
         failed = event if isinstance(event, ev.WorkerFailed) and not event.in_collective else None
+        if failed is not None and failed.error.mismatch is not None:
+            failed = None  # the script has raised no error
         newest = max(after.committed_step, step)
         if phase is Phase.STOPPING and was is not Phase.STOPPING:
             self._recovering_since_s, self._error = now_s, None
@@ -134,7 +138,7 @@ class Console:
             isinstance(effect, ev.PublishPlan) and effect.plan.resume_point.kind is ResumeKind.DISK
         ):
             self.say(f"going on from step {effect.plan.resume_point.step}, from disk")
-        elif isinstance(effect, ev.KillWorker) and effect.reason != "the job has ended":
+        elif isinstance(effect, ev.KillWorker) and effect.reason not in _KILLS_OF_ALL:
             what = "worker {} ends" if effect.after_s else "killing worker {}"
             self.say(f"{what.format(effect.worker.number)}: {effect.reason}")
         elif isinstance(effect, ev.ExcludeSlot):

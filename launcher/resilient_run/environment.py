@@ -91,6 +91,8 @@ def of_process(
         )
     if options.slow_ranks == "rebalance":
         environment["RESILIENT_REBALANCE"] = "1"
+    if options.verify_every:
+        environment["RESILIENT_VERIFY"] = str(options.verify_every)
     if options.fingerprint_every and run_directory:
         directory = os.path.abspath(os.path.join(run_directory, verify.DIRECTORY))
         environment["RESILIENT_FINGERPRINTS"] = f"{directory},{options.fingerprint_every}"

@@ -85,6 +85,7 @@ class Options:
     checkpoint_keep: int = 2
     checkpoint_keep_every: int = 0
     checkpoint_copy_to: str = ""
+    verify_every: int = 0
     fingerprint_every: int = 0
     memory_checkpoint_every: int | None = None
     signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"

@@ -91,6 +91,7 @@ from resilient.core.transitions import (
     abort,
     advance,
     close,
+    continue_from,
     count,
     end,
     exclude,
@@ -102,6 +103,7 @@ from resilient.core.transitions import (
 )
 
 LOST_DEVICE = "it can no longer use its device"
+UNVERIFIED = "its state may be corrupted"
 ENDS_WITHIN_S = 1.0  # the time that such a process has to write its last messages
 
 
@@ -481,7 +483,7 @@ def _count_step(draft: DecisionDraft, step: int) -> None:
     """Reset what is counted until the current generation commits a step."""
     if not draft.state.stepped:
         newer = frozenset(key for key in draft.state.errors_seen if key[0] >= step)
-        draft.set(stepped=True, deaths={}, errors_seen=newer)
+        draft.set(stepped=True, deaths={}, errors_seen=newer, mismatch=None)
         draft.why(f"step {step - 1} is committed in this generation")
 
 
@@ -526,6 +528,9 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
     """Note that the train function of a rank has raised, and abort the generation."""
     if not _leave(draft, event, ranks, Status.READY):
         return
+    if event.kind is FaultKind.CORRUPTED:
+        _discard_state(draft, event)
+        return
     draft.fault(event.kind, event.worker, event.step, error=event.error)
     if event.error.ends_process:
         draft.kill([event.worker], LOST_DEVICE, ENDS_WITHIN_S)
@@ -535,6 +540,30 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
         # later.
         what = "a collective failed" if event.in_collective else event.error.type_name
         abort(draft, f"rank {draft.rank(event.worker)}: {what}")
+
+
+def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
+    """Exclude the ranks with a wrong state, and let the job return to the last verified step.
+
+    The gradients of these ranks have reached all other ranks, and any variable of the script may
+    depend on them. So all ranks get new processes, which continue from a checkpoint.
+    """
+    state, mismatch = draft.state, event.error.mismatch
+    assert state.plan is not None and mismatch is not None
+    if any(fault.kind is FaultKind.CORRUPTED for fault in state.faults):
+        return  # every rank reports the same mismatch
+    wrong = [member for member in state.plan.members if member.rank in mismatch.wrong_ranks]
+    worker = wrong[0].worker if wrong else event.worker
+    draft.fault(FaultKind.CORRUPTED, worker, event.step, error=event.error)
+    for member in wrong:
+        draft.do(ev.ExcludeSlot(member.slot, f"its state was corrupted at step {event.step}"))
+    slots = {member.slot for member in wrong}
+    draft.set(mismatch=mismatch, excluded=state.excluded | slots, unhealthy=state.unhealthy - slots)
+    # A node that is unreachable now may return later with a copy of an unverified step.
+    continue_from(draft, state.plan.generation + 1, mismatch.verified_step)
+    draft.kill_ranks(draft.state.roster.alive, UNVERIFIED)
+    if state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"{mismatch}, so the job returns to the last verified checkpoint")
 
 
 def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:

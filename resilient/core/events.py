@@ -153,6 +153,8 @@ class WorkerFailed:
     @property
     def kind(self) -> FaultKind:
         """The kind of fault that this is."""
+        if self.error.mismatch is not None:
+            return FaultKind.CORRUPTED
         if self.error.ends_process:
             return FaultKind.DEVICE
         return FaultKind.COLLECTIVE if self.in_collective else FaultKind.RAISED

@@ -22,6 +22,7 @@ KINDS = (
     "exit",
     "segv",
     "slow",
+    "flip-bit",
     "hang-in-python",
     "hang-holding-the-GIL",
 )
@@ -106,6 +107,8 @@ def parse(spec: str) -> Injection:
         raise ConfigError(f"--inject {spec!r}: unknown point at={at}; points: {', '.join(POINTS)}")
     if kind in RAISING and at in _OUTSIDE:
         raise ConfigError(f"--inject {spec!r}: at={at}, no train function runs that could raise")
+    if kind == "flip-bit" and at not in ("batch", "optimizer", "after-step"):
+        raise ConfigError(f"--inject {spec!r}: flip-bit needs at=batch, optimizer or after-step")
     seconds = _number(spec, values, "seconds")
     times = _number(spec, values, "times")
     injection = Injection(

@@ -81,6 +81,7 @@ class FaultKind(Enum):
     COLLECTIVE = "collective"  # a collective failed in the train function
     HUNG = "hung"  # no progress during the hang timeout
     SLOW = "slow"  # slower than the other ranks, and killed to be replaced
+    CORRUPTED = "corrupted"  # the ranks have found that their states differ
     NODE_LOST = "node lost"
 
 
@@ -91,6 +92,33 @@ class Harm(Enum):
     MEMORY = "out of memory"
     CONTEXT = "context"  # the CUDA context is lost: every later call in this process fails
     HARDWARE = "hardware"  # the same, and the device reports that it is broken
+
+
+@dataclass(frozen=True)
+class Mismatch:
+    """A difference between the states of the ranks, which `--verify-every` has found.
+
+    Attributes:
+        step: number of committed steps at the comparison.
+        tensor: name of a tensor that differs.
+        wrong_ranks: the ranks that have a wrong state. Empty if they are not known.
+        checksums: the checksum of each rank, if repeating the step can show which rank was wrong.
+        verified_step: copies of later steps than this one must not be used.
+        verified_checksum: the checksum on which the ranks agreed at that step, if it is known.
+    """
+
+    step: int
+    tensor: str
+    wrong_ranks: tuple[int, ...] = ()
+    checksums: tuple[int, ...] = ()
+    verified_step: int = 0
+    verified_checksum: int | None = None
+
+    def __str__(self) -> str:
+        if not self.wrong_ranks:
+            return f"the ranks had different values in {self.tensor}"
+        noun = "rank" if len(self.wrong_ranks) == 1 else "ranks"
+        return f"{noun} {', '.join(map(str, self.wrong_ranks))} had wrong values in {self.tensor}"
 
 
 @dataclass(frozen=True)
@@ -108,6 +136,7 @@ class ErrorInfo:
             function again. A new process may not raise it.
         at_import: an import failed soon after the start of an unmodified script. It would fail
             again after a restart.
+        mismatch: the rank has left the train function because the states of the ranks differ.
     """
 
     type_name: str
@@ -117,6 +146,7 @@ class ErrorInfo:
     in_section: bool = False
     reentered: bool = False
     at_import: bool = False
+    mismatch: Mismatch | None = None
 
     @property
     def ends_process(self) -> bool:
@@ -198,6 +228,7 @@ class ResumePoint:
         num_shards: the number of shards that `lost` counts in.
         sharding_id: the sharding metadata of the copies; see StateCopy. If it is set, a rank that
             has any of the shards is a source rank.
+        mismatch: the job returns to this step because the states of the ranks differed.
     """
 
     kind: ResumeKind
@@ -207,6 +238,7 @@ class ResumePoint:
     lost: tuple[int, ...] = ()
     num_shards: int = 1
     sharding_id: int = 0
+    mismatch: Mismatch | None = None
 
 
 @dataclass(frozen=True)
@@ -607,6 +639,7 @@ class State:
         parallel: the meshes that the train function allows; None if it asks for none.
         committed_step: the newest step that any worker is known to have committed.
         reached_step: the value of `committed_step` when the current generation began.
+        mismatch: why the state of all ranks was discarded. The next committed step resets it.
         persisted_step: the newest step that is known to be complete on disk.
         in_memory: the complete checkpoints in the memory of each node.
         resume_steps: (generation, step) of the resume points so far. If a generation resumed from a
@@ -674,6 +707,7 @@ class State:
     parallel: Parallel | None = None
     committed_step: int = 0
     reached_step: int = 0
+    mismatch: Mismatch | None = None
     persisted_step: int | None = None
     in_memory: Mapping[str, tuple[StateCopy, ...]] = field(default_factory=dict)
     resume_steps: tuple[tuple[int, int], ...] = ()

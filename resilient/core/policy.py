@@ -29,11 +29,14 @@ def root_cause(faults: Sequence[Fault]) -> Fault | None:
     A dead process, or a process that has lost its device, comes first. Its peers see broken
     connections, and often report them before anything else is known. Then comes a hang; a rank that
     had to be killed comes before one that left its generation. Then come a slow rank, the earliest
-    exception of the user's own code, and last the earliest collective that failed.
+    exception of the user's own code, and last the earliest collective that failed. A corrupted
+    state precedes all of these, because it decides from which step the job continues.
     """
 
     def order(indexed: tuple[int, Fault]) -> tuple[int, int]:
         index, fault = indexed
+        if fault.kind is FaultKind.CORRUPTED:
+            return -1, index
         if fault.kind in _DEATHS:
             return 0, index
         if fault.kind in (FaultKind.HUNG, FaultKind.SLOW):
@@ -107,7 +110,11 @@ def judge(state: State) -> FaultVerdict:
     num_without_progress = (
         state.num_without_progress + (not needs_new_process) if made_no_progress else 0
     )
-    if excluded:  # the next generation has other slots, and may succeed
+    is_corrupted = cause is not None and cause.kind is FaultKind.CORRUPTED
+    if is_corrupted and _is_same_checkpoint(state):
+        num_without_progress = state.num_without_progress + 1
+    if excluded or (is_corrupted and state.mismatch and state.mismatch.wrong_ranks):
+        # The next generation has other slots, and may succeed.
         num_without_progress = 0
     state = replace(state, num_without_progress=num_without_progress)
     if num_without_progress >= state.config.max_generations_without_progress:
@@ -134,6 +141,15 @@ def _is_repeated(state: State) -> bool:
         and plan.resume_point.step < state.reached_step - 1
         and state.committed_step <= state.reached_step
     )
+
+
+def _is_same_checkpoint(state: State) -> bool:
+    """Return whether the job returns to the same checkpoint as after the last mismatch."""
+    assert state.plan is not None
+    resumed = state.plan.resume_point
+    if state.mismatch is None or resumed.mismatch is None:
+        return False
+    return state.mismatch.verified_step <= resumed.step
 
 
 def explain(state: State, fault: Fault) -> Fault:

@@ -505,7 +505,8 @@ def _try_plan(draft: DecisionDraft) -> None:
         held += memory_checkpoints_for(state, chosen)
     resume_point = newest_resume_point(
         held,
-        committed_step=state.committed_step,
+        # If the state was corrupted before the first checkpoint, the job begins again.
+        committed_step=0 if state.mismatch else state.committed_step,
         persisted_step=state.persisted_step,
     )
     waits = chosen.source_comes or _scans_checkpoints(draft, chosen, resume_point)
@@ -553,6 +554,11 @@ def _try_plan(draft: DecisionDraft) -> None:
         _publish_placed(draft, chosen, Plan(generation, (), store, resume_point))
         return
     members = members_of(state, chosen)
+    if (mismatch := state.mismatch) is not None:
+        if [member.slot for member in members] != [member.slot for member in last.members]:
+            mismatch = replace(mismatch, checksums=())  # they would accuse the wrong slots
+            draft.set(mismatch=mismatch)
+        resume_point = replace(resume_point, mismatch=mismatch)
     first_world_size = last.first_world_size or len(members)
     plan = Plan(generation, members, store, resume_point, first_world_size)
     _publish(draft, plan, chosen.substitutes.values())
@@ -829,7 +835,7 @@ def _publish(draft: DecisionDraft, plan: Plan, newcomers: Iterable[Worker]) -> N
         checkpoint_scan_worker=None,
         commit_status_unknown=False,
     )
-    _continue_from(draft, plan)
+    continue_from(draft, plan.generation, plan.resume_point.step)
     draft.set(reached_step=draft.state.committed_step)
     if plan.resume_point.kind is not ResumeKind.INITIAL:
         draft.know(plan.resume_point.step)
@@ -840,12 +846,11 @@ def _publish(draft: DecisionDraft, plan: Plan, newcomers: Iterable[Worker]) -> N
     draft.why(f"generation {plan.generation}: {ranks} from step {plan.resume_point.step}")
 
 
-def _continue_from(draft: DecisionDraft, plan: Plan) -> None:
-    """Drop all copies of steps after the resume point, because the job has given up these steps. A
-    rank that used such a copy later would have different parameters."""
-    step = plan.resume_point.step
+def continue_from(draft: DecisionDraft, generation: int, step: int) -> None:
+    """Drop all copies of later steps from earlier generations, because the job has given up these
+    steps. A rank that used such a copy later would have different parameters."""
     kept = tuple(pair for pair in draft.state.resume_steps if pair[1] < step)[-MAX_RESUME_STEPS:]
-    draft.set(resume_steps=(*kept, (plan.generation, step)))
+    draft.set(resume_steps=(*kept, (generation, step)))
     held = [(w, known) for w, known in draft.state.unranked.items() if known.state_copies]
     for worker, known in held:
         draft.change(worker, state_copies=draft.usable(known.state_copies, known.generation))

@@ -29,6 +29,7 @@ from resilient.core.leader import Record
 from resilient.core.model import (
     Fault,
     Member,
+    Mismatch,
     Outcome,
     Plan,
     ResumeKind,
@@ -67,6 +68,7 @@ class _PlanRecord(msgspec.Struct, frozen=True, array_like=True):
     first_world_size: int
     shards: tuple[tuple[tuple[int, int], ...], tuple[int, ...], int] = ((), (), 1)
     mesh: _MeshRecord | None = None
+    mismatch: Mismatch | None = None
 
 
 class _MeshRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -270,6 +272,7 @@ def _encode_plan(plan: Plan) -> _PlanRecord:
         plan.first_world_size,
         more,
         None if bare else mesh,
+        known.mismatch,
     )
 
 
@@ -300,6 +303,7 @@ def _decode_plan(plan: _PlanRecord) -> Plan:
         lost,
         num_shards,
         mesh.sharding_id,
+        plan.mismatch,
     )
     if mesh.sizes is not None and (min(mesh.sizes) < 1 or prod(mesh.sizes) != len(members)):
         raise ValueError("the mesh does not fit the number of ranks")

@@ -330,7 +330,13 @@ class Summarizer:
         if isinstance(event, ev.WorkerExited):
             return self._exited(event, now_s)
         if isinstance(event, ev.WorkerFailed) and event.generation == self.generation:
-            fault = self._fault(event.kind, event.worker, event.step, now_s)
+            worker, mismatch = event.worker, event.error.mismatch
+            if self._is_corrupted:
+                return []  # every rank reports the same mismatch
+            if mismatch is not None:
+                wrong = (w for w, rank in self.ranks.items() if rank in mismatch.wrong_ranks)
+                worker = next(wrong, worker)
+            fault = self._fault(event.kind, worker, event.step, now_s)
             return [replace(fault, error=event.error)]
         if isinstance(event, ev.WorkersHung) and event.generation == self.generation:
             return [
@@ -354,6 +360,13 @@ class Summarizer:
                 if worker.node == event.node
             ]
         return []
+
+    @property
+    def _is_corrupted(self) -> bool:
+        """Whether the ranks of this generation have found that their states differ."""
+        faults = self.open.attempts[-1].faults if self.open is not None else ()
+        kind = FaultKind.CORRUPTED
+        return any(fault.kind is kind and fault.generation == self.generation for fault in faults)
 
     def _exited(self, event: ev.WorkerExited, now_s: float) -> list[Fault]:
         if event.worker not in self.ranks:
@@ -468,7 +481,7 @@ class Summarizer:
             if fault.worker == worker and fault.kind is FaultKind.HUNG:
                 faults[index] = replace(fault, status=-signal.SIGKILL)
                 return
-        if any(fault.worker == worker for fault in faults):
+        if self._is_corrupted or any(fault.worker == worker for fault in faults):
             return  # this rank has another fault
         fault = self._fault(FaultKind.HUNG, worker, self.num_steps, record.now_s)
         self._add(replace(fault, status=-signal.SIGKILL, note=reason), record.now_s)

@@ -112,6 +112,11 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
 
 def _remedy(cause: Fault) -> str:
     """Return what the user should do before the job is started again."""
+    if cause.kind is FaultKind.CORRUPTED:
+        return (
+            "test the devices with `resilient doctor --stress 60`, and check that they are of one "
+            "type, and that the script changes the parameters in the same way on all ranks"
+        )
     if cause.error is not None:
         message = error_message(cause.error)
         known = (remedy for begin, remedy in _REMEDIES.items() if message.startswith(begin))
@@ -138,6 +143,8 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
 
     with_message: name the message of an exception, and not the line that raised it.
     """
+    if fault.error is not None and fault.error.mismatch is not None:
+        return str(fault.error.mismatch)
     who = "a process without a rank" if fault.rank is None else f"rank {fault.rank}"
     error = "an error"
     if fault.error is not None:
@@ -166,6 +173,8 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
 
 def place_text(fault: Fault) -> str:
     """Return the node of a fault, and the line of the user's code or what else is known."""
+    if fault.error and fault.error.mismatch and not fault.error.mismatch.wrong_ranks:
+        return "it is not known which rank was wrong"
     place = f"on node {fault.worker.node}"
     if fault.error is not None:
         return f"{place}, at {fault.error.frame}" if fault.error.frame else place

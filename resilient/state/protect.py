@@ -95,6 +95,7 @@ class Protected:
     Attributes:
         rebalances: whether slow ranks get fewer samples (`--slow-ranks rebalance`). It is the same
             on all ranks.
+        verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
 
     Args:
         page: the progress page, which keeps the random number generators if this process dies.
@@ -103,7 +104,7 @@ class Protected:
         derived_random: the random numbers are a function of the seed, the step and the microbatch,
             so the generators need not be kept.
         memory_checkpoints: the memory checkpoints of this process, or None if there are none.
-        rebalances: whether this process was started with the option. Nodes may differ.
+        rebalances, verify_every: the options with which this process was started. Nodes may differ.
         checkpoint_directory: the directory of the checkpoints on disk. Each rank also leaves its
             random number generators there, for the rank that writes a checkpoint. It may be set
             later.
@@ -118,10 +119,12 @@ class Protected:
         checkpoint_directory: str | None = None,
         memory_checkpoints: MemoryCheckpoints | None = None,
         rebalances: bool = False,
+        verify_every: int = 0,
     ) -> None:
         self.page = page
         self._memory_checkpoints = memory_checkpoints
         self._wants_to_rebalance, self.rebalances = rebalances, False
+        self.verify_every = verify_every
         self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
         self.checkpoint_directory = checkpoint_directory
         self._checkpoints: Any = None  # checkpoint_writer.Checkpoints, after the first `persist`
@@ -998,6 +1001,11 @@ class Protected:
             return None
         return self._snapshot(live.step)
 
+    def live_tensors(self) -> Tensors:
+        """Return the parameters and the optimizer state with which the script trains."""
+        live = self._tensor_state.live
+        return {} if live is None else {**live.parameters, **live.states}
+
     def _snapshot(self, step: int) -> StateSnapshot:
         """Return the state of a step by reference.
 
@@ -1028,14 +1036,18 @@ class Protected:
         """
         checkpoints = self._memory_checkpoints
         every = 0 if checkpoints is None else checkpoints.every
-        options = [every, int(self._wants_to_rebalance)]
-        intervals, rebalance = zip(
+        options = [every, int(self._wants_to_rebalance), self.verify_every]
+        intervals, rebalance, verify_every = zip(
             *_all_gather(options, self._group(), self._world_size), strict=True
         )
         self.rebalances = all(rebalance)
+        self.verify_every = max(verify_every)
         if checkpoints is None:
             return
-        checkpoints.enter(step, 0 if 0 in intervals else max(intervals))
+        if self.verify_every and 0 not in intervals:
+            checkpoints.enter(step - 1, 1)  # each call of `checkpoint_in_memory` makes one
+        else:
+            checkpoints.enter(step, 0 if 0 in intervals else max(intervals))
         self._pinned_step = -1
         if predecessor is not None and self.page is not None:
             for other in checkpoints.steps():

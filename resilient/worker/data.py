@@ -30,6 +30,8 @@ NUM_MICROBATCHES_KEY = "num_parts"
 class Hooks(Protocol):
     """The calls from the batches to the job. `BatchHooks` implements these and optional ones."""
 
+    is_last_step: bool
+
     def ask(self) -> None:
         """Handle the request for the next batch. It also comes if there is no batch left.
 
@@ -281,6 +283,7 @@ class Batches(MicrobatchSource):
         return self
 
     def __next__(self) -> Batch:
+        self._hooks.is_last_step = self.consumed >= self._end()
         self._hooks.ask()
         if not self._is_checked:
             self.schedule.check()

@@ -420,10 +420,6 @@ class _EpochBatches(Batches):
         """Number of local batches for each optimizer step, on each rank."""
         return self.schedule.num_microbatches_per_rank(self._sampling.world_size)
 
-    def __next__(self) -> Batch:
-        self.hooks.is_last_step = self.consumed >= self._end()
-        return super().__next__()
-
     def prepare(self, *, is_evaluation: bool) -> None:
         """Set the smallest size of a local batch. In an evaluation, every rank needs a sample of
         each global batch."""

@@ -11,10 +11,13 @@ import ctypes
 import os
 import signal
 import time
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from resilient.core import injections
 from resilient.page import Page
+
+if TYPE_CHECKING:
+    from resilient.state.protect import Protected
 
 _SLOW_S = 0.2
 DEVICE_SIDE_ASSERT = 710
@@ -55,11 +58,12 @@ class Injector:
         self.points = frozenset(injection.at for _, injection in self._armed)
         self.points |= {injection.at for injection in self._slow}
 
-    def reached(self, point: str, step: int) -> None:
+    def reached(self, point: str, step: int, protected: Protected | None = None) -> None:
         """Cause the faults that are due at this point.
 
         Args:
             step: number of committed steps.
+            protected: the state in which `flip-bit` changes a bit.
 
         Raises:
             InjectedError: the fault is `raise`.
@@ -78,6 +82,9 @@ class Injector:
                 self._page.mark_fault(index)
             if injection.kind == "slow":
                 self._slow.append(injection)
+            elif injection.kind == "flip-bit":
+                assert protected is not None
+                _flip_bit(protected)
             else:
                 _cause(injection, step)
         for injection in self._slow:
@@ -105,6 +112,23 @@ def _cause(injection: injections.Injection, step: int) -> None:
         _spin(injection.seconds)
     else:
         _hold_gil(injection.seconds)
+
+
+def _flip_bit(protected: Protected) -> None:
+    """Change one bit of a parameter without changing its version counter, as faulty memory does.
+
+    It is a high bit of the largest element, so rounding cannot undo the change.
+    """
+    import torch
+
+    from resilient.state.snapshot import local_of
+
+    protected.wait_for_copies()
+    for tensor in map(local_of, protected.live_tensors().values()):
+        if tensor.is_floating_point() and tensor.element_size() > 1 and tensor.any():
+            index = torch.unravel_index(tensor.abs().argmax(), tensor.shape)
+            tensor.data[tuple(map(int, index))].view(1).view(torch.uint8)[-2] ^= 0x40
+            return
 
 
 def _lose_device() -> NoReturn:

@@ -29,6 +29,7 @@ from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
 from resilient import frameworks, imports, wire
+from resilient.core.model import Mismatch
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.frameworks import accelerate
 from resilient.page import Activity
@@ -64,6 +65,7 @@ from resilient.worker.sections import NAME as RECURRING
 from resilient.worker.sections import Recurring, Sections, Task
 from resilient.worker.step_clock import NUM_STEPS, StepClock
 from resilient.worker.streams import Stream
+from resilient.worker.verifier import Verifier
 
 Module = TypeVar("Module", bound=nn.Module)
 Loader = TypeVar("Loader", bound=JobLoader)
@@ -143,6 +145,8 @@ class Job:
         self._connections = ConnectionWatch()
         self._shard = WHOLE
         self._vote: CommitBarrier | None = None  # if a shard has no replica
+        self._verifier: Verifier | None = None
+        self._mismatch: Mismatch | None = None  # that the verifier has found
         self._loaders: list[JobLoader] = []
         self._variables = LoopVariables(
             context.changes_in_modules, f"{self.rank}/{self.world_size}"
@@ -698,6 +702,8 @@ class Job:
             raise ConfigError(f"job.shard({index}, {num_shards}): the index is 0 to num_shards - 1")
         if num_shards > 1 and not dist.is_initialized():
             raise ConfigError("call init_process_group() before job.shard()")
+        if num_shards > 1 and self._context.protected.verify_every:
+            raise ConfigError("--verify-every does not support job.shard(): remove the option")
         self._shard = Shard(index, num_shards)
 
     def protect(self, *unnamed: Any, **objects: Any) -> None:
@@ -774,6 +780,8 @@ class Job:
             # tensor. `job.epochs` then sets the generators to those of the restored step.
             self._context.random_state.write(random)
             self._context.protected.begin_section()  # for `rewind_modules`
+        if every := self._context.protected.verify_every:
+            self._verifier = Verifier(every, self._generation_context.resume_point)
         if self._context.protected.votes:
             self._vote = CommitBarrier(dist.group.WORLD, self.world_size, self._message_device)
         if not self._gradients.are_exchanged and self.world_size > 1:
@@ -985,7 +993,7 @@ class Job:
             self._warn_of_restarting_iterator()
         self._sections.do_due()
         self._check()
-        self._between_steps()
+        self._between_steps(ends_epoch=hooks.is_last_step)
 
     def _has_other_loader_ended(self, hooks: BatchHooks) -> bool:
         """Return whether the loop ends because of a shorter loader, as in `zip(long, short)`."""
@@ -1000,15 +1008,36 @@ class Job:
                 "with `break`. Read a second data set with another protected job.loader()"
             )
 
-    def _between_steps(self) -> None:
+    def _between_steps(self, *, ends_epoch: bool = False) -> None:
         """Do what all ranks do together between two steps."""
         if self.rank == 0 and self._context.step in (1, 2):
             self._warn_of_changed_modules()
-        self._context.protected.checkpoint_in_memory()
+        if self._verifier is None:
+            self._context.protected.checkpoint_in_memory()
+        elif self._verifier.is_due(self._context.step, ends_epoch=ends_epoch):
+            self._verify(self._verifier)
         is_rebalanced = self._context.protected.rebalances
         if is_rebalanced and self._context.step >= self._rebalance_due:
             self._rebalance()
         self._reached("batch")
+
+    def _verify(self, verifier: Verifier) -> None:
+        """Compare the state of all ranks. If they agree, make the checkpoints of this step.
+
+        Raises:
+            Interrupted: the states differ, or the generation was aborted.
+        """
+        step, protected = self._context.step, self._context.protected
+        is_first = not verifier.has_compared
+        mismatch = verifier.compare(step, protected.live_tensors())
+        if self.device.type != "cpu":
+            self._check()  # an aborted collective ends without an error, and with wrong checksums
+        self._mismatch = mismatch
+        self._check()
+        if self._committed:
+            self._checkpoint_on_disk()
+        if is_first or step % verifier.every == 0:  # the first call only reserves the memory
+            protected.checkpoint_in_memory()
 
     def _warn_of_changed_modules(self) -> None:
         """Name modules that the script changes in each step, but has not protected.
@@ -1166,6 +1195,12 @@ class Job:
             context.client.send(wire.Stepped(self.generation, step))
             if self.local_rank == 0:
                 context.client.send(wire.Imported(*imports.report()))
+        if self._verifier is None:
+            self._checkpoint_on_disk()
+
+    def _checkpoint_on_disk(self) -> None:
+        """Begin to write the committed step to disk, if it is time."""
+        context, step = self._context, self._context.step
         checkpoints = context.checkpoints
         due = checkpoints is not None and checkpoints.every and step % checkpoints.every == 0
         if checkpoints is not None and due and context.client.may_persist:
@@ -1458,7 +1493,7 @@ class Job:
                 generation=self.generation,
                 rank=self.rank,
             )
-        if self._context.client.is_aborted(self.generation):
+        if self._mismatch is not None or self._context.client.is_aborted(self.generation):
             raise Interrupted(f"generation {self.generation} has ended")
 
     def _check_in_evaluation(self) -> None:
@@ -1481,7 +1516,7 @@ class Job:
 
     def _reached(self, point: str) -> None:
         """Cause the faults that are to be injected at this point."""
-        self._context.injector.reached(point, self.step)
+        self._context.injector.reached(point, self.step, self._context.protected)
 
     def _hook_injections(self) -> None:
         """Allow faults to be injected during and after `optimizer.step()`."""

@@ -56,6 +56,7 @@ FINGERPRINTS_VARIABLE = "RESILIENT_FINGERPRINTS"
 METRICS_VARIABLE = "RESILIENT_METRICS"
 MEMORY_VARIABLE = "RESILIENT_MEMORY"
 REBALANCE_VARIABLE = "RESILIENT_REBALANCE"
+VERIFY_VARIABLE = "RESILIENT_VERIFY"
 DEVICE_LOST_EXIT_CODE = 71
 
 P = ParamSpec("P")
@@ -290,6 +291,8 @@ def _check_options(exact: bool, parallel: Parallel | None, init_process_group: b
             "exact=True does not support parallel=, because the results would depend on the "
             "size of the mesh: remove one of them"
         )
+    if VERIFY_VARIABLE in os.environ:
+        raise ConfigError("--verify-every does not support parallel=: remove the option")
     if not init_process_group:
         raise ConfigError("parallel= does not support init_process_group=False: remove it")
 
@@ -404,6 +407,7 @@ def _state(
         derived_random=exact,
         memory_checkpoints=checkpoints,
         rebalances=bool(os.environ.get(REBALANCE_VARIABLE)) and not exact,
+        verify_every=int(os.environ.get(VERIFY_VARIABLE, "0")),
     )
 
 
@@ -647,8 +651,14 @@ class _Worker:
         if is_interrupted:
             state_copies = (replace(state_copies[0], source=INTERRUPTED), *state_copies[1:])
         context.injector.reached("stopping", context.step)
-        if client.is_aborted(start.generation):
-            report: wire.Message = wire.LeftAfterAbort(
+        report: wire.Message
+        if job is not None and job._mismatch is not None:
+            info = ErrorInfo("", "", mismatch=job._mismatch)
+            report = wire.Failed(
+                start.generation, context.step, info, False, (), self._persisted_step()
+            )
+        elif client.is_aborted(start.generation):
+            report = wire.LeftAfterAbort(
                 start.generation, context.step, state_copies, self._persisted_step()
             )
         else:

@@ -1,0 +1,106 @@
+"""--verify-every finds a flipped bit, and the job ends with the bits of an unbroken run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from resilient.worker.verifier import checksums_of
+from tests.recovery.harness import EXACT, Run, assert_same_state, launched
+from tests.recovery.nodes import Nodes
+
+DDP_SCRIPT = Path(__file__).with_name("ddp_script.py")
+
+
+def generations(run: Run) -> list[tuple[int, list[int]]]:
+    """Return the first step and the local ranks of each generation after the first one."""
+    plans = [effect["plan"] for effect in run.effects("PublishPlan")[1:]]
+    return [
+        (plan["resume_point"]["step"], sorted(member["slot"][1] for member in plan["members"]))
+        for plan in plans
+    ]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.uint8])
+def test_a_checksum_depends_on_every_bit_but_not_on_the_layout(dtype):
+    tensor = torch.arange(16).to(dtype)[1:].view(3, 5)
+    others = {"empty": tensor[:0], "scalar": tensor[0, 0], "strided": tensor[:1, 0]}
+    expected = checksums_of({"x": tensor, **others})["x"]
+    assert checksums_of({"x": tensor.T.contiguous().T}) == {"x": expected}
+    for bit in range(8 * tensor.nbytes):
+        flipped = tensor.clone()
+        flipped.view(-1).view(torch.uint8)[bit // 8] ^= 1 << bit % 8
+        assert checksums_of({"x": flipped}) != {"x": expected}, bit
+
+
+def test_the_majority_names_the_wrong_rank(launch, exact_unbroken):
+    """Rank 0 writes the checkpoints. The second flip comes after the last regular comparison."""
+    flips = ("--inject=flip-bit:rank=0,step=14", "--inject=flip-bit:rank=2,step=37")
+    run = launched(launch, "--verify-every=7", *flips)
+    assert generations(run) == [(14, [1, 2, 3]), (35, [1, 3])], run.text()
+    assert "recovery 1: rank 0 had wrong values in " in run.stderr, run.text()
+    assert "hung" not in run.stderr and "Traceback" not in run.stderr, run.text()
+    assert_same_state(run, exact_unbroken())
+
+
+@pytest.mark.slow
+def test_without_the_option_the_flipped_bit_changes_the_result(launch, exact_unbroken):
+    run, expected = launched(launch, "--inject=flip-bit:rank=2,step=14"), exact_unbroken()
+    with pytest.raises(AssertionError):
+        assert_same_state(run, expected)
+
+
+@pytest.mark.slow
+def test_two_ranks_recompute_the_step_to_name_the_wrong_one(launch, exact_unbroken):
+    flip = "--inject=flip-bit:rank=0,step=12,at=after-step,times=2"
+    arguments = ("--microbatches", "4")
+    run = launched(launch, "--verify-every=10", flip, arguments=arguments, num_ranks=2)
+    assert generations(run) == [(10, [0, 1]), (10, [0, 1]), (10, [1])], run.text()
+    assert "only one rank" in run.stderr, run.text()
+    assert_same_state(run, exact_unbroken(*arguments))
+
+
+@pytest.mark.slow
+def test_an_ordinary_script_repeats_the_steps_with_the_same_random_numbers(launch):
+    """The first flip comes before the first checkpoint."""
+    unbroken = launch(script=DDP_SCRIPT, num_ranks=2).wait()
+    flips = ("--inject=flip-bit:rank=1,step=3", "--inject=flip-bit:rank=0,step=15")
+    run = launch("--verify-every=6", *flips, script=DDP_SCRIPT, num_ranks=2).wait()
+    assert run.code == 0 and generations(run) == [(0, [0, 1]), (12, [0, 1])], run.text()
+    assert run.stderr.count("It is not known which rank was wrong") == 2, run.text()
+    assert "is corrupted, too" not in run.stderr, run.text()
+    assert_same_state(run, unbroken)
+
+
+@pytest.mark.slow
+def test_a_wrong_state_that_a_replacement_has_copied_is_no_majority(launch, unbroken):
+    faults = ("--inject=flip-bit:rank=0,step=6", "--inject=kill:rank=1,step=8")
+    run = launch("--verify-every=5", *faults, num_ranks=3).wait()
+    assert run.code == 0 and generations(run)[1:] == [(5, [0, 1, 2])], run.text()
+    assert_same_state(run, unbroken(num_ranks=3))
+
+
+@pytest.mark.slow
+def test_a_fault_that_always_returns_ends_the_job_with_a_sound_checkpoint(
+    launch, exact_unbroken, tmp_path
+):
+    options = ("--verify-every=10", "--checkpoint-every=10", f"--checkpoint-dir={tmp_path / 'c'}")
+    flip, arguments = "--inject=flip-bit:rank=0,step=29,times=inf", ("--microbatches", "4")
+    run = launch(*options, flip, script=EXACT, arguments=arguments, num_ranks=2).wait()
+    assert run.code == 70 and "doctor --stress" in run.stderr, run.text()
+    assert_same_state(launched(launch, *options, arguments=arguments), exact_unbroken(*arguments))
+
+
+@pytest.mark.slow
+def test_a_wrong_rank_on_one_of_two_nodes(launcher, etcd, exact_unbroken, tmp_path):
+    options = ("--verify-every=10", "--inject=flip-bit:rank=3,step=14")
+    nodes = Nodes(
+        launcher, etcd.endpoint, tmp_path / "out", max_nodes=2, num_slots=2, options=options
+    )
+    nodes.start(), nodes.start()
+    nodes.wait_steps(40)
+    assert [agent.wait() for agent in nodes.agents] == [0, 0], nodes.seen()
+    assert "3 ranks go on from step 10 (from a memory checkpoint" in nodes.seen()
+    assert_same_state(Run(0, "", "", nodes.out, [], 0), exact_unbroken())
