@@ -135,6 +135,6 @@ def _ranks_without(right: int, checksums: tuple[int, ...]) -> tuple[int, ...]:
 def _first_difference(sums: bytes) -> str:
     """Return the name of a tensor that differs between the ranks. This is a collective."""
     (by_rank,) = gather_distinct([sums], None)
-    variants = [set(map(tuple, decode(data))) for data in set(by_rank)]
-    name, _ = min(set.union(*variants) - set.intersection(*variants))
+    variants = [set(map(tuple, decode(data))) for data in sorted(set(by_rank))]
+    name, _ = min(variants[0] ^ variants[1])
     return str(name)
