@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -32,10 +33,15 @@ FORBIDDEN_IN_CORE = {
 }
 
 
+@functools.cache
+def nodes_of(path: Path) -> list[ast.AST]:
+    return list(ast.walk(ast.parse(path.read_text())))
+
+
 def imported_modules(path: Path) -> set[str]:
     """The full names of all modules that a file imports anywhere, functions included."""
     names = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in nodes_of(path):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module:
@@ -65,11 +71,10 @@ def test_private_names_of_torch_are_in_one_package() -> None:
     for path in [*sources("resilient"), *sources("launcher")]:
         if path.parent.name == "torch_private":
             continue
-        tree = ast.parse(path.read_text())
         names = [name for name in imported_modules(path) if name.split(".")[0] == "torch"]
         found += [f"{path}: import {name}" for name in names if "._" in name]
-        of_torch = names_of_torch(tree)
-        for value, name in attributes_in(tree):
+        of_torch = names_of_torch(path)
+        for value, name in attributes_in(path):
             is_own = name.startswith("__") or value in ("self", "cls")
             is_documented = name.startswith("_foreach_")
             is_of_torch = value.split(".")[0] in of_torch or name in private
@@ -78,20 +83,20 @@ def test_private_names_of_torch_are_in_one_package() -> None:
     assert not found, "\n".join(found)
 
 
-def names_of_torch(tree: ast.AST) -> set[str]:
+def names_of_torch(path: Path) -> set[str]:
     """The names by which a file calls what it imports from torch."""
     return {
         (alias.asname or alias.name).split(".")[0]
-        for node in ast.walk(tree)
+        for node in nodes_of(path)
         if isinstance(node, (ast.Import, ast.ImportFrom))
         for alias in node.names
         if (getattr(node, "module", None) or alias.name).split(".")[0] == "torch"
     }
 
 
-def attributes_in(tree: ast.AST) -> Iterator[tuple[str, str]]:
+def attributes_in(path: Path) -> Iterator[tuple[str, str]]:
     """Yield the object and the name for each access to an attribute, also through getattr()."""
-    for node in ast.walk(tree):
+    for node in nodes_of(path):
         if isinstance(node, ast.Attribute):
             yield ast.unparse(node.value), node.attr
         elif is_call(node) and ast.unparse(node.func) in ("getattr", "hasattr"):  # type: ignore[attr-defined]
@@ -136,7 +141,7 @@ def test_every_message_is_written_where_it_cannot_raise() -> None:
     direct = ("print_exc(", "print_exception(", "sys.stderr.write(", "file=sys.stderr")
     for path in {*sources("resilient"), *sources("launcher")} - {own_process}:
         if path.stem != "stderr":
-            calls = [ast.unparse(n) for n in ast.walk(ast.parse(path.read_text())) if is_call(n)]
+            calls = [ast.unparse(n) for n in nodes_of(path) if is_call(n)]
             found = [call for call in calls if any(text in call for text in direct)]
             assert not found, f"{path}: use resilient.stderr instead of {found}"
 
@@ -149,7 +154,7 @@ def test_class_names_are_unique() -> None:
     """A search for the name of a class must find one definition."""
     places: dict[str, list[str]] = {}
     for path in [*sources("resilient"), *sources("launcher")]:
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in nodes_of(path):
             if isinstance(node, ast.ClassDef):
                 place = f"{path.relative_to(ROOT)}:{node.lineno}"
                 places.setdefault(node.name, []).append(place)

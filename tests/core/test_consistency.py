@@ -116,6 +116,7 @@ def duration_s(call: Callable[[], object]) -> float:
     return min(found)
 
 
+@pytest.mark.slow
 def test_large_grids_take_hardly_more_than_sorting() -> None:
     few, many = (grid((side * 4, side * 4), (side, side)) for side in (32, 128))
     ratio = duration_s(lambda: tile((512, 512), many)) / duration_s(lambda: tile((128, 128), few))
@@ -476,6 +477,7 @@ def test_many_of_one_cause_are_one_finding() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_ten_thousand_tensors_on_eight_ranks_in_a_second() -> None:
     tables = cut_by_rows(8, num_tensors=10_000)
     assert check(tables, STEP) == ()

@@ -12,6 +12,7 @@ import pytest
 
 from resilient import page as pages
 from resilient.page import Activity, Page, StepTimes
+from tests.forms import slow
 
 
 @pytest.fixture
@@ -72,7 +73,7 @@ def records_of(page: Page) -> list[list[int]]:
     ]
 
 
-@pytest.mark.parametrize("every", [1, 2, 3, 5, 1000])
+@pytest.mark.parametrize("every", [1, slow(2), slow(3), slow(5), 1000])
 @pytest.mark.parametrize("size", [200, 1_000_000], ids=["small", "large"])
 def test_a_writer_that_is_killed_at_any_moment_leaves_its_last_two_steps(
     size: int, every: int

@@ -232,6 +232,7 @@ def test_the_order_in_which_it_is_told_changes_nothing(seed: int) -> None:
     assert pattern.place() == first
 
 
+@pytest.mark.slow
 def test_ten_times_as_many_ranks_take_about_ten_times_as_long() -> None:
     """Placing 100,000 ranks takes less than a second on an idle machine."""
 

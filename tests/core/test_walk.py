@@ -36,6 +36,7 @@ def test_walk(first: int) -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_walk_does_not_depend_on_the_hash_seed() -> None:
     """Sets iterate in another order in another process; decisions must not follow them."""
     program = (

@@ -205,6 +205,7 @@ def test_omp_num_threads_as_torchrun(
     assert os.environ["OMP_NUM_THREADS"] == "5"
 
 
+@pytest.mark.slow
 def test_preload_that_fails_or_starts_threads(launch: Launcher) -> None:
     launch.script("print('it ran', flush=True)\n")
     launch.script("import threading, time\n"
@@ -251,6 +252,7 @@ def test_a_checkpoint_directory_is_one_jobs(launch: Launcher) -> None:
     assert launch("--checkpoint-dir", directory, "script.py").wait() == 0
 
 
+@pytest.mark.slow
 def test_the_command_itself(tmp_path: Path) -> None:
     """Once without the warm server: imports, the zygote's threads, the end."""
     (tmp_path / "script.py").write_text("print('it ran', flush=True)\n")

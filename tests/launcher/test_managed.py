@@ -102,6 +102,7 @@ def full_pipe() -> tuple[int, int]:
     return reading, writing
 
 
+@pytest.mark.slow
 def test_nobody_reads_what_the_agent_says(launch: Launcher) -> None:
     """It has lines to write about the death and the recovery: nothing may wait for them."""
     reading, writing = full_pipe()
@@ -231,6 +232,7 @@ def test_the_report_knows_how_far_it_was_when_the_zygote_is_lost(launch: Launche
     assert "10 steps in" in run.stderr and "at step 10" in run.stderr, run.stderr
 
 
+@pytest.mark.slow
 def test_a_zygote_that_is_stopped(launch: Launcher) -> None:
     """Only it can say how workers have ended: the agent must not wait for that for ever."""
     launch.script("import os, time\nprint('up')\n"
@@ -322,6 +324,7 @@ def test_a_job_that_hangs_twice_at_one_place_ends(launch: Launcher) -> None:
     assert "the job hung twice at the same place in step 10" in run.stderr
 
 
+@pytest.mark.slow
 def test_hang_detection_can_be_off(launch: Launcher) -> None:
     run = launch("--nproc-per-node", 2, "--hang-timeout", "off", FAKE)
     wait_started(run, 0, 2)
@@ -345,6 +348,7 @@ print('after', flush=True)
 """
 
 
+@pytest.mark.slow
 def test_a_finished_rank_that_does_not_return_is_noticed(launch: Launcher) -> None:
     launch.script(RETURNS)
     run = launch("--nproc-per-node", 2, "--first-step-timeout", 4, "script.py")
@@ -356,6 +360,7 @@ def test_a_finished_rank_that_does_not_return_is_noticed(launch: Launcher) -> No
     assert ": rank 0 is stopped (SIGSTOP)" in run.stderr, run.stderr
 
 
+@pytest.mark.slow
 def test_what_comes_after_main_takes_as_long_as_it_likes(launch: Launcher) -> None:
     launch.script(RETURNS)
     (launch.base / "go").touch()

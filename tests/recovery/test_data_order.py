@@ -128,6 +128,7 @@ def test_four_ranks_become_three_two_and_one(launch, unbroken_microbatches, argu
     assert microbatches_of(run.out, arguments=arguments) == unbroken_microbatches(*arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", often(MAPS[3], of=[MAPS[3], *STREAMS]), ids=ids)
 def test_ranks_that_are_killed_frozen_or_raise_are_replaced(
     launch, unbroken_microbatches, arguments
@@ -199,6 +200,7 @@ def test_four_nodes_become_one_and_four_again(
 # ---------------------------------------------------------------- stopped and started again
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "worlds"),
     [
@@ -250,6 +252,7 @@ def reached(out: Path) -> int:
     return max((one.step for one in given.read(out)), default=-1)
 
 
+@pytest.mark.slow
 def test_a_stream_of_another_number_of_microbatches_is_refused_in_one_line(launch, tmp_path):
     option = f"--checkpoint-dir={tmp_path / 'c'}"
     arguments = streamed("generator", "--steps", "7")
@@ -276,6 +279,7 @@ def test_a_data_worker_of_a_stream_that_dies_ends_no_generation(
     assert microbatches_of(run.out, arguments=arguments) == unbroken_microbatches(*arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["stateful-0", slow("loader-1")])
 def test_a_source_that_hangs_holds_no_recovery_up(launch, unbroken_microbatches, source):
     """In a data worker the wait is left; in the rank's own process, that is killed and replaced."""
@@ -290,6 +294,7 @@ def test_a_source_that_hangs_holds_no_recovery_up(launch, unbroken_microbatches,
     assert microbatches_of(run.out, arguments=arguments) == unbroken_microbatches(*arguments)
 
 
+@pytest.mark.slow
 def test_a_source_that_raises_once_is_made_anew(launch, unbroken_microbatches):
     arguments = streamed("stateful-0")
     run = launch(script=SCRIPT, arguments=(*arguments, "--harm", "raise,1")).wait()
@@ -303,6 +308,7 @@ SHRINK = ("--replace=no", "--inject=kill:rank=1,step=6", "--inject=kill:rank=2,s
 REPLACE = ("--inject=kill:rank=1,step=6", "--inject=raise:rank=2,step=16")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("faults", "more"),
     [

@@ -39,7 +39,7 @@ def logged(run: Run, kind: str) -> list[list[str]]:
         ("--scaler",),
         slow(("--num-workers=2",)),
         slow(("--compile",)),
-        ("--accumulate=2", "--num-workers=1", "--validate", "--weighted"),
+        slow(("--accumulate=2", "--num-workers=1", "--validate", "--weighted")),
     ],
     ids=" ".join,
 )
@@ -75,6 +75,7 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, tmp_path, arg
         assert logged(run, kind) == logged(unbroken, kind), kind
 
 
+@pytest.mark.slow
 def test_a_function_that_a_process_can_enter_only_once(launch):
     """The processes are replaced, and the state crosses over to the new ones.
 
@@ -88,6 +89,7 @@ def test_a_function_that_a_process_can_enter_only_once(launch):
     assert_same_state(run, unbroken)
 
 
+@pytest.mark.slow
 def test_a_machine_that_cannot_abort_a_collective(launch):
     unbroken = launch(script=SCRIPT, num_ranks=3).wait()
     fault = "--inject=kill:rank=1,step=4"
@@ -106,7 +108,7 @@ def test_a_job_ends_if_no_new_process_can_get_the_state(launch):
     assert "the same error came again at step" in ended.stderr, ended.text()
 
 
-@pytest.mark.parametrize("limit", [(), ("--max-batch-size=8",)], ids=["larger", "more"])
+@pytest.mark.parametrize("limit", [(), slow(("--max-batch-size=8",))], ids=["larger", "more"])
 def test_fewer_ranks_share_the_same_batches(launch, limit):
     """Each sample is used once in each epoch, and the gradients are weighted by the samples."""
     arguments = ("--steady", *limit)

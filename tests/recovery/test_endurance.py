@@ -142,6 +142,7 @@ def test_random_kills(launch, unbroken, num_kills):
     )
 
 
+@pytest.mark.slow
 def test_a_survivor_of_many_generations_does_not_grow(launch, unbroken):
     """Rank 0 is entered again and again in one process; its peer is killed each time."""
     arguments = ("--steps", "50")

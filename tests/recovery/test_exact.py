@@ -36,6 +36,7 @@ def test_four_ranks_become_three_two_and_one(launch, exact_unbroken, net):
     assert_same(run, exact_unbroken(*arguments))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_ranks", "microbatches"), [(3, 4), slow(1, 4), slow(5, 4), slow(2, 12), slow(4, 12)]
 )
@@ -45,6 +46,7 @@ def test_launched_on_another_number_of_ranks(launch, exact_unbroken, num_ranks, 
     assert_same(run, exact_unbroken(*arguments))
 
 
+@pytest.mark.slow
 def test_data_workers_and_replaced_ranks(launch, exact_unbroken):
     """What data workers draw is what the rank itself would draw: their number does not matter."""
     injections = ("--inject=kill:rank=3,step=9", "--inject=kill:rank=0,step=22")
@@ -53,6 +55,7 @@ def test_data_workers_and_replaced_ranks(launch, exact_unbroken):
     assert_same(run, exact_unbroken())
 
 
+@pytest.mark.slow
 def test_stopped_and_started_again_on_other_ranks(launch, exact_unbroken, tmp_path):
     options = (f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=7")
     outs = []

@@ -24,11 +24,13 @@ DIGITS = ROOT / "examples" / "digits.py"
 ARGUMENTS = ("--epochs=4", "--evaluate-every=2")
 
 
+@pytest.mark.slow
 def test_digits_alone(warm: WarmServer, tmp_path: Path) -> None:
     pytest.importorskip("sklearn", reason="the example's data set comes with scikit-learn")
     assert_learnt(run_alone(warm, tmp_path / "log", DIGITS, *ARGUMENTS))
 
 
+@pytest.mark.slow
 def test_digits_on_two_ranks(launch: Callable[..., Launch]) -> None:
     pytest.importorskip("sklearn", reason="the example's data set comes with scikit-learn")
     run = launch(script=DIGITS, arguments=ARGUMENTS, num_ranks=2).wait()
@@ -44,6 +46,7 @@ def assert_learnt(printed: str) -> None:
     assert len(re.findall(r"^sha256 [0-9a-f]{64}$", printed, re.M)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["exact", slow("fsdp"), slow("stream")])
 def test_a_short_example_loses_a_rank(launch: Callable[..., Launch], name: str) -> None:
     """The examples to copy from are short, and their first command works as it is written."""
@@ -86,6 +89,7 @@ def test_the_program_of_the_readme_loses_a_rank(
     assert sorted(losses) == [(str(epoch), str(rank)) for epoch in range(5) for rank in range(2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", ["user-guide", slow("parallel")])
 def test_the_program_of_a_page_loses_a_rank(
     launch: Callable[..., Launch], tmp_path: Path, page: str

@@ -92,6 +92,7 @@ def test_killed_inside_and_after_the_optimizer_step(launch, unbroken):
     recovered(launch, unbroken, *injections, generations=5)
 
 
+@pytest.mark.slow
 def test_killed_in_a_logged_loss_after_the_optimizer_step(launch, unbroken):
     """Every survivor is past the step and before the commit: only the undo copy has the step."""
     injections = [f"--inject=kill:rank=2,step={step},at=after-step" for step in (0, 1, 10)]
@@ -202,6 +203,7 @@ def test_the_same_error_for_ever_stops_the_job(launch, rank):
     job.assert_nothing_left()
 
 
+@pytest.mark.slow
 def test_a_rank_that_lost_its_device_gets_another_process(launch, unbroken):
     run = recovered(launch, unbroken, "--inject=lose-device:rank=2,step=10")
     assert "rank 2 lost its device: torch.AcceleratorError" in run.stderr, run.text()
@@ -210,12 +212,14 @@ def test_a_rank_that_lost_its_device_gets_another_process(launch, unbroken):
     assert run.events("WorkerExited")[0]["status"] == 71  # by itself: what it printed is written
 
 
+@pytest.mark.slow
 def test_out_of_memory_once_and_for_ever(launch, unbroken):
     run = recovered(launch, unbroken, "--inject=out-of-memory:rank=2,step=10")
     assert "rank 2 is out of memory" in run.stderr, run.text()
     assert len(run.effects("StartWorker")) == 5  # the same process enters again
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lose-device", slow("out-of-memory")])
 def test_a_device_error_at_one_step_for_ever_stops_the_job(launch, kind):
     """In whichever process, and wherever it is seen."""
@@ -268,6 +272,7 @@ def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, k
     assert kept == (["step-00000010", "step-00000020"] if kind == "disk" else []), run.text()
 
 
+@pytest.mark.slow
 def test_a_slot_that_dies_three_times_is_excluded(launch, unbroken):
     """The world shrinks to three; the global batch and the sample order hold."""
     arguments = ("--no-dropout", "--no-batch-norm")
@@ -283,6 +288,7 @@ def test_a_slot_that_dies_three_times_is_excluded(launch, unbroken):
     assert len(run.effects("PublishPlan")[-1]["plan"]["members"]) == 3
 
 
+@pytest.mark.slow
 def test_replace_no_shrinks_at_once(launch, unbroken):
     arguments = ("--no-dropout", "--no-batch-norm")
     run = recovered(
@@ -299,6 +305,7 @@ def test_replace_no_shrinks_at_once(launch, unbroken):
     assert [m["rank"] for m in plan["members"]] == [0, 1]
 
 
+@pytest.mark.slow
 def test_below_the_minimum_the_job_stops(launch):
     run = launch("--replace=no", "--min-world-size=4", "--inject=kill:rank=3,step=10").wait()
     assert run.code == 70, run.text()
@@ -319,6 +326,7 @@ def test_world_of_one(launch, unbroken, kind):
     assert_same_samples(run, unbroken(num_ranks=1))
 
 
+@pytest.mark.slow
 def test_a_finished_worker_waits_while_another_fails(launch, unbroken):
     """Rank 3 dies after its last step, when rank 0's function has already returned."""
     arguments = ("--late-kill-rank", "3")
@@ -350,6 +358,7 @@ def test_asked_to_stop_and_started_again(launch, unbroken, tmp_path, signum):
     assert_same_state(run, unbroken())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_lost", [slow(1), 2])
 def test_asked_to_stop_while_ranks_are_replaced(launch, unbroken, tmp_path, num_lost):
     """Their random numbers, which no other rank has, are in the checkpoint all the same."""
@@ -376,6 +385,7 @@ def test_agent_killed_leaves_nothing(launch):
     job.assert_nothing_left()
 
 
+@pytest.mark.slow
 def test_with_data_workers(launch, unbroken):
     run = launch("--inject=kill:rank=2,step=10", arguments=("--num-workers", "2")).wait()
     assert run.code == 0, run.text()
@@ -383,6 +393,7 @@ def test_with_data_workers(launch, unbroken):
     assert_same_samples(run, unbroken())
 
 
+@pytest.mark.slow
 def test_a_job_of_four_ranks_goes_on_with_three(launch, unbroken, tmp_path):
     """The global batch of 64 cannot be cut into three: the parts stay those of the first start."""
     base = ("--no-dropout", "--no-batch-norm", "--default-microbatches")

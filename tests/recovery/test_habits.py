@@ -20,10 +20,10 @@ KILL = "--inject=kill:rank=1,step=8"
         ("evaluated", False),
         slow("loaded-again", False),
         slow("new-group", False),
-        ("new-group", True),
+        slow("new-group", True),
         ("copied-average", True),
         slow("skipped", False),
-        ("skipped", True),
+        slow("skipped", True),
         slow("section", False),
         slow("section", True),
     ],
@@ -45,6 +45,7 @@ def test_it_goes_on_as_if_nothing_had_happened(launch, habit, exact):
     assert_same_state(runs[1], runs[0])
 
 
+@pytest.mark.slow
 def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(launch):
     """The evaluation comes before the commit. Rank 1 has committed the step, and is killed.
 
@@ -162,6 +163,7 @@ print(f"steps: {main()}\\n", end="")  # in one piece
 """
 
 
+@pytest.mark.slow
 def test_the_script_is_found_after_it_has_changed_its_directory(launcher, launch):
     """Each rank continues in a new process. The path of the script is relative."""
     launcher.script(MOVES)
@@ -239,14 +241,14 @@ REFUSED = {
     ("habit", "exact", "num_workers", "is_refused"),
     [
         ("forgets-everything", False, 0, True),
-        ("forgets-batches", False, 0, True),
+        slow("forgets-batches", False, 0, True),
         ("forgets-optimizer", False, 0, True),
-        ("two-tasks", False, 0, True),
+        slow("two-tasks", False, 0, True),
         ("clipped-early", False, 0, True),
         slow("clipped-early", True, 0, True),
         ("initialised-late", False, 0, True),
         ("trained-loss", True, 0, True),
-        ("trained-loss", False, 0, False),
+        slow("trained-loss", False, 0, False),
         slow("own-generator", True, 0, True),
         ("own-generator", True, 2, True),
         slow("own-generator", False, 0, False),

@@ -74,6 +74,7 @@ def test_a_node_that_is_not_fit_begins_nothing(launcher, probe, tmp_path):
     assert not list((tmp_path / "out").iterdir())
 
 
+@pytest.mark.slow
 def test_a_warning_is_said_once_and_reported(launcher, probe, tmp_path):
     probe.say(("warn", None))
     job = start(launcher, probe, tmp_path / "out")
@@ -86,6 +87,7 @@ def test_a_warning_is_said_once_and_reported(launcher, probe, tmp_path):
     assert "lab.probe: told: says the test" in report_of(job)
 
 
+@pytest.mark.slow
 def test_a_slot_that_is_not_fit_gets_no_rank_until_it_is_clean(
     launcher, probe, exact_unbroken, tmp_path
 ):
@@ -116,6 +118,7 @@ print("ended well", flush=True)
 """
 
 
+@pytest.mark.slow
 def test_a_signal_to_a_node_that_leaves_forces_nothing(launcher, probe):
     """It is the first one: to be killed at once a job has to be asked twice by somebody."""
     job = launcher(*probe.options, launcher.script(STUBBORN))
@@ -175,6 +178,7 @@ def test_a_node_that_is_not_fit_any_more_leaves_and_nothing_is_lost(
     assert_same_state(Run(0, "", "", nodes.out, [], 0), expected)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_not_fit_waits_beside_the_others_until_it_is_clean(
     launcher, etcd, exact_unbroken, tmp_path
 ):

@@ -306,6 +306,7 @@ def test_a_checkpoint_with_a_damaged_shard_is_named_and_the_one_before_is_used(
     compare(tmp_path / "second", unbroken, exactly=True, num_untold=begun)
 
 
+@pytest.mark.slow
 def test_a_job_without_parallel_does_not_take_its_checkpoint(launcher, tmp_path):
     """Nor the other way about: each says what to do."""
     disk = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every", "6")
@@ -325,6 +326,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["forget", slow("swap"), slow("late")])
 def test_a_state_that_is_not_whole_is_never_trained_on(kind, launcher, whole, tmp_path):
     """A rank's part is wrong just before the ranks compare what they have. Once: the next attempt

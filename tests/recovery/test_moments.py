@@ -89,7 +89,7 @@ def struck(
     return run
 
 
-SHORT = ("usual", "gan")
+SHORT = ("usual",)
 CASES = [
     (variant, first) if first == 0 and variant in SHORT else slow(variant, first)
     for variant in MOMENTS
@@ -113,6 +113,7 @@ def test_a_rank_is_lost_or_raises_in_an_evaluation(launch, reference, kind):
     struck(launch, reference, faults, "--variant", "usual")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["usual", slow("logged"), slow("momentum")])
 def test_two_ranks_are_lost_at_two_moments_of_one_step(launch, reference, variant):
     """Who is left is before the step, in it, or behind it."""
@@ -156,6 +157,7 @@ def test_a_rank_freezes(launch, reference, variant):
 EXACT = ["usual", "gan", "gan-forward", "scaler"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", [EXACT[0], *map(slow, EXACT[1:])])
 def test_exact_while_the_world_shrinks_at_one_moment_after_the_other(launch, reference, variant):
     moments = ("after-backward", "after-optimizer", "before-fetch")

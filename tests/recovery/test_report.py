@@ -98,6 +98,7 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
     assert path.strip().endswith("journal.jsonl"), "and the report of a directory which one it is"
 
 
+@pytest.mark.slow
 def test_an_unmodified_script_that_restarts(launch, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(PLAIN)
@@ -109,6 +110,7 @@ def test_an_unmodified_script_that_restarts(launch, tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_status_of_a_running_job(launch, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(TRAIN)

@@ -23,6 +23,7 @@ def serves(port: int) -> bool:
         return client.connect_ex(("127.0.0.1", port)) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_asked_to_stop", [True, slow(False)])
 def test_a_node_whose_rendezvous_is_gone_waits_and_obeys(launcher, tmp_path, is_asked_to_stop):
     """Without etcd, the first agent serves the others. If it is killed, they can agree on nothing.

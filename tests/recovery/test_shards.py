@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.forms import slow
 from tests.launcher.harness import Launcher
 from tests.recovery.harness import Launch, Run, final_state, flatten
 
@@ -73,7 +74,7 @@ MOMENTS = ["batch", "before", "voted", "middle", "after", "end"]
 
 
 @pytest.mark.parametrize("kind", ["raise", "collective"])
-@pytest.mark.parametrize("num_ranks", [2, 3])
+@pytest.mark.parametrize("num_ranks", [slow(2), 3])
 def test_a_rank_is_cut_short_around_the_vote(launch, whole, num_ranks, kind):
     """At one moment after the other, two steps apart."""
     # An optimizer's step makes no collective.
@@ -105,11 +106,12 @@ def test_every_rank_at_once(launch, whole):
     ] == [(step, []) for step in steps.values()]
 
 
-@pytest.mark.parametrize("at", ["voted", "middle", "after"])
+@pytest.mark.parametrize("at", [slow("voted"), "middle", slow("after")])
 def test_in_the_first_step_and_in_the_last(launch, whole, at):
     broken(launch, whole, 2, f"raise:{at}:1:0", f"raise:{at}:1:13")
 
 
+@pytest.mark.slow
 def test_what_cannot_be_worked_out_is_made_again(launch, whole):
     """An average of the shard: no other rank has it, and no optimizer makes it."""
     run = broken(launch, whole, 2, "raise:after:1:6", more=("--average",))
@@ -136,6 +138,7 @@ def test_a_killed_replica_gets_its_shard_from_the_other(launch, whole):
     same_bits(run, expected, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_shards", [1, 2])
 def test_random_numbers_of_ranks_that_are_behind(launch, whole, num_shards):
     """The others have committed a step whose backward rank 3 has made, and died, and rank 0 has

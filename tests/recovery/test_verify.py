@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from resilient.cli import main
 from resilient.report.verify import compare, read_run, split_of
 from tests.recovery.harness import SCRIPT, assert_same_state
@@ -39,6 +41,7 @@ def test_a_rank_that_is_not_as_the_others_is_found_in_one_run(launch):
     assert (split.step, split.names) == (17, ["model.4.bias"])
 
 
+@pytest.mark.slow
 def test_without_the_option_nothing_is_recorded_and_with_it_nothing_else_changes(launch, capsys):
     run, other = launch(num_ranks=2).wait(), launch(EVERY, num_ranks=2).wait()
     assert (run.code, other.code) == (0, 0), run.text() + other.text()
@@ -48,6 +51,7 @@ def test_without_the_option_nothing_is_recorded_and_with_it_nothing_else_changes
     assert not list(run.out.glob("logs/*/fingerprints"))
 
 
+@pytest.mark.slow
 def test_with_exact_worlds_of_other_sizes_are_equal_at_each_step(launch, capsys):
     arguments = ("--steps", "24")
     injections = ("--inject=kill:rank=1,step=5", "--inject=kill:rank=0,step=15", "--replace=no")

@@ -16,6 +16,7 @@ import pytest
 from resilient.errors import ConfigError
 from resilient.rendezvous import etcd_client as ec
 from tests import waiting
+from tests.forms import slow
 from tests.rendezvous import etcd_server
 from tests.rendezvous.certificates import Authority
 
@@ -197,7 +198,7 @@ def test_close_ends_what_is_in_flight(client: ec.EtcdClient, key: bytes) -> None
         client.get(key, timeout_s=5)
 
 
-@pytest.mark.parametrize("how", ["kill", "freeze"])
+@pytest.mark.parametrize("how", ["kill", slow("freeze")])
 def test_the_leader_of_three_is_lost(binary: str, how: str, key: bytes) -> None:
     """Nobody gets an error, and the watch loses nothing and repeats nothing."""
     with etcd_server.etcd_cluster(3, binary=binary) as cluster:

@@ -137,6 +137,7 @@ def test_two_agents_train_after_a_worker_was_killed_beside_another_job(start) ->
         assert "mean gradient 0.5" in agent.wait()
 
 
+@pytest.mark.slow
 def test_a_job_survives_the_node_that_serves_its_stores(start) -> None:
     agents = [start("c", "1:2", CONNECT) for _ in range(2)]
     for agent in agents:
@@ -205,6 +206,7 @@ def test_a_state_of_another_form_is_refused_and_never_unpickled(client, tmp_path
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_frozen", [True, False])
 def test_an_agent_ends_if_etcd_does_not_answer(etcd, is_frozen) -> None:
     options = {"endpoint": etcd.endpoint, "local_addr": "localhost", "read_timeout": 2}

@@ -429,7 +429,7 @@ def kinds(rank: int, budget_bytes: int) -> None:
             assert bits(new) == bits(full)
 
 
-@pytest.mark.parametrize("budget_bytes", [64 << 20, 10_000, slow(500)])
+@pytest.mark.parametrize("budget_bytes", [slow(64 << 20), 10_000, slow(500)])
 def test_every_kind_of_tensor(tmp_path, budget_bytes) -> None:
     run_ranks(tmp_path, 3, kinds, budget_bytes)
 
@@ -465,6 +465,7 @@ def nothing(rank: int) -> None:
     assert bits(other) == bits(state)
 
 
+@pytest.mark.slow
 def test_what_stays_as_it_was_is_not_moved(tmp_path) -> None:
     run_ranks(tmp_path, 3, nothing)
 

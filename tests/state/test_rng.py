@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import random
-import subprocess
-import sys
 
 import numpy
 import pytest
@@ -14,6 +11,7 @@ import torch
 from resilient.errors import CheckpointCorrupt
 from resilient.state.encoding import encode, pack
 from resilient.state.rng import RandomState, drawn_on, seed_all, variables_in
+from tests.worker.harness import run_alone
 
 
 def draws():
@@ -131,7 +129,7 @@ def test_another_numpy_generator():
         numpy.random.set_bit_generator(old)
 
 
-def test_in_another_process(tmp_path):
+def test_in_another_process(warm, tmp_path):
     torch.manual_seed(11)
     data = RandomState().read()
     (tmp_path / "rng").write_bytes(data)
@@ -141,16 +139,10 @@ def test_in_another_process(tmp_path):
         "RandomState().write(open(sys.argv[1], 'rb').read())\n"
         "print(random.random(), numpy.random.random(), float(torch.rand(())))\n"
     )
-    done = subprocess.run(
-        [sys.executable, "-c", code, str(tmp_path / "rng")],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-    )
+    (tmp_path / "script.py").write_text(code)
+    output = run_alone(warm, tmp_path / "log", tmp_path / "script.py", tmp_path / "rng")
     expected = f"{random.random()} {numpy.random.random()} {float(torch.rand(()))}"
-    assert done.stdout.strip() == expected
+    assert output.strip() == expected
 
 
 def test_seeding_is_a_function_of_rank_and_step():

@@ -8,6 +8,7 @@ import torch.distributed as dist
 from resilient.core.model import ResumeKind, ResumePoint
 from resilient.core.resume_point import source_of
 from resilient.state.transfer import _pieces, receivers_of
+from tests.forms import slow
 from tests.state import rank_checks
 from tests.worker.ranks import run_ranks
 
@@ -16,7 +17,7 @@ from tests.worker.ranks import run_ranks
     ("check", "world_size"),
     [
         ("every_kind_of_tensor", 7),
-        ("memory_is_bounded", 3),
+        slow("memory_is_bounded", 3),
         ("replicas_begin_equal", 3),
         ("joiners_become_twins", 4),
         ("behind_by_one", 3),

@@ -143,6 +143,7 @@ def test_the_backward_pass() -> None:
     assert first != second
 
 
+@pytest.mark.slow
 def test_deterministic_kernels_without_the_compiler() -> None:
     """`torch.use_deterministic_algorithms` would import it."""
     code = """

@@ -594,6 +594,7 @@ def test_no_descriptors_threads_or_processes_are_left_behind():
     assert children() <= others
 
 
+@pytest.mark.slow
 def test_data_workers_die_with_their_rank():
     script = textwrap.dedent(
         """
@@ -650,6 +651,7 @@ def hang():
 """Who waits for a data worker that hangs waits so long that no busy machine looks like it."""
 
 
+@pytest.mark.slow
 def test_a_script_ends_at_once_though_its_data_workers_hang():
     script = PATIENT + textwrap.dedent(
         """

@@ -141,7 +141,7 @@ def train(
 @pytest.mark.parametrize(
     ("num_microbatches", "dtype", "set_to_none"),
     [
-        (4, torch.float32, True),
+        slow(4, torch.float32, True),
         slow(12, torch.float32, True),
         slow(12, torch.float32, False),
         slow(6, torch.float64, True),
@@ -318,11 +318,11 @@ def scaled(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
 @pytest.mark.parametrize(
     ("fn", "args"),
     [
-        (two_losses, ()),
+        slow(two_losses, ()),
         (gan, ()),
-        (accumulated_in_the_loop, ()),
-        (checkpointed, (False,)),
-        (kept_gradients, ()),
+        slow(accumulated_in_the_loop, ()),
+        slow(checkpointed, (False,)),
+        slow(kept_gradients, ()),
         (scaled, ()),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
@@ -435,6 +435,7 @@ def left_early(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     return run.seen
 
 
+@pytest.mark.slow
 def test_a_loop_that_is_left_early(tmp_path):
     schedule = BatchSchedule(84, 24, 4, epochs=1, drop_last=False)
     same_in_every_world(tmp_path, left_early, schedule)

@@ -135,7 +135,7 @@ def train_ddp(rank: int, dtype: torch.dtype, num_steps: int) -> list[Any]:
     return params_of(model)
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
+@pytest.mark.parametrize("dtype", [torch.float32, slow(torch.float64), slow(torch.bfloat16)])
 def test_same_training_as_ddp_and_same_bits_in_every_generation(tmp_path, dtype, monkeypatch):
     monkeypatch.setattr(buckets, "FIRST_BUCKET_BYTES", 600)
     monkeypatch.setattr(buckets, "BUCKET_BYTES", 1500)
@@ -269,7 +269,7 @@ def train_gan(
 
 
 @pytest.mark.parametrize("set_to_none", [True, slow(False)])
-@pytest.mark.parametrize("clear_late", [True, False])
+@pytest.mark.parametrize("clear_late", [True, slow(False)])
 def test_a_gan_in_worlds_of_every_size(tmp_path, clear_late, set_to_none):
     schedule = BatchSchedule(52, 8, 4, drop_last=False)  # the last batch has two parts
     alone = run_ranks(tmp_path, 1, train_gan, 1, schedule, clear_late, set_to_none)

@@ -230,7 +230,7 @@ def compare(results: list[list[Seen]], num_microbatches: int) -> None:
                         assert torch.equal(a, first), f"{where}: not rank 0's"
 
 
-@pytest.mark.parametrize("exact", [False, True], ids=["usual", "exact"])
+@pytest.mark.parametrize("exact", [False, slow(True)], ids=["usual", "exact"])
 @pytest.mark.parametrize("world_size", [slow(1), 2, slow(4)])
 def test_gradients_that_are_kept_or_cleared(tmp_path, world_size, exact):
     for num_microbatches in (1, 2, 3, 4, 12):
@@ -239,7 +239,7 @@ def test_gradients_that_are_kept_or_cleared(tmp_path, world_size, exact):
 
 
 @pytest.mark.parametrize(
-    "assigned", [[[0, 1], [], [2]], [[], [0], [1, 2]], [[], [0, 1, 2], []]], ids=str
+    "assigned", [[[0, 1], [], [2]], slow([[], [0], [1, 2]]), slow([[], [0, 1, 2], []])], ids=str
 )
 def test_one_rank_has_several_microbatches_and_another_none(tmp_path, assigned):
     """As with the shards of a stream, some of which have ended."""

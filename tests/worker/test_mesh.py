@@ -254,7 +254,7 @@ SAME = {
 }
 
 
-SHORT_MOMENTS = (("fsdp", "after"), ("pp2-tp2", "before"))
+SHORT_MOMENTS = (("fsdp", "after"),)
 MOMENTS = [
     (case, where) if (case, where) in SHORT_MOMENTS else slow(case, where)
     for case in SAME
@@ -289,6 +289,7 @@ SECOND = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("case", "kind", "where"), SECOND)
 def test_a_second_fault_while_the_state_is_on_its_way(
     case: str,

@@ -16,6 +16,7 @@ from resilient.state.protect import Protected
 from resilient.worker.context import GenerationContext, NoAgent, ProcessContext
 from resilient.worker.injector import Injector
 from resilient.worker.job import Job
+from tests.forms import slow
 from tests.worker.ranks import run_ranks
 
 NUM_MICROBATCHES = 4
@@ -60,7 +61,7 @@ def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
 
 
 @pytest.mark.parametrize("accumulates", [False, True], ids=["to none", "to zero"])
-@pytest.mark.parametrize("unscales", [False, True], ids=["step", "unscale and clip"])
+@pytest.mark.parametrize("unscales", [slow(False), True], ids=["step", "unscale and clip"])
 def test_ranks_without_a_microbatch_scale_as_the_others(tmp_path, unscales, accumulates):
     alone = run_ranks(tmp_path, 1, train, 1, unscales, accumulates)[0]
     assert alone[:2] == (4, [1024.0, 512.0, 512.0, 1024.0]), "skips the second, grows after two"

@@ -79,6 +79,7 @@ def train(rank: int, world_size: int, lengths: tuple[int, ...], exact: bool) -> 
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exact", [True, slow(False)])
 @pytest.mark.parametrize(
     "lengths",

@@ -211,6 +211,7 @@ def test_another_process_goes_on_from_any_step(kind, state_every, expected):
             assert hooks.passed <= 3  # nothing but the last part, of each shard
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state_every", [1, slow(100)])
 @pytest.mark.parametrize("kind", [KINDS_WITH_WORKERS[0], *map(slow, KINDS_WITH_WORKERS[1:])])
 def test_another_process_goes_on_with_data_workers(kind, state_every):
