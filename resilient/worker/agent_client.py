@@ -46,6 +46,9 @@ _PROVOKE_EVERY = 64
 _INTERRUPT_SIGNAL = signal.SIGRTMIN + 5
 _INTERRUPT_EVERY = 64
 """Number of rounds between two attempts to interrupt code of the script between two steps."""
+_CONNECT_ROUNDS = 300
+"""For so many rounds, an abort lets the training thread finish connecting to the store. If this
+connection is shut down, torch tries again for seconds, and the rank is killed as hanging."""
 _AGENT_LOST_EXIT_CODE = 70
 _RECEIVE_BYTES = 256 * 1024
 
@@ -70,6 +73,7 @@ class AgentClient:
         is_interruptible: the training thread runs code of the script between two steps, such as an
             evaluation. This code may take long, and may never call a method that notices an abort.
             So an abort raises Interrupted at any place in this code.
+        is_connecting: the training thread is connecting to the store of the generation.
     """
 
     def __init__(self, socket_fd: int, page_fd: int) -> None:
@@ -91,6 +95,7 @@ class AgentClient:
         self._aborted_gloo = gloo.Aborted()
         self.may_persist = True
         self.is_interruptible = False
+        self.is_connecting = False
         self._takes_interrupts = False
         self._aborted = -1  # the newest generation that the agent has aborted
         self._abort_seen = threading.Event()
@@ -329,5 +334,6 @@ class AgentClient:
             self._aborted_gloo.shut_down(knocks)
             if self._num_rounds % _PROVOKE_EVERY == _PROVOKE_AFTER:
                 self._aborted_gloo.provoke()
-            if self._store_port:
+            may_connect = self.is_connecting and self._num_rounds < _CONNECT_ROUNDS
+            if self._store_port and not may_connect:
                 gloo.shut_down_store(self._store_host, self._store_port)

@@ -552,7 +552,7 @@ class _Worker:
                 raise Interrupted(f"generation {start.generation} has ended")
 
         check()
-        store = groups.connect(start.store_host, start.store_port, check)
+        store = self._connect(start, check)
         for donor, taker in enumerate(start.donors):
             if taker == start.rank:
                 idle_rank_transfer.take(store, donor, self._sharded, check)
@@ -573,6 +573,16 @@ class _Worker:
             start.mesh,
         )
         return Job(context, generation_context, device)
+
+    def _connect(self, order: wire.Start | wire.Donate, check: Callable[[], None]) -> Any:
+        """Return the store of the generation. `check` raises an exception after an abort."""
+        self._client.is_connecting = True
+        try:
+            store = groups.connect(order.store_host, order.store_port, check)
+        finally:
+            self._client.is_connecting = False
+        check()
+        return store
 
     @property
     def _sharded(self) -> ShardedState:
@@ -596,7 +606,7 @@ class _Worker:
 
         try:
             check()
-            store = groups.connect(order.store_host, order.store_port, check)
+            store = self._connect(order, check)
             idle_rank_transfer.give(store, order.donor, order.resume_point, self._sharded)
         except (RuntimeError, Interrupted, ResilientError) as error:
             if not client.is_aborted(order.generation):

@@ -14,6 +14,7 @@ from resilient import wire
 from resilient.core.model import StateCopy
 from resilient.worker.train import CHECKPOINT_VARIABLE
 from tests.forms import both_forms
+from tests.waiting import wait_until
 from tests.warm import WarmServer
 from tests.worker.harness import Agent, Worker, memory, run_alone
 
@@ -229,6 +230,37 @@ def test_an_abort_before_the_entry_is_honoured(
         assert all(report.state_copies == () and report.step == 0 for report in reports)
         agent.start(1, ranks)
         finish(agent, 1, ranks, tmp_path, unbroken)
+
+
+ABORTED_WHILE_CONNECTING = """
+import socket, sys
+import resilient
+from resilient.worker import groups
+
+def connect(host, port, check):
+    client = sys._getframe(1).f_locals["self"]._client
+    with socket.create_connection((host, port)) as connection:
+        print("connecting", flush=True)
+        client.wait_abort(0, 60)
+        assert connection.recv(1) == b""
+        print("rounds:", client._num_rounds, flush=True)
+    check()
+
+groups.connect = connect
+resilient.train(lambda job: None)()
+"""
+
+
+def test_an_abort_gives_a_rank_some_time_to_connect(tmp_path: Path, warm: WarmServer) -> None:
+    """If the connection ends at once, torch tries again until the rank is killed as hanging."""
+    (tmp_path / "script.py").write_text(ABORTED_WHILE_CONNECTING)
+    with Agent(tmp_path, warm) as agent:
+        (rank,) = agent.launch(tmp_path / "script.py")
+        agent.start(0, [rank])
+        wait_until(lambda: "connecting" in rank.log.read_text(), "it connects", rank.log.read_text)
+        agent.abort(0)
+        assert isinstance(answers(agent, 0, [rank])[0], wire.LeftAfterAbort)
+        assert int(rank.log.read_text().partition("rounds:")[2].split()[0]) > 100
 
 
 def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer, unbroken: str) -> None:
