@@ -14,7 +14,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
 WORKLOAD = HERE / "workload.py"
 RUN_TIMEOUT_S = 180
-TURN_NS = 500_000_000  # two workloads that run at the same time take turns of this length
+STEPS_PER_TURN = 5  # two workloads that run at the same time take turns of this length
 
 
 def environment(**more: str) -> dict[str, str]:

@@ -1,111 +1,124 @@
 """Measures how much longer a step without faults takes than with plain DDP under torchrun.
 
-*Own cost* compares a managed loop with a plain loop, in one process without an agent. Its unit is
-microseconds of CPU time per step. *Against torchrun* compares both launchers on the same training,
-with steps of 5 and 50 ms. A step sleeps instead of computing. Otherwise a machine with fewer cores
-than ranks would measure its scheduler.
+Both launchers run the same small training. Each step also sleeps, instead of computing. Otherwise a
+machine with few cores would measure its scheduler. Options after `--` go to resilient-run.
 
-Both trainings run at the same time and take turns: one trains while the other sleeps. Two
-consecutive turns see the same load, so their median steps are compared. The result is the median of
-these differences. Each pair of trainings is started several times, so that the memory layout of a
-process does not decide the result. The agent polls during both turns, so the difference does not
-include its polls.
+Both trainings run at the same time, and take turns of a few steps: one trains while the other
+waits. Each rank stays on one core. So two consecutive turns see the same machine, and are compared.
+
+* The *usual step* is the median step of a turn. The result is the median of the differences.
+* *All steps* is the mean of the differences. It includes rare work, such as memory checkpoints and
+  the end of an epoch, which has 32 steps. It needs a quiet machine. The job sees steps that take
+  twice as long, so it makes up to twice as many memory checkpoints as usual.
+
+The *processor time* is that of all threads of a rank. Other programs disturb it less than the
+elapsed time. It does not include the agent, which polls during both turns.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
+import os
 import statistics
-import sys
 import tempfile
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from common import TURN_NS, WORKLOAD, Step, command_of, logged_steps, run
+from common import STEPS_PER_TURN, WORKLOAD, Step, command_of, run
 
-TARGET = 0.01
+NUM_WARM_TURNS = 4
+COMPUTE_MS = 5.0  # roughly the time of a step without a pause
+CLOCKS = {"elapsed": "ns", "processor": "processor_ns"}
+
+Turn = list[float]
+"""The times of the steps of one turn in milliseconds, as means over the ranks."""
 
 
-def median_steps_ms(steps: list[Step], *, of_processor: bool) -> dict[int, float]:
-    """Return the median step of each turn. Steps that began in an earlier turn are left out."""
-    slowest = {step.num_steps: step for step in steps}  # the last rank's log of each step
+def turns_in(out: Path, clock: str) -> dict[int, Turn]:
+    """Return the turns by number. The first step of a turn includes the wait, and is left out."""
     times_ms: dict[int, list[float]] = defaultdict(list)
-    for before, after in itertools.pairwise(slowest[number] for number in sorted(slowest)):
-        turn = after.ns // TURN_NS
-        if before.ns // TURN_NS == turn:
-            wall_ns, processor_ns = after.ns - before.ns, after.processor_ns - before.processor_ns
-            times_ms[turn].append((processor_ns if of_processor else wall_ns) / 1e6)
-    return {turn: statistics.median(times) for turn, times in times_ms.items()}
+    for path in out.glob("steps-*.txt"):
+        steps = [Step(*map(int, line.split())) for line in path.read_text().splitlines()]
+        for old, new in itertools.pairwise(steps):
+            times_ms[old.num_steps].append((getattr(new, clock) - getattr(old, clock)) / 1e6)
+    turns: dict[int, Turn] = defaultdict(list)
+    for step, of_ranks in times_ms.items():
+        if step % STEPS_PER_TURN:
+            turns[step // STEPS_PER_TURN].append(statistics.mean(of_ranks))
+    return turns
 
 
-def train(
-    mode: str, turn: int, num_steps: int, pause_ms: float, num_ranks: int
-) -> dict[int, float]:
-    """Run one training to its end, and return the median step of each of its turns."""
-    with tempfile.TemporaryDirectory(prefix="resilient-bench-") as directory:
-        out = Path(directory, mode)
-        command = [sys.executable]
-        if num_ranks:
-            launcher = "torchrun" if mode.startswith("plain") else "resilient-run"
-            command = [*command_of(launcher), f"--nproc-per-node={num_ranks}"]
-            command += [f"--log-dir={out / 'logs'}"] if launcher != "torchrun" else []
-        command += [str(WORKLOAD), f"--mode={mode}", f"--out={out}", f"--turn={turn}"]
-        run([*command, f"--steps={num_steps}", f"--pause-ms={pause_ms}"], out)
-        return median_steps_ms(logged_steps(out), of_processor=not num_ranks)
+def train_both(args: argparse.Namespace, directory: Path, pauses_ms: list[float]) -> None:
+    """Run both trainings, with one turn for each pause. They log to the folders "0" and "1"."""
+    for turn, rank in itertools.product(range(2), range(args.ranks)):
+        os.mkfifo(directory / f"turn-{turn}-{rank}")
+
+    def train(turn: int, mode: str) -> None:
+        out = directory / str(turn)
+        command = command_of("torchrun")
+        if not mode.startswith("plain"):
+            command = [*command_of("resilient-run"), f"--log-dir={out / 'logs'}", *args.options]
+        command += [f"--nproc-per-node={args.ranks}", str(WORKLOAD), f"--mode={mode}"]
+        command += [f"--out={out}", f"--turn={turn}", f"--steps={STEPS_PER_TURN * len(pauses_ms)}"]
+        (directory / f"pauses-{turn}").write_text(" ".join(map(str, pauses_ms)))
+        run(command, out)
+
+    plain = "plain-trainer" if args.loop == "trainer" else "plain"
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(train, range(2), (args.loop, plain)))
 
 
-def compare(
-    title: str, loop: str, num_runs: int, num_steps: int, pause_ms: float, num_ranks: int
-) -> None:
-    """Compare the mode `loop` of the workload with a plain loop. 0 ranks means no launcher."""
-    theirs_ms: list[float] = []
-    more_us: list[float] = []
-    for _ in range(num_runs):
-        with ThreadPoolExecutor() as pool:
-            settings = num_steps, pause_ms, num_ranks
-            managed = pool.submit(train, loop, 0, *settings)
-            other = "plain" if num_ranks else "bare"
-            plain = pool.submit(
-                train, "plain-trainer" if loop == "trainer" else other, 1, *settings
-            )
-        for turn, ours_ms in managed.result().items():
-            if turn + 1 in plain.result():
-                theirs_ms.append(plain.result()[turn + 1])
-                more_us.append((ours_ms - theirs_ms[-1]) * 1000)
-    more_us.sort()
-    middle, reach = len(more_us) / 2, 0.98 * len(more_us) ** 0.5  # of a median's 95 % interval
-    low_us, high_us = (
-        more_us[max(0, int(middle - reach))],
-        more_us[min(int(middle + reach), len(more_us) - 1)],
-    )
-    plain_ms, median_us = statistics.median(theirs_ms), statistics.median(more_us)
-    print(
-        f"{title}: {median_us:+.0f} µs ({low_us:+.0f} to {high_us:+.0f}) "
-        f"on {plain_ms:.2f} ms a step, {median_us / plain_ms / 1000:+.2%}",
-        flush=True,
+def describe(pairs: list[tuple[Turn, Turn]]) -> str:
+    """Return the differences between our turns and the plain ones, with 95 % intervals."""
+    plain_ms = statistics.median(statistics.median(plain) for _, plain in pairs)
+    usual = sorted(statistics.median(ours) - statistics.median(plain) for ours, plain in pairs)
+    outside = max(0, int(len(pairs) / 2 - 0.98 * len(pairs) ** 0.5))
+    usual_ms, usual_error_ms = statistics.median(usual), (usual[-1 - outside] - usual[outside]) / 2
+    means = [statistics.mean(ours) - statistics.mean(plain) for ours, plain in pairs]
+    all_ms, all_error_ms = statistics.mean(means), 2 * statistics.stdev(means) / len(pairs) ** 0.5
+    return (
+        f"plain {plain_ms:6.2f} ms, "
+        f"usual step {usual_ms:+.2f} ± {usual_error_ms:.2f} ms ({usual_ms / plain_ms:+.1%}), "
+        f"all steps {all_ms:+.2f} ± {all_error_ms:.2f} ms ({all_ms / plain_ms:+.1%})"
     )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--runs", type=int, default=4, help="of each pair (default: 4)")
+    parser.add_argument("--runs", type=int, default=1, help="of both trainings (default: 1)")
     parser.add_argument("--ranks", type=int, default=2, help="default: 2")
     parser.add_argument(
+        "--pauses-ms", type=float, nargs="+", default=[0, 50, 150], help="default: 0 50 150"
+    )
+    parser.add_argument("--seconds", type=float, default=30, help="for each pause (default: 30)")
+    parser.add_argument(
         "--loop",
-        choices=("managed", "ddp", "trainer"),
-        default="managed",
-        help="with microbatches (default), as in a DDP script, or with the Trainer",
+        choices=("ddp", "managed", "trainer", "plain"),
+        default="ddp",
+        help="as in a DDP script (default), with microbatches, or with the Trainer. `plain` "
+        "compares torchrun with itself, which shows the error of this benchmark",
     )
+    parser.add_argument("options", nargs="*", help="for resilient-run, after --")
     args = parser.parse_args()
-    print(
-        f"medians with 95 % intervals, {args.runs} runs of each pair; to reach: under {TARGET:.0%}"
-    )
-    compare("own cost, processor time of one process", args.loop, args.runs, 1000, 0.0, 0)
-    for pause_ms, num_steps in ((5.0, 600), (50.0, 120), (150.0, 80)):
-        title = f"{args.ranks} ranks, steps with a pause of {pause_ms:g} ms"
-        compare(title, args.loop, args.runs, num_steps, pause_ms, args.ranks)
+    if args.seconds * len(args.pauses_ms) > 120:
+        parser.error("a run may take 120 seconds at most: use more --runs instead")
+    pauses_ms = [args.pauses_ms[0]] * NUM_WARM_TURNS
+    for pause_ms in args.pauses_ms:
+        pair_s = 2 * STEPS_PER_TURN * (pause_ms + COMPUTE_MS) / 1000
+        pauses_ms += [pause_ms] * max(2, round(args.seconds / pair_s))
+    pairs: dict[tuple[float, str], list[tuple[Turn, Turn]]] = defaultdict(list)
+    for _ in range(args.runs):
+        with tempfile.TemporaryDirectory(prefix="resilient-bench-") as directory:
+            # One training ends during the last turn of the other, so this turn does not count.
+            train_both(args, Path(directory), [*pauses_ms, 0])
+            for name, clock in CLOCKS.items():
+                ours, plain = (turns_in(Path(directory, folder), clock) for folder in "01")
+                for turn in range(NUM_WARM_TURNS, len(pauses_ms)):
+                    pairs[pauses_ms[turn], name].append((ours[turn], plain[turn]))
+    for (pause_ms, name), found in sorted(pairs.items()):
+        print(f"pause {pause_ms:3g} ms, {name:9} time: {describe(found)}")
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@
 * "ddp" is a managed script with the loop of an ordinary DDP script.
 * "plain" is a DDP script for torchrun. If it must survive a fault, it writes a checkpoint at every
   step, and loads it at the start.
-* "bare" is the loop of a single process, without DDP.
 
 Each rank appends its committed steps to its own file. The times come from CLOCK_MONOTONIC, which
 all processes of a machine share.
@@ -13,6 +12,8 @@ all processes of a machine share.
 from __future__ import annotations
 
 import argparse
+import contextlib
+import functools
 import os
 import signal
 import time
@@ -21,13 +22,13 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from common import TURN_NS
+from common import STEPS_PER_TURN
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 parser = argparse.ArgumentParser()
-MODES = ("managed", "ddp", "plain", "bare", "trainer", "plain-trainer")
+MODES = ("managed", "ddp", "plain", "trainer", "plain-trainer")
 parser.add_argument("--mode", choices=MODES, required=True)
 parser.add_argument("--out", type=Path, required=True, help="a directory for this run")
 parser.add_argument("--steps", type=int, default=80)
@@ -40,9 +41,7 @@ parser.add_argument("--pause-ms-per-sample", type=float, default=0.0, help="with
 parser.add_argument("--slow-rank", type=int, help="this rank needs twice as long for a sample")
 parser.add_argument("--slow-steps", type=int, default=0, help="--slow-rank is slow from this step")
 parser.add_argument("--global-batch", type=int, default=64)
-parser.add_argument(
-    "--turn", type=int, help="0 or 1: step in every other TURN_NS, sleep in the rest"
-)
+parser.add_argument("--turn", type=int, help="0 or 1: take turns, see step_overhead.py")
 args = parser.parse_args()
 
 GLOBAL_BATCH = args.global_batch
@@ -75,14 +74,37 @@ class Log:
             os.O_WRONLY | os.O_CREAT | os.O_APPEND,
             0o644,
         )
+        if args.turn is not None:
+            # A byte in a named pipe passes the turn to the same rank of the other workload.
+            self._mine, self._theirs = (
+                os.open(args.out.with_name(f"turn-{turn}-{rank}"), os.O_RDWR)
+                for turn in (args.turn, 1 - args.turn)
+            )
+            cores = sorted(os.sched_getaffinity(0))
+            for thread in os.listdir("/proc/self/task"):
+                with contextlib.suppress(ProcessLookupError):
+                    os.sched_setaffinity(int(thread), {cores[rank % len(cores)]})
 
     def committed(self, num_steps: int, generation: int) -> None:
         now_ns, processor_ns = time.monotonic_ns(), time.process_time_ns()
         os.write(self._fd, f"{now_ns} {num_steps} {generation} {processor_ns}\n".encode())
-        if args.turn is not None:
-            turn, since_ns = divmod(time.monotonic_ns(), TURN_NS)
-            if turn % 2 != args.turn:
-                time.sleep((TURN_NS - since_ns) / 1e9)
+        if args.turn is not None and num_steps % STEPS_PER_TURN == 0:
+            if args.turn or num_steps > STEPS_PER_TURN:  # both have run their first turn at once
+                os.write(self._theirs, b".")
+            if num_steps < args.steps:
+                os.read(self._mine, 1)
+
+
+@functools.cache
+def pauses_of_turns_ms() -> list[float]:
+    return list(map(float, args.out.with_name(f"pauses-{args.turn}").read_text().split()))
+
+
+def pause(step: int, more_ms: float = 0.0) -> None:
+    """Sleep for as long as a larger model would compute."""
+    pause_ms = args.pause_ms if args.turn is None else pauses_of_turns_ms()[step // STEPS_PER_TURN]
+    if pause_ms + more_ms:
+        time.sleep((pause_ms + more_ms) / 1000)
 
 
 def maybe_die(rank: int, step: int) -> None:
@@ -117,8 +139,7 @@ def run_managed() -> None:
             maybe_die(job.rank, step)
             for inputs, targets in batch:
                 F.cross_entropy(model(inputs), targets).backward()
-            if args.pause_ms:
-                time.sleep(args.pause_ms / 1000)
+            pause(step)
             optimizer.step()
             optimizer.zero_grad()
         log.committed(args.steps, job.generation)
@@ -148,8 +169,7 @@ def run_ddp() -> None:
                 F.cross_entropy(model(inputs), targets).backward()
                 is_slow = job.rank == args.slow_rank and step >= args.slow_steps
                 per_sample_ms = args.pause_ms_per_sample * (2 if is_slow else 1)
-                if pause_ms := args.pause_ms + per_sample_ms * len(inputs):
-                    time.sleep(pause_ms / 1000)
+                pause(step, per_sample_ms * len(inputs))
                 optimizer.step()
                 optimizer.zero_grad()
 
@@ -180,8 +200,7 @@ def run_plain() -> None:
                 break
             maybe_die(rank, step)
             F.cross_entropy(model(inputs), targets).backward()
-            if args.pause_ms:
-                time.sleep(args.pause_ms / 1000)
+            pause(step)
             optimizer.step()
             optimizer.zero_grad()
             step += 1
@@ -193,25 +212,6 @@ def run_plain() -> None:
                 log.committed(step, generation)
     dist.barrier()
     dist.destroy_process_group()
-
-
-def run_bare() -> None:
-    log = Log(0)
-    model = build()
-    optimizer = torch.optim.AdamW(model.parameters())
-    loader = DataLoader(data, batch_size=GLOBAL_BATCH, shuffle=True, drop_last=True)
-    step = 0
-    while step < args.steps:
-        for inputs, targets in loader:
-            if step >= args.steps:
-                break
-            F.cross_entropy(model(inputs), targets).backward()
-            if args.pause_ms:
-                time.sleep(args.pause_ms / 1000)
-            optimizer.step()
-            optimizer.zero_grad()
-            step += 1
-            log.committed(step, 0)
 
 
 def run_trainer() -> None:
@@ -243,7 +243,7 @@ def run_trainer() -> None:
         class Steps(TrainerCallback):
             def on_step_begin(self, options, state, control, **_) -> None:
                 maybe_die(options.process_index, state.global_step)
-                time.sleep(args.pause_ms / 1000)
+                pause(state.global_step)
 
             def on_step_end(self, options, state, control, **_) -> None:
                 log.committed(state.global_step, 0)
@@ -262,5 +262,5 @@ def run_trainer() -> None:
 
 
 if __name__ == "__main__":
-    loops = {"managed": run_managed, "ddp": run_ddp, "plain": run_plain, "bare": run_bare}
+    loops = {"managed": run_managed, "ddp": run_ddp, "plain": run_plain}
     loops.get(args.mode, run_trainer)()
