@@ -12,7 +12,7 @@ from typing import Any
 from torch import nn
 
 from resilient.imports import is_library_module
-from resilient.worker.loop_variables import attributes_of, is_equal, set_attribute, with_tensors
+from resilient.worker.loop_variables import attributes_of, is_equal, set_attribute
 
 
 class Attributes:
@@ -48,9 +48,7 @@ class Attributes:
         return {key: value for key, value in now.items() if key in self._changed}
 
     def write(self, values: dict[str, Any]) -> None:
-        """Set the attributes to these values. Where a value is `ABSENT`, keep the current
-        tensor."""
-        values = with_tensors(values, self._read())
+        """Set the attributes to these values."""
         self._changed.update(values)
         for key, value in values.items():
             index, _, name = key.partition(".")

@@ -23,7 +23,6 @@ from torch.utils.data import IterableDataset
 
 from resilient.errors import ConfigError
 from resilient.frameworks.attributes import Attributes
-from resilient.state.encoding import ABSENT
 from resilient.state.registry import VARIABLES
 from resilient.worker.dataloader import FrameworkLoader
 from resilient.worker.epochs import NAME as EPOCHS
@@ -98,8 +97,7 @@ class _RunningMeans:
 
     def adopt(self, state: dict[str, Any]) -> None:
         """Restore the values of this rank, after those of another rank were loaded."""
-        own = state.get("values", {}).get("means", {})
-        self._restored |= {key: value for key, value in own.items() if value[0] is not ABSENT}
+        self._restored |= state.get("values", {}).get("means", {})
         self.attributes.write(state.get("values", {}).get("attributes", {}))
 
     def restore(self) -> None:
@@ -149,8 +147,8 @@ def _options_of(meta: Any) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """Return the number in a tensor, unless reading it would wait for a device."""
-    return value.item() if value is not None and value.device.type == "cpu" else value
+    """Return the number in a tensor. On a GPU, this waits for the device."""
+    return None if value is None else value.item()
 
 
 class _Devices(list[Any]):

@@ -213,6 +213,11 @@ class RollbackState:
         live = self.live
         if live is None or self.is_dirty or not self._has_copy_of(live) or self._is_clean(live):
             return
+        if self._has_copied_bits(live) and self._is_static_still(live):
+            # The section has put the old values back, so the copy is still right.
+            self.live = live._replace(versions=versions_of(live.tensors))
+            if self.rollback is not None and self.rollback.is_unchanged():
+                return
         if self._before_sections is None:  # else an earlier section has changed them, too
             self._before_sections = self.rollback
         self.rollback, self._memory = None, Copies()

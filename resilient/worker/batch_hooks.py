@@ -29,8 +29,8 @@ class BatchHooks:
         is_pending: the script has received a batch since the last commit.
         begins_pass: the script has begun a new iterator over the batches.
         is_last_step: the epoch has no batches left after the step that is committed next.
-        is_peek: the script must not train on the newest batch, because the epoch has no batches
-            left. It may only inspect the batch.
+        is_peek: the script must not train on the newest batch, because the job has already trained
+            on it. The script may only inspect the batch.
     """
 
     batches: Batches | JobLoader | Stream
@@ -48,15 +48,22 @@ class BatchHooks:
             num_done: number of local batches of this epoch that the job has trained on before.
         """
         self._job._variables.watch(frame, has_batches=True)
+        if not num_done:
+            self._job._variables.begin_iterator(self, frame)
         # If the script reads several loaders at once, only the first one begins the loop.
         others = [hooks for hooks in self._job._batch_hooks if hooks is not self]
         self.begins_pass = not any(hooks.is_pending for hooks in others)
         if self.begins_pass and not self._job._committed:
             count_on(num_done)
 
+    def repeats_peek(self, frame: FrameType) -> bool:
+        """See `LoopVariables.repeats_peek`."""
+        return self._job._variables.repeats_peek(frame)
+
     def end_loop(self) -> None:
         """Handle the end of this loop. The code after the epoch begins."""
         self._job._variables.end_batches()
+        self._job._warn_of_missing_variables()
         self._job._sections.epochs.end_of_data()
 
     def is_commit_due(self) -> bool:

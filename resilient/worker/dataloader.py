@@ -158,9 +158,11 @@ class JobLoader(DataLoader):
         self._batches.prepare(is_evaluation=not self.hooks.protected)
         if self.hooks.protected:
             frame = sys._getframe(1)
-            self.hooks.is_peek = self.num_done == len(self) and not is_in_for_loop(frame)
-            if self.hooks.is_peek:  # the script has called next(iter(loader)) after the last batch
-                yield self._batches.first_of_epoch()
+            # A script may call next(iter(loader)) before the first batch, or after the last one.
+            is_after = self.num_done == len(self) and not is_in_for_loop(frame)
+            self.hooks.is_peek = is_after or self.hooks.repeats_peek(frame)
+            if self.hooks.is_peek:
+                yield from map(self._place, self._batches.first_of_epoch())
                 return
             self._epochs.check_running()
             if not self.hooks.is_commit_due():
@@ -448,13 +450,13 @@ class _EpochBatches(Batches):
             self.hooks.is_pending = False
             self.consumed -= 1
 
-    def first_of_epoch(self) -> Any:
-        """Return the first batch of the current epoch, without a change of the position."""
+    def first_of_epoch(self) -> Iterator[Any]:
+        """Return the local batches of the epoch's first step, without a change of the position."""
         step = self._epochs_of_job.num_ended * self.steps_per_epoch
-        microbatch, *_ = self.schedule.microbatches(
+        microbatches = self.schedule.microbatches(
             self.schedule.batch(step), self._sampling.rank, self._sampling.world_size
         )
-        return self._load(step, microbatch)
+        return (self._load(step, microbatch) for microbatch in microbatches)
 
     def _end(self) -> int:
         num_ended = self._epochs_of_job.num_ended if self.hooks.protected else 0

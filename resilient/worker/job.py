@@ -524,6 +524,7 @@ class Job:
         self._sections.epochs.begin()
         if not variables.repeats_code:
             variables.begin_epoch(self._context.step, random.read())
+            self._context.protected.begin_section()  # this code may change parameters, too
             return
         if variables.epoch_start.generators:
             random.write(variables.epoch_start.generators)
@@ -602,6 +603,16 @@ class Job:
                 "too large to copy at each step, or a container of an unusual type. Store them in "
                 "an object with state_dict() and load_state_dict(), and pass this object to "
                 "job.protect()"
+            )
+
+    def _warn_of_missing_variables(self) -> None:
+        """Say after the first epoch, and not at a fault, what the code after it must not read."""
+        names, self._variables.missing_after_epoch = self._variables.missing_after_epoch, set()
+        if names and self.rank == self.generation == self._sections.epochs.num_ended == 0:
+            say(
+                f"the code after the batches reads {', '.join(sorted(names))}, which cannot be "
+                "restored. A fault in this code would end the job. In the loop over the batches, "
+                "store the tensors or numbers that this code needs in variables of their own"
             )
 
     def _end_epoch(self, loaders: list[JobLoader]) -> None:

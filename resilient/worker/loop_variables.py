@@ -25,9 +25,11 @@ tensors are kept at the last step of an epoch, see `MAX_ELEMENTS_OF_BATCH`.
 Variables that are too large to be copied at each step are kept by reference if they live longer
 than one step. The weights of the best epoch are an example. See `LargeVariables`.
 
-Every rank gets its own values back, even if its process was replaced. But then three kinds of
-tensors come from another rank: those on a device, those of the last batch, and those of
-`LargeVariables`. Reading tensors from the device at each step would make the rank wait for it.
+Every rank gets its own values back, even if its process was replaced. For this, a commit has to
+read small tensors from the device. But the tensors of the last batch and those of `LargeVariables`
+come from another rank, and a message names them.
+
+Most steps change the same few variables. They take a `_Shortcut`, which copies only these.
 """
 
 from __future__ import annotations
@@ -43,18 +45,21 @@ import io
 import os
 import random
 import sys
+import traceback
 import weakref
 import zlib
 from argparse import Namespace
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, UserDict, defaultdict, deque
 from collections.abc import Collection, Iterator, Mapping
 from enum import Enum, auto
-from itertools import islice
+from itertools import islice, starmap
+from operator import getitem, is_
 from types import CodeType, FrameType, FunctionType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.distributions import Distribution
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -62,7 +67,7 @@ from resilient.errors import ConfigError
 from resilient.imports import is_library
 from resilient.state.encoding import ABSENT, check_tensor, decode, encode, pack, unpack
 from resilient.torch_private.ddp import unwrap
-from resilient.torch_private.tensors import version_of
+from resilient.torch_private.tensors import tree_leaves, version_of
 from resilient.worker.epochs import EpochNumbers
 from resilient.worker.liveness import live_variables
 
@@ -79,6 +84,9 @@ MAX_ELEMENTS_OF_BATCH = 2**24
 
 MAX_LARGE = 100_000
 """The largest container in `LargeVariables`, as the number of its elements at all levels."""
+
+MAX_BYTES = 64 << 20
+"""New tensors of the code after an epoch are copied if a variable has fewer bytes than this."""
 
 MAX_MARKED = 200
 """The number of compared elements of a large container, if they are not numbers or strings."""
@@ -190,11 +198,13 @@ class _EpochStart(NamedTuple):
         variables: the changed variables, by function. They are encoded once for the whole epoch.
         generators: the state of the random number generators; b"" if the code draws nothing.
         step: the value of `job.step`.
+        peeks: the places where the code has read a batch without training on it.
     """
 
     variables: bytes = b""
     generators: bytes = b""
     step: int | None = None
+    peeks: tuple[str, ...] = ()
 
 
 class LargeVariables:
@@ -237,7 +247,7 @@ class LargeVariables:
         known = self._values.get(function, {})
         steps = self._at_steps.setdefault(function, [])
         # If this call of the function has not set a variable yet, keep its restored value.
-        values = {k: v for k, v in known.items() if k.partition(".")[0] not in now.marks}
+        values = {k: v for k, v in known.items() if _root(k) not in now.marks}
         for name in now.large:
             is_new = now.marks.get(name) != (steps[0] if steps else first).marks.get(name)
             if is_new and name not in live and name not in known and not after_epoch:
@@ -259,7 +269,9 @@ class LargeVariables:
             if is_kept:
                 # A reference is not enough if the loop may change the value in place.
                 with contextlib.suppress(NotKept, ConfigError):
-                    values[name] = refer(_variable(scope, name), copy=not is_new)
+                    value = refer(_variable(scope, name))
+                    is_cheap = after_epoch and sum(t.nbytes for t in _tensors_in(value)) < MAX_BYTES
+                    values[name] = refer(value, copy=True) if is_cheap or not is_new else value
                     self._marks[function, name] = mark
         if not after_epoch:
             self._at_steps[function] = [now._replace(kept={}), *steps[:1]]
@@ -291,7 +303,7 @@ class LargeVariables:
         """
         old, new = self._sums.get(function, {}), {}
         for name, value in self._values.get(function, {}).items():
-            if live is None or name.partition(".")[0] in live:
+            if live is None or _root(name) in live:
                 known, number = old.get(name, (None, None))
                 new[name] = value, (number or _checksum(value) or -1) if known is value else None
         self._sums[function] = new
@@ -302,9 +314,9 @@ class LargeVariables:
         values = [item for its in self._values.values() for item in its.items()]
         return {name: value for name, value in values if isinstance(value, Tensor)}
 
-    def values_for(self, function: str) -> dict[str, Any]:
+    def values_for(self, function: str, *, copy: bool = False) -> dict[str, Any]:
         """Return the values of a function, in containers that the function may change."""
-        return {name: refer(value) for name, value in self._values.get(function, {}).items()}
+        return {name: refer(its, copy=copy) for name, its in self._values.get(function, {}).items()}
 
     def follow(self, function: str, now: _Read) -> None:
         """Note that the function has got the restored values.
@@ -322,6 +334,121 @@ class LargeVariables:
         self._values, self._marks, self._at_steps = state, {}, {}
 
 
+class _Shortcut:
+    """Computes the state of a step that has changed the same variables as the steps before it.
+
+    Reading all variables takes about half a millisecond. The shortcut copies only those that the
+    loop over the batches is known to change, and checks that all others are the same as before. It
+    skips what each step sets before it reads it. So it does not wait for the loss on a GPU.
+
+    Attributes:
+        num_steps: the number of steps for which the shortcut was right.
+    """
+
+    def __init__(self) -> None:
+        self.num_steps = 0
+        self._state: dict[str, Any] = {}
+        self._skipped: set[tuple[str, str]] = set()  # functions and names
+        # A *holder* is a dict or a list with variables, attributes or elements. That of a frame is
+        # filled only during `take`.
+        self._frames: list[tuple[FrameType, int, dict[str, Any]]] = []  # with `f_lasti`
+        self._holders: list[Any] = []
+        self._lengths: list[int] = []
+        self._places: list[tuple[Any, Any]] = []  # holders and keys of the objects in `_same`
+        self._same: list[Any] = []
+        self._large: list[tuple[Any, Any]] = []  # objects and their marks
+        self._small: list[tuple[Any, Any]] = []  # objects and their copies
+        self._changing: list[tuple[str, str, Any, Any, type]] = []  # function, path, holder, key
+
+    def add(
+        self, function: str, scope: _Scope, now: _Read, before: _Read, state: dict[str, Any]
+    ) -> None:
+        """Add the variables of a scope, as they are now and as they were before the batches."""
+        changing = set(state["in_batches"][function])
+        paths = {path for found in now for path in found}
+        owners = {path.rsplit(".", n + 1)[0] for path in paths for n in range(path.count("."))}
+
+        if isinstance(scope, _Module):
+            own, names = scope.variables, scope.variables.keys() & scope.names
+        else:
+            own = _variables_of(scope)
+            self._frames.append((scope, scope.f_lasti, own))
+            for name in own.keys() - live_variables(scope):
+                is_new = now.marks[name] != before.marks.get(name)
+                is_not_kept = name in now.not_kept and name not in owners
+                if is_not_kept or (is_new and type(own[name]) not in _UNCHANGEABLE):
+                    self._skipped.add((function, name))
+            names = {name for name in own if (function, name) not in self._skipped}
+        holders: list[tuple[Any, dict[str, Any]]] = [(own, {name: name for name in names})]
+        for holder, keys in holders:  # the list grows meanwhile
+            self._holders.append(holder)
+            self._lengths.append(len(holder))
+            for path, key in keys.items():
+                value = holder[key]
+                if path in changing and path in now.kept:
+                    self._changing.append((function, path, holder, key, type(value)))
+                    continue
+                self._places.append((holder, key))
+                self._same.append(value)
+                if path in now.large:
+                    self._large.append((value, _mark_of(value)))
+                elif path in now.kept and type(value) not in _UNCHANGEABLE:
+                    self._small.append((value, now.kept[path]))
+                kind = _kind_of(type(value))  # type: ignore[arg-type]
+                if path in owners and type(value) in _HAVE_OBJECTS:
+                    items = value if isinstance(value, dict) else range(len(value))
+                    holders.append((value, {f"{path}.{_path_to(item)}": item for item in items}))
+                elif path in owners:
+                    parts = {f"{path}.{name}": name for name in vars(value)}
+                    if kind is _Kind.METRIC:  # its other attributes are caches
+                        parts = {k: v for k, v in parts.items() if k in paths or k in owners}
+                    holders.append((vars(value), parts))
+                elif kind is _Kind.OF_SCRIPT:  # it may get its first attribute later
+                    holders.append((vars(value), {}))
+        if isinstance(scope, FrameType):
+            own.clear()
+
+    def begin_at(self, state: dict[str, Any]) -> None:
+        """Use this state for everything that does not change."""
+        values = {
+            function: {k: v for k, v in its.items() if (function, _root(k)) not in self._skipped}
+            for function, its in state["values"].items()
+        }
+        names = {f: [k for k in its if k in values[f]] for f, its in state["in_batches"].items()}
+        self._state = {**state, "values": values, "in_batches": names}
+
+    def take(self) -> dict[str, Any] | None:
+        """Return the current state, or None if the step has changed something else."""
+        try:
+            for frame, position, own in self._frames:
+                if frame.f_lasti != position:  # other variables are live there
+                    return None
+                own.update(_variables_of(frame))
+            if list(map(len, self._holders)) != self._lengths:
+                return None
+            if not all(map(is_, starmap(getitem, self._places), self._same)):
+                return None
+            for value, mark in self._large:
+                if _mark_of(value) != mark:
+                    return None
+            for value, copied in self._small:
+                if not is_equal(_copy(value), copied):
+                    return None
+            values = {function: its.copy() for function, its in self._state["values"].items()}
+            for function, path, holder, key, kind in self._changing:
+                value = holder[key]
+                if type(value) is not kind:
+                    return None
+                values[function][path] = value if kind in _NUMBERS else _copy_item(value)
+        except Exception:  # `_read` knows what to do with a value that cannot be copied
+            return None
+        finally:
+            for _, _, own in self._frames:
+                own.clear()  # it would keep the last batch alive
+        self.num_steps += 1
+        return {**self._state, "values": values}
+
+
 class LoopVariables:
     """The loop variables of one call of the train function.
 
@@ -332,6 +459,8 @@ class LoopVariables:
         large: the variables that are too large to be copied at each step.
         of_lost_process: names of the large variables that were lost with the previous process of
             this rank.
+        missing_after_epoch: names of the variables that would not exist if a fault interrupted
+            the code after an epoch, although this code reads them.
         epoch_start: the inputs of the code before the batches of the current epoch.
         repeats_code: code before the batches, or between two loops, runs again after a fault. The
             variables have older values meanwhile, so they are not read.
@@ -362,13 +491,19 @@ class LoopVariables:
         self._values: dict[str, dict[str, Any]] = {}  # restored, or of functions that have ended
         # The names of the variables that the loop over the batches has changed.
         self._in_batches: dict[str, list[str]] = {}
-        self._num_unchanged: Counter[str] = Counter()  # steps in a row with the first values
         self.num_loops = 0  # over the epochs, in this call of the train function
         self._lost: list[str] = []
         self._reset: list[str] = []  # variables that have their first value after a fault
         self._is_restored = False  # a state was loaded, and no epoch has ended since
         self.is_last_step = False
         self.of_lost_process: set[str] = set()
+        self._borrowed: dict[str, set[str]] = {}  # variables with tensors of another rank
+        self.missing_after_epoch: set[str] = set()
+        self._contents: dict[tuple[str, str], tuple[Any, int | None]] = {}  # see `_check_contents`
+        self._generators = b""  # at the beginning of the epoch
+        self._iterators: dict[int, str] = {}  # by loader: where its newest iterator has begun
+        self._shortcut: _Shortcut | None = None
+        self._is_commit = False  # the next call of `state_dict` is for a commit
         self._is_after_epoch = False
         self.large = LargeVariables()
         self._protected: frozenset[int] = frozenset()
@@ -421,6 +556,12 @@ class LoopVariables:
         if has_batches:
             self.is_last_step = self._is_after_epoch = False
             self._before_batches = {name: self._read(scope) for name, scope in self._scopes.items()}
+        self._check_contents(
+            self._before_batches
+            if has_batches
+            else {k: self._read(v) for k, v in self._scopes.items()}
+        )
+        self._shortcut = None
         self._first_settings = self._read_settings() | self._first_settings
         self._num_steps = 0
         return is_of_script
@@ -428,6 +569,21 @@ class LoopVariables:
     def begin_epoch(self, step: int, generators: bytes) -> None:
         """Keep the inputs of the code before the batches, which runs next."""
         self.epoch_start = _EpochStart(self._encode_values(), generators, step)
+        self._generators, self._iterators = generators, {}
+
+    def begin_iterator(self, loader: object, frame: FrameType) -> None:
+        """Note that the script requests the first batch of the epoch from a loader. If it has
+        already done so at another place, that was only a peek."""
+        place, peeks = _place_of(frame), self.epoch_start.peeks
+        peeks = tuple(
+            its for its in (*peeks, self._iterators.get(id(loader), place)) if its != place
+        )
+        self.epoch_start = self.epoch_start._replace(peeks=peeks)
+        self._iterators[id(loader)] = place
+
+    def repeats_peek(self, frame: FrameType) -> bool:
+        """Return whether the code that requests a batch runs again, and has only peeked before."""
+        return self.repeats_code and _place_of(frame) in self.epoch_start.peeks
 
     def end_loop(self) -> None:
         """Keep the results of a loop over the epochs, for a later call that skips this loop."""
@@ -445,8 +601,8 @@ class LoopVariables:
 
     def begin_batches(self, generators: bytes) -> None:
         """Handle the end of the code before the batches, when it has run for the first time."""
-        if generators == self.epoch_start.generators:
-            self.epoch_start = self.epoch_start._replace(generators=b"")
+        needed = b"" if generators == self._generators else self._generators
+        self.epoch_start = self.epoch_start._replace(generators=needed)
         self._checksums = {}
         for function, scope in self._scopes.items():
             before, first = self._before_batches[function], self._first[function]
@@ -459,8 +615,12 @@ class LoopVariables:
         """Handle a commit. From time to time, note which settings the loops have changed."""
         self.repeats_code = False
         self._num_steps += 1
+        self._is_commit = True
         if self._num_steps % SETTINGS_EVERY == 1:
+            known = self._settings, self._reset
             self._note_settings()
+            if known != (self._settings, self._reset):
+                self._shortcut = None
 
     def end_epoch(self) -> None:
         """Handle the end of the code after the batches."""
@@ -470,6 +630,27 @@ class LoopVariables:
     def _note_settings(self) -> None:
         first, now = self._first_settings, self._read_settings()
         self._settings = {name: its for name, its in now.items() if first.get(name, its) != its}
+        self._check_contents({name: self._read(scope) for name, scope in self._scopes.items()})
+
+    def _check_contents(self, reads: dict[str, _Read]) -> None:
+        """Find large tensors that have other values than at the last call, but the same version.
+
+        The script has written to them through `.data` or `.numpy()`. A commit cannot see such a
+        write, so a message names them after a fault.
+        """
+        old, self._contents = self._contents, {}
+        for function, now in reads.items():
+            for name in now.large:
+                value, mark = _variable(self._scopes[function], name), now.mark_of_large(name)
+                old_mark, old_number = old.get((function, name), (None, None))
+                _, number = self._contents[function, name] = mark, _checksum(value)
+                if mark == old_mark and number != old_number and not self._is_of_model(value):
+                    self._reset = sorted({*self._reset, name})
+
+    def _is_of_model(self, value: Any) -> bool:
+        """Return whether all tensors in the value share their memory with a protected module."""
+        own = [t for its in self._models.values() for t in (*its.parameters(), *its.buffers())]
+        return {t.data_ptr() for t in _tensors_in(value)} <= {t.data_ptr() for t in own}
 
     def check_settings(self, *, is_within_epoch: bool) -> None:
         """Find the settings that may have been reset. Call this before the first step after a
@@ -489,10 +670,7 @@ class LoopVariables:
         for name, model in self._models.items():
             found += _settings_of_model(name, model, visited)
         for scope in self._scopes.values():
-            own = scope.variables if isinstance(scope, _Module) else scope.f_locals
-            variables = dict(own)
-            if isinstance(scope, FrameType):
-                _release(own)
+            variables = _variables_of(scope)
             for name, value in variables.items():
                 if issubclass(type(value), nn.Module):
                     found += _settings_of_model(name, unwrap(value), visited)
@@ -502,11 +680,7 @@ class LoopVariables:
 
     def _release_ended(self, frame: FrameType) -> None:
         """Release the functions that have ended. Their values are kept for the next call."""
-        running = set()
-        outer: FrameType | None = frame
-        while outer is not None:
-            running.add(outer)
-            outer = outer.f_back
+        running = {outer for outer, _ in traceback.walk_stack(frame)}
         self._scopes = {
             name: scope
             for name, scope in self._scopes.items()
@@ -521,7 +695,6 @@ class LoopVariables:
                 self.large.forget(name)
             self._scopes[name] = scope
             self._first[name] = self._read(scope)
-            self._num_unchanged[name] = 0
 
     def _add_module(self, name: str, module: _Module) -> None:
         """Watch a module, and undo what the loops of the last call have changed in it."""
@@ -557,13 +730,16 @@ class LoopVariables:
             if in_batches:
                 self._prefer_own_tensors(name, scope)
                 self._reset += self._new_modules(name, scope)
-            values = {**values, **self.large.values_for(name)}
+                live = _live_variables(scope, ends_loop=True)
+                self.of_lost_process |= self._borrowed.pop(name, set()) & live
+            # The script gets copies, because a further fault may interrupt a change in place.
+            values = {**values, **self.large.values_for(name, copy=True)}
             if values:
                 missing = _write(scope, values)
                 if not in_batches:  # variables that do not exist yet are written later
                     later = self._in_batches.get(name, ())
-                    missing -= {key.partition(".")[0] for key in later}
-                    missing &= {key.partition(".")[0] for key in newest}
+                    missing -= {_root(key) for key in later}
+                    missing &= {_root(key) for key in newest}
                 self._reset = sorted({*self._reset, *missing})
                 self.large.follow(name, self._read(scope))
             if in_batches and name in self._before_batches:
@@ -629,9 +805,7 @@ class LoopVariables:
         for scope in self._scopes.values():
             if not isinstance(scope, FrameType):
                 continue
-            own = scope.f_locals
-            variables = dict(own)
-            _release(own)
+            variables = _variables_of(scope)
             for name, value in list(variables.items()):
                 if _kind_of(type(value)) is _Kind.OF_SCRIPT:  # type: ignore[arg-type]
                     variables |= {f"{name}.{key}": item for key, item in vars(value).items()}
@@ -668,58 +842,45 @@ class LoopVariables:
                     if key in now and not is_equal(now[key], value)
                 }
         self._scopes.clear()
-        self._models = {}
+        self._models, self._shortcut = {}, None
 
     def state_dict(self, *, with_large: bool = True) -> dict[str, Any]:
+        is_usual = self._is_commit and not (self.is_last_step or self._is_after_epoch)
+        shortcut, self._is_commit = self._shortcut, False
+        state = shortcut.take() if shortcut and is_usual else None
+        if shortcut is None or state is None:
+            shortcut = None
+        elif shortcut.num_steps > 2:  # `LargeVariables` must see two steps without a change
+            return state
+        state = self._read_state(with_large=with_large)
+        # Some loops can never take a shortcut, so do not prepare one at each step.
+        if shortcut is None and is_usual and (self._num_steps < 3 or self._num_steps % 8 == 0):
+            shortcut = _Shortcut()
+            for function, scope in self._scopes.items():
+                before = self._before_batches.get(function, self._first[function])
+                shortcut.add(function, scope, self._read(scope), before, state)
+        if shortcut is not None:
+            shortcut.begin_at(state)
+        self._shortcut = shortcut
+        return state
+
+    def _read_state(self, *, with_large: bool) -> dict[str, Any]:
+        """Read all variables, and return the state."""
         lost, reset = set(self._lost), set(self._reset)
         for function, scope in () if self.repeats_code else self._scopes.items():
             self._place_of_values = self._place
             first = self._first[function]
             before = self._before_batches.get(function, first)
-            now = self._read(scope, before.marks if self.is_last_step else None)
+            live = _live_variables(scope, ends_loop=self.is_last_step)
+            marks = None
+            if self.is_last_step:  # a running sum is no tensor of the batch
+                sums = _live_variables(scope, ends_loop=False) & before.kept.keys()
+                marks = before.marks | dict.fromkeys(sums)
+            now = self._read(scope, marks)
             if self.is_last_step and not self._is_after_epoch and isinstance(scope, FrameType):
-                reset |= _read_results(scope, now, before, first)
-            known = self._values.get(function, {})
-            # Most loops change nothing in their modules. This comparison is much faster than those
-            # below. `LargeVariables` must have seen two steps, to notice a later change.
-            if not known and now[1:] == first[1:] and is_equal(now.kept, first.kept):
-                self._num_unchanged[function] += with_large and not self._is_after_epoch
-                if self._num_unchanged[function] > 2:
-                    continue
-            else:
-                self._num_unchanged[function] = 0
-            in_batches = set(self._in_batches.get(function, ()))
-            # If this call of the function has not set a variable yet, keep its restored value.
-            values = {k: v for k, v in known.items() if k.partition(".")[0] not in now.marks}
-            kept_before, kept_first = before.kept, first.kept
-            for name, value in now.kept.items():
-                if name in in_batches:
-                    values[name] = value
-                elif not is_equal(value, kept_before.get(name)):
-                    owner = name.rpartition(".")[0]
-                    is_old = now.marks.get(owner) in (
-                        first.marks.get(owner),
-                        before.marks.get(owner),
-                    )
-                    if is_old or not owner:
-                        values[name] = value
-                        in_batches.add(name)
-                    elif isinstance(scope, FrameType):
-                        # The loop has created the object, so a new call does not have it.
-                        live = live_variables(scope, ends_loop=self.is_last_step)
-                        reset |= {name.partition(".")[0]} & live
-                elif name in known or not is_equal(value, kept_first.get(name)):
-                    variable, point, _ = name.partition(".")
-                    is_created = point and now.marks.get(variable) != first.marks.get(variable)
-                    # Often, nothing reads an object again that an earlier epoch has created.
-                    if (
-                        not is_created
-                        or isinstance(scope, _Module)
-                        or (variable in _live_variables(scope, ends_loop=self.is_last_step))
-                    ):
-                        values[name] = value
-            self._values[function] = values
-            self._in_batches[function] = sorted(in_batches & values.keys())
+                reset |= (names := _read_results(scope, now, before, first))
+                self.missing_after_epoch |= names - before.marks.keys()
+            reset |= self._keep_changes(function, now, before, live)
             for name in list(self._checksums.get(function, ())):
                 if now.large.get(name) != before.large.get(name):
                     del self._checksums[function][name]
@@ -738,16 +899,12 @@ class LoopVariables:
                 is_same = before.marks.get(name) == now.marks.get(name)
                 if is_same and before.large.get(name) != mark and name not in large:
                     lost.add(name)
-            if now.not_kept != first.not_kept:
-                changed = {name for name, _ in now.not_kept.items() - first.not_kept.items()}
-                # The code before the batches creates its variables again, with their first values.
-                flags = {k for k, v in before.not_kept.items() if now.not_kept.get(k) is (not v)}
-                flags |= {k for k, v in before.not_kept.items() if type(v) is object}  # iterators
-                changed &= first.not_kept.keys() | first.marks.keys() | flags
-                if isinstance(scope, FrameType):
-                    live = live_variables(scope, ends_loop=self.is_last_step)
-                    changed = {name for name in changed if name.partition(".")[0] in live}
-                reset |= changed
+            changed = {name for name, _ in now.not_kept.items() - first.not_kept.items()}
+            # The code before the batches creates its variables again, with their first values.
+            flags = {k for k, v in before.not_kept.items() if now.not_kept.get(k) is (not v)}
+            flags |= {k for k, v in before.not_kept.items() if type(v) is object}  # iterators
+            changed &= first.not_kept.keys() | first.marks.keys() | flags
+            reset |= {k for k in changed if isinstance(scope, _Module) or _root(k) in live}
         return {
             "values": dict(self._values),
             "in_batches": dict(self._in_batches),
@@ -761,6 +918,38 @@ class LoopVariables:
             "place": self._place_of_values,
         }
 
+    def _keep_changes(
+        self, function: str, now: _Read, before: _Read, live: frozenset[str]
+    ) -> set[str]:
+        """Keep the small values that the loops have changed.
+
+        Returns:
+            The names of the live objects that the loop has created. A new call does not have them.
+        """
+        first, known, created = self._first[function], self._values.get(function, {}), set()
+        in_batches = set(self._in_batches.get(function, ()))
+        # If this call of the function has not set a variable yet, keep its restored value.
+        values = {k: v for k, v in known.items() if _root(k) not in now.marks}
+        for name, value in now.kept.items():
+            if name in in_batches:
+                values[name] = value
+            elif not is_equal(value, before.kept.get(name)):
+                owner = name.rpartition(".")[0]
+                if now.marks.get(owner) in (first.marks.get(owner), before.marks.get(owner)):
+                    values[name] = value
+                    in_batches.add(name)
+                else:
+                    created.add(_root(name))
+            elif name in known or not is_equal(value, first.kept.get(name)):
+                root = _root(name)
+                is_created = root != name and now.marks.get(root) != first.marks.get(root)
+                # Often, nothing reads an object again that an earlier epoch has created.
+                if not is_created or root in live or isinstance(self._scopes[function], _Module):
+                    values[name] = value
+        self._values[function] = values
+        self._in_batches[function] = sorted(in_batches & values.keys())
+        return created & live
+
     def _checksums_of_large(self, function: str) -> dict[str, int | None]:
         scope, live = self._scopes[function], None
         if self.large.names(function) and isinstance(scope, FrameType):
@@ -771,7 +960,7 @@ class LoopVariables:
         self._values, self._in_batches = state["values"], state["in_batches"]
         self._lost, self._reset = state["lost"], state.get("reset", [])
         self._load_epoch(state)
-        self._is_restored = True
+        self._is_restored, self._shortcut = True, None
 
     def _load_epoch(self, state: dict[str, Any]) -> None:
         """Load what the rank has noted about the current epoch, if the state has it."""
@@ -785,6 +974,7 @@ class LoopVariables:
         for function, values in state.get("values", {}).items():
             theirs = self._values.get(function, {})
             self._values[function] = theirs | with_tensors(values, theirs)
+            self._borrowed[function] = {name for name in values if _tensors_in(values[name])}
             in_batches = {*self._in_batches.get(function, ()), *state["in_batches"][function]}
             self._in_batches[function] = sorted(in_batches & self._values[function].keys())
         self._load_epoch(state)
@@ -796,12 +986,21 @@ class LoopVariables:
                     self.of_lost_process.add(name)
 
 
+def _tensors_in(value: Any) -> list[Tensor]:
+    return [leaf for leaf in tree_leaves(value) if isinstance(leaf, Tensor)]
+
+
 def _checksum(value: Any) -> int | None:
     """Return a checksum of some elements of a dense tensor, list or dict, and None for other
     values. It depends on their order, so that it distinguishes permutations."""
-    with contextlib.suppress(NotKept, ConfigError):
+    with contextlib.suppress(NotKept, ConfigError, NotImplementedError):  # the last: a rare dtype
         if type(value) is Tensor:
-            value = refer(value).flatten()[:: value.numel() // MAX_MARKED + 1].tolist()
+            stride = value.numel() // MAX_MARKED + 1
+            if refer(value).is_contiguous():
+                value = value.detach().view(-1)[::stride].tolist()
+            else:  # `flatten` would copy the whole tensor, which can be a data set
+                indexes = torch.arange(0, value.numel(), stride, device=value.device)
+                value = value.detach()[torch.unravel_index(indexes, value.shape)].tolist()
         if type(value) in (dict, OrderedDict):
             value = list(islice(value.values(), MAX_ITEMS))
         if type(value) is list:
@@ -897,19 +1096,15 @@ def _read(
     Args:
         protected: identities of the objects that are not read.
         marks_before_batches: the marks from before the loop over the batches. If they are given,
-            also keep larger tensors that this loop has set.
+            also keep larger tensors that this loop has set, except those with the mark None.
     """
     found = _Read({}, {}, {}, {})
+    variables = _variables_of(scope)
     if isinstance(scope, _Module):
-        own = scope.variables
-        variables = [(name, own[name]) for name in scope.names if name in own]
-    else:
-        own = scope.f_locals
-        variables = list(own.items())
-        _release(own)
+        variables = {name: variables[name] for name in scope.names if name in variables}
     kept, marks, large_ones, not_kept = found
     visited = set(protected)
-    for name, value in variables:
+    for name, value in variables.items():
         kind = _kind_of(type(value))  # type: ignore[arg-type]
         if kind is _Kind.TENSOR:
             marks[name] = mark = _Same(value)
@@ -940,7 +1135,7 @@ def _read(
                 _read_object(found, name, value, visited)
             elif isinstance(value, Tensor):
                 before = marks_before_batches
-                is_of_batch = before is not None and before.get(name) != marks[name]
+                is_of_batch = before is not None and before.get(name, 0) not in (None, marks[name])
                 kept[name] = _copy_tensor(value, is_of_batch=is_of_batch)
                 if value.numel() > MAX_ELEMENTS:
                     large_ones[name] = (_Same(value), version_of(value))
@@ -976,11 +1171,13 @@ def _read_results(frame: FrameType, now: _Read, before: _Read, first: _Read) -> 
         is_old = now.marks[name] == before.marks.get(name)
         if type(value) is bool:
             now.kept[name] = now.not_kept.pop(name)
-        elif _can_be_created(type(value)) and not (is_old and name in live):
+        elif name not in now.kept and not (is_old and name in live):
+            if not _can_be_created(type(value)) and (name in first.marks or type(value) is Tensor):
+                continue  # `LargeVariables` keeps it
             with contextlib.suppress(NotKept, UnicodeError, RecursionError):
                 result = _copy_result(value)
                 for found in (now.kept, now.large, now.not_kept):
-                    for key in [key for key in found if key.partition(".")[0] == name]:
+                    for key in [key for key in found if _root(key) == name]:
                         del found[key]
                 now.kept[name] = result
     return {
@@ -990,9 +1187,10 @@ def _read_results(frame: FrameType, now: _Read, before: _Read, first: _Read) -> 
 
 def _can_be_created(kind: type) -> bool:
     """Return whether the attributes of such an object are enough to create it again. The outputs of
-    models from transformers are dataclasses and dicts at once."""
+    models from transformers are dataclasses and dicts at once, and its batches are UserDicts."""
     is_output = issubclass(kind, OrderedDict) and dataclasses.is_dataclass(kind)
-    is_plain = _is_of_script(kind) and kind.__new__ in (object.__new__, SimpleNamespace.__new__)
+    is_data = _is_of_script(kind) or issubclass(kind, (Distribution, UserDict))
+    is_plain = is_data and kind.__new__ in (object.__new__, SimpleNamespace.__new__)
     return (is_output or is_plain) and not hasattr(kind, "__del__")
 
 
@@ -1002,6 +1200,8 @@ def _copy_result(value: Any) -> Any:
         return _copy_tensor(value, is_of_batch=True)
     if type(value) in (list, tuple) and len(value) <= MAX_OBJECTS:
         return type(value)(map(_copy_result, value))
+    if isinstance(value, tuple) and _has_fields(type(value)):
+        return {_CLASS: _path_of(type(value)), "fields": list(map(_copy_result, value))}
     if type(value) is dict and len(value) <= MAX_OBJECTS and _is_plain(value):
         return {key: _copy_result(item) for key, item in value.items()}
     if not _can_be_created(type(value)):
@@ -1168,6 +1368,11 @@ def _path_to(key: str | int) -> str:
     return f"#{key}" if isinstance(key, int) else "'" + key.replace(".", "\0")
 
 
+def _root(path: str) -> str:
+    """Return the name of the variable with which a path begins."""
+    return path.partition(".")[0]
+
+
 def _name_of(path: str) -> str:
     """Return a path as the script would write it, for messages."""
     first, *parts = path.split(".")
@@ -1313,7 +1518,9 @@ def _make(value: dict[str, Any]) -> Any:
         if value["member"] in kind.__members__:
             return kind.__members__[value["member"]]
     elif isinstance(kind, type) and issubclass(kind, tuple) and "fields" in value:
-        return tuple.__new__(kind, [_restore(None, item) for item in value["fields"]])
+        fields = [_restore(None, item) for item in value["fields"]]
+        is_of_torch = kind.__module__ == "torch.return_types"  # their constructor only checks
+        return kind(fields) if is_of_torch else tuple.__new__(kind, fields)
     elif isinstance(kind, type) and _can_be_created(kind) and "attributes" in value:
         attributes = {name: _restore(None, item) for name, item in value["attributes"].items()}
         base: Any = next(
@@ -1341,9 +1548,16 @@ def _copy_container(value: Any, *, is_plain: bool) -> Any:
     items = value if is_plain else map(_copy_item, value)
     if isinstance(value, deque):
         return deque(items, value.maxlen)
-    if hasattr(value, "_fields"):
+    if _has_fields(kind):
         return {_CLASS: _path_of(kind), "fields": list(items)}
-    return next((k for k in (tuple, set, frozenset) if isinstance(value, k)), list)(items)
+    return next((k for k in (torch.Size, tuple, set, frozenset) if isinstance(value, k)), list)(
+        items
+    )
+
+
+def _has_fields(kind: type) -> bool:
+    """Return whether this is a named tuple, or the result of a function such as `torch.max`."""
+    return hasattr(kind, "_fields") or kind.__module__ == "torch.return_types"
 
 
 def _copy_item(item: Any) -> Any:
@@ -1396,9 +1610,8 @@ def _copy_tensor(value: Tensor, *, is_of_batch: bool = False) -> Any:
         return value.detach()  # a new process gets all of these from the same rank, so they match
     if value.numel() > MAX_ELEMENTS:
         raise NotKept((_Same(value), version_of(value)))
-    if value.device.type != "cpu":
-        return value.detach()
-    return {"dtype": value.dtype, "data": value.tolist()}
+    copied = {"dtype": value.dtype, "data": value.tolist()}  # this waits for the device
+    return copied if value.is_cpu else {**copied, "on_device": True}
 
 
 def _count(value: Any, most: int = MAX_ITEMS) -> int:
@@ -1413,15 +1626,20 @@ def _count(value: Any, most: int = MAX_ITEMS) -> int:
     return total
 
 
+def _variables_of(scope: _Scope) -> dict[str, Any]:
+    """Return all variables of a scope, in a new dictionary."""
+    if isinstance(scope, _Module):
+        return dict(scope.variables)
+    own = scope.f_locals
+    variables = dict(own)
+    _release(own)
+    return variables
+
+
 def _variable(scope: _Scope, key: str) -> Any:
     """Return the value of a variable, or of an attribute of the object in a variable."""
     name, *path = key.split(".")
-    if isinstance(scope, _Module):
-        value = scope.variables[name]
-    else:
-        own = scope.f_locals
-        value = own[name]
-        _release(own)
+    value = _variables_of(scope)[name]
     for part in path:
         place, key_there = _enter(value, part)
         value = place[key_there]
@@ -1465,8 +1683,10 @@ def _restore(there: Any, value: Any, seen: dict[int, Any] | None = None) -> Any:
         if known is not value and not is_equal(known, value):
             there = None
     if isinstance(value, dict):
-        if value.keys() == {"dtype", "data"}:
-            return torch.tensor(value["data"], dtype=value["dtype"])
+        if value.keys() - {"on_device"} == {"dtype", "data"}:
+            on_device = "on_device" in value and torch.accelerator.is_available()
+            device = torch.accelerator.current_accelerator() if on_device else "cpu"
+            return torch.tensor(value["data"], dtype=value["dtype"], device=device)
         if value.keys() == {"dtype", "number"}:
             return sys.modules["numpy"].dtype(value["dtype"]).type(value["number"])
         if _CLASS in value:
@@ -1642,6 +1862,12 @@ def is_in_for_loop(frame: FrameType | None) -> bool:
         frame: the frame that requests the item.
     """
     return _instruction_of(frame) == "FOR_ITER"
+
+
+def _place_of(frame: FrameType) -> str:
+    """Return a text that identifies the calls of the script that have led to this frame."""
+    frames = (its for its, _ in traceback.walk_stack(frame) if _is_function_of_script(its.f_code))
+    return " ".join(f"{its.f_code.co_name}:{its.f_lineno}" for its in frames)
 
 
 def _instruction_of(frame: FrameType | None) -> str:

@@ -69,6 +69,12 @@ def code_before_the_batches(job, model, optimizer, loader):
     for epoch in job.epochs(3):
         temperature *= 0.9
         model.module.temperature = temperature
+        example = next(iter(loader))
+        text = str(example.sum())  # a string keeps the value that the repeated code computes
+        if job.rank == 0:
+            for x in loader:
+                assert torch.equal(x, example)
+                break
         first_step, size, is_warm = num_steps, random.randrange(2, 7), job.step > 4
         noise = torch.randperm(24).view(6, 4)
         if epoch:
@@ -85,7 +91,7 @@ def code_before_the_batches(job, model, optimizer, loader):
             losses.append(step(model, optimizer, (target(x) + noise)[:size]).item())
             num_steps += 1
         reached(epoch, "after")
-        history.append([num_steps - first_step, before, temperature, is_warm])
+        history.append([num_steps - first_step, before, temperature, is_warm, text])
     return history
 
 
@@ -118,14 +124,37 @@ def objects_of_the_last_batch(job, model, optimizer, loader):
             reached(epoch, i)
             result = Result(step(model, optimizer, x), x)
             output = Output(result.loss, object())
+            normal = torch.distributions.Normal(result.loss, 2.0)
+            top, parts = x.max(1), {"loss": result.loss, "inputs": x}
             if (epoch, i) == (1, 2):
                 stop = True
                 break
         reached(epoch, "after")
         history.append([result.text(), output.loss.item(), output["loss"].item()])
+        history.append([normal.mean.item(), top.indices.tolist(), parts["loss"].item()])
         if stop:
             break
     return history
+
+
+def changes_in_place(job, model, optimizer, loader):
+    """Writes through `.data` do not change the version of a tensor."""
+    target = nn.Linear(4, 4).requires_grad_(False)
+    job.protect(model=model, optimizer=optimizer, loader=loader, target=target)
+    weight, total, sums = model.module.layers[0].weight, None, torch.zeros(4)
+    for epoch in job.epochs(3):
+        if epoch:
+            weight.data.mul_(0.5)
+            target.weight.data.lerp_(weight.data, 0.5)
+        for i, x in enumerate(loader):
+            reached(epoch, i)
+            step(model, optimizer, target(x))
+            sums = sums + x.sum(0)
+        weight.data.add_(0.1)
+        model.module.layers[1].running_mean.data.mul_(0.5)
+        total = torch.ones(20) if total is None else total.add_(1)
+        reached(epoch, "after")
+    return total.tolist(), sums.tolist()
 
 
 def two_phases(job, model, optimizer, loader):
@@ -195,6 +224,7 @@ def make_counter():
 def values_that_are_not_restored(job, model, optimizer, loader):
     job.protect(model=model, optimizer=optimizer, loader=loader)
     meter, advance, images = Meter(), make_counter(), []
+    average, decay = [torch.zeros(20)], torch.ones(5, 5).t()
     for epoch in job.epochs(2):
         model.module.layers[2].p = 0.2 * epoch  # this value is right after a fault
         score, has_stepped = int(1000 * model.module(DATA).relu().sum()), False
@@ -207,6 +237,8 @@ def values_that_are_not_restored(job, model, optimizer, loader):
             model.module.temperature *= 0.9
             Net.num_calls += 1
             advance()
+            average[0].data.add_(1)
+        decay.data.mul_(0.5)
         images.append(torch.rand(8, 8))
 
 

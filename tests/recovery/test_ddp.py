@@ -245,6 +245,7 @@ LOOPS = SCRIPT.with_name("loops_script.py")
         "code_before_the_batches",
         "objects_of_the_last_batch",
         "two_phases",
+        slow("changes_in_place"),
         slow("stages"),
         slow("skipped_warm_up"),
     ],
@@ -258,7 +259,11 @@ def test_a_loop_computes_the_same_values_after_faults(launch, function):
     assert_same_state(run, unbroken)
     # At the beginning of an epoch, it is not known whether the script has set an attribute rightly.
     assert set(named_in(run)) <= {"model.temperature"}, run.text()
-    assert "after a fault" not in run.stderr and "has lost" not in run.stderr, run.text()
+    assert "after a fault" not in run.stderr and "cannot be" not in run.stderr, run.text()
+    # A new process gets the last batch from another rank.
+    of_batch = {"objects_of_the_last_batch": {"parts, result"}, "two_phases": {"x"}}
+    lost = set(re.findall(r"has lost its own values of these variables: (.*?)\. ", run.stderr))
+    assert lost == of_batch.get(function, set()), run.text()
 
 
 def named_in(run: Run) -> list[str]:
@@ -271,8 +276,8 @@ def test_values_that_are_not_restored_are_named(launch):
     arguments = ("values_that_are_not_restored", "0@6")
     run = launch(script=LOOPS, arguments=arguments, num_ranks=3).wait()
     assert named_in(run) == [
-        "Net.num_calls", "count in advance()", "draws", "has_stepped", "meter.total",
-        "model.temperature", "score", "teacher",
+        "Net.num_calls", "average", "count in advance()", "decay", "draws", "has_stepped",
+        "meter.total", "model.temperature", "score", "teacher",
     ], run.text()  # fmt: skip
     assert run.stderr.count("runs again, but with the model of step 6") == 1, run.text()
     assert "rank 0 has lost its own values of these variables: images." in run.stderr, run.text()

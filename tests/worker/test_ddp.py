@@ -337,3 +337,21 @@ def test_a_mistake_is_one_line(capfd, script):
     assert ended.value.code == 2
     (line,) = capfd.readouterr().err.splitlines()
     assert line.startswith(f"resilient: {__file__}:") and MISTAKES[script] in line
+
+
+def test_an_object_of_the_last_batch_that_cannot_be_restored_is_named_before_a_fault(capfd):
+    @resilient.train
+    def main(job):
+        model, loader = DDP(nn.Linear(4, 2)), job.loader(DATA, 32)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for _ in job.epochs(2):
+            for x, _ in loader:
+                policy = torch.distributions.Categorical(logits=model(x))
+                node = policy.logits.grad_fn
+                policy.entropy().sum().backward()
+                optimizer.step()
+            print(policy, node)
+
+    main()
+    assert capfd.readouterr().err.count("the code after the batches reads node, which") == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import sys
+import weakref
 from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,6 +12,7 @@ from typing import Any, NamedTuple
 import pytest
 import torch
 from torch import nn
+from torch.overrides import TorchFunctionMode
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import ABSENT, decode, encode, pack, unpack
@@ -193,7 +195,7 @@ def test_a_rank_says_what_only_its_lost_process_had() -> None:
 
 
 def test_a_new_process_takes_only_the_tensors_from_another_rank() -> None:
-    """The progress page has no tensors of a GPU, also if they are in a container."""
+    """The progress page has no tensors of the last batch, also if they are in a container."""
     own = {"losses": [torch.ones(1), 2.0], "best": None, "total": torch.ones(1)}
     on_page = unpack(pack(own, "", lambda path, tensor: path), lambda key, kind: ABSENT)
     other = {"losses": [torch.zeros(1), 5.0], "best": 3.0, "total": 4.0}
@@ -226,3 +228,90 @@ def test_only_settings_that_the_script_has_changed_are_named() -> None:
     variables.end_epoch()
     variables.check_settings(is_within_epoch=False)
     assert variables.reset_by_fault() == ([], ["model.1.p"])
+
+
+def commit(variables: LoopVariables) -> dict[str, Any]:
+    """Return the state of a commit as a new process finds it on the progress page."""
+    variables.count_step()
+    node = pack(variables.state_dict(), "", lambda path, tensor: path)
+    return unpack(decode(encode(node)), lambda key, kind: ABSENT)
+
+
+class AsIfOnGpu(TorchFunctionMode):
+    """Lets all tensors claim to be on a GPU, and counts how often their values are read."""
+
+    num_reads = 0
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        AsIfOnGpu.num_reads += function is torch.Tensor.tolist and args[0] is not ABSENT
+        if function == torch.Tensor.device.__get__:
+            return torch.device("cuda")
+        return function != torch.Tensor.is_cpu.__get__ and function(*args, **kwargs or {})
+
+
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
+def test_a_new_process_gets_its_own_sum_on_a_gpu_back(device: str) -> None:
+    def add_up(variables: LoopVariables, value: float, num_steps: int) -> torch.Tensor:
+        total = torch.zeros(2, device=device)
+        variables.watch(sys._getframe(), has_batches=True)
+        variables.write(in_batches=True)
+        for _ in range(num_steps):
+            loss = torch.tensor(value, device=device)
+            total += loss
+            AsIfOnGpu.num_reads = 0
+            commit(variables)
+        return total
+
+    own, other, new = LoopVariables(), LoopVariables(), LoopVariables()
+    with AsIfOnGpu():
+        add_up(other, 1.0, 6)
+        add_up(own, 2.0, 6)
+        assert AsIfOnGpu.num_reads == 1  # a usual step does not wait for `loss`
+        new.load_state_dict(other.state_dict())
+        new.adopt(commit(own))
+    total = add_up(new, 2.0, 1)
+    assert total.tolist() == [14.0, 14.0]
+    assert total.is_cuda == torch.cuda.is_available()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "box.total = 2.0", "box.total = False", "box.new = 1", "box.count = True",
+        "box.flag = True", "box.history.append(1)", "box.small.data.add_(1)", "box.large.add_(1)",
+        "box.large = torch.ones(99)", "box.meters['a'].total += 1", "box.meters['b'] = Meter()",
+        "box.meters['a'] = Meter(); box.meters['a'].total = 1", "box.losses += [0.0] * 2000",
+        "box.other = 3", "del box.total", "box.empty.total = 1",
+    ],
+)  # fmt: skip
+def test_the_shortcut_notices_a_rare_change(monkeypatch, change: str) -> None:
+    """Each commit has the same state as if all variables had been read."""
+    states: list[Any] = []
+    monkeypatch.setattr(Meter, "note", staticmethod(states.append), raising=False)
+    monkeypatch.setattr(Meter, "batch", None, raising=False)
+
+    def main(variables: LoopVariables) -> None:
+        box: Any = Meter()
+        vars(box).update(count=0, flag=False, history=[], losses=[], meters={"a": Meter()})
+        vars(box).update(small=torch.zeros(2), large=torch.zeros(99), other=object(), empty=Meter())
+        del box.empty.total
+        variables.watch(sys._getframe(), has_batches=True)
+        for step in range(15):
+            batch = torch.zeros(99)
+            Meter.batch = weakref.ref(batch)
+            box.count += 1
+            box.losses.append(0.5)
+            if step in (6, 12):
+                exec(change if step == 6 else "box.large.add_(1)", globals(), {"box": box})
+            Meter.note((commit(variables), repr(variables.large.state_dict())))
+            del batch
+            assert Meter.batch() is None
+            if step == 5:
+                Meter.note(variables._shortcut and variables._shortcut.num_steps)
+
+    main(LoopVariables())
+    monkeypatch.setattr(loop_variables._Shortcut, "take", lambda self: None)
+    main(LoopVariables())
+    fast, slow = states[:16], states[16:]
+    assert fast.pop(6) > 2 and not slow.pop(6)
+    assert fast == slow
