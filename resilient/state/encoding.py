@@ -59,6 +59,21 @@ _FACTORIES: dict[str | None, Any] = {
 }
 
 
+class Updated(dict[str, Any]):
+    """A dict that is packed faster, because most of its items were packed before.
+
+    Args:
+        changing: the items that are packed each time.
+        fixed, node: the other items, and their node. They contain a container, but no tensor.
+    """
+
+    __slots__ = ("changing", "node")
+
+    def __init__(self, changing: dict[str, Any], fixed: dict[str, Any], node: Node) -> None:
+        super().__init__(fixed, **changing)
+        self.changing, self.node = changing, node
+
+
 def check_tensor(tensor: torch.Tensor, path: str) -> None:
     """Raise ConfigError if a tensor has state that its bytes do not show, such as a quantized
     tensor."""
@@ -105,6 +120,8 @@ def pack(value: Any, path: str, put: Put) -> Node:
         and _KEYS.issuperset(map(type, value))
     ):
         return value.copy()  # a shortcut for most objects, which are packed at every commit
+    if kind is Updated:
+        return _pack_items(value.node.copy(), value.changing, path, put)
     tag = _MAPPINGS.get(kind)
     if tag is not None:
         return _pack_items([tag], value, path, put)

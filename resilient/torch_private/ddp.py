@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
+import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -23,6 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 from resilient.errors import ConfigError
 
 _init = DistributedDataParallel.__init__
+_forward = DistributedDataParallel.forward
 _make_reducer = DistributedDataParallel._ddp_init_helper
 
 
@@ -48,6 +50,7 @@ def replace_reducer(world_size: int, add: Callable[[Any], object]) -> None:
     _exchange = _Exchange(world_size, add)
     DistributedDataParallel.__init__ = _init_without_reducer  # type: ignore[method-assign]
     DistributedDataParallel._ddp_init_helper = _use_exchange  # type: ignore[method-assign]
+    DistributedDataParallel.forward = _forward_without_reducer  # type: ignore[method-assign]
 
 
 def restore_reducer() -> None:
@@ -56,6 +59,7 @@ def restore_reducer() -> None:
     _exchange = None
     DistributedDataParallel.__init__ = _init  # type: ignore[method-assign]
     DistributedDataParallel._ddp_init_helper = _make_reducer  # type: ignore[method-assign]
+    DistributedDataParallel.forward = _forward  # type: ignore[method-assign]
 
 
 def unwrap(value: Any) -> Any:
@@ -84,6 +88,29 @@ def _init_without_reducer(self: Any, module: nn.Module, *args: Any, **kwargs: An
         _refuse('torch._dynamo.config.optimize_ddp = "python_reducer"')
     self.forward_sync_buffers = False  # buffers are exchanged with the gradients
     exchange.add(module)
+
+
+@functools.wraps(_forward)
+def _forward_without_reducer(self: Any, *inputs: Any, **kwargs: Any) -> Any:
+    """Call the module. In the usual case, skip what DDP does for its reducer and the profiler."""
+    if (
+        torch.compiler.is_compiling()
+        or torch.autograd.profiler._is_profiler_enabled
+        or type(self) is not DistributedDataParallel
+        or getattr(self.reducer, "_exchange", None) is not _exchange
+        or self.find_unused_parameters
+        or self.static_graph
+    ):
+        return _forward(self, *inputs, **kwargs)
+    if self.device_ids or not self._lazy_init_ran:
+        inputs, kwargs = self._pre_forward(*inputs, **kwargs)  # moves them to the device
+    # A compiled module looks at this attribute, and splits its graph between the buckets.
+    outer = DistributedDataParallel._active_ddp_module
+    DistributedDataParallel._active_ddp_module = self
+    try:
+        return self._modules["module"](*inputs, **kwargs)
+    finally:
+        DistributedDataParallel._active_ddp_module = outer
 
 
 def _use_exchange(self: Any, *args: Any, **kwargs: Any) -> None:

@@ -22,6 +22,7 @@ change.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -187,7 +188,7 @@ class AllreduceReducer(BackwardHooks):
         self._next += 1
         if self._next == len(self._buckets) and self._on_last_bucket is not None:
             self._on_last_bucket()
-        with torch.no_grad():
+        with torch.no_grad() if torch.is_grad_enabled() else nullcontext():  # which is faster
             memory = self._fill(bucket)
             if bucket.num_flags:
                 self._write_flags(memory.flags)
@@ -236,7 +237,7 @@ class AllreduceReducer(BackwardHooks):
             self._base is None
             and num_moved == len(bucket.params)
             and self._weight != 1.0
-            and memory.data.device.type == "cpu"
+            and memory.data.is_cpu
             and memory.data.numel() >= len(bucket.params) << 14
             and all(p.grad is None or p.grad.layout is torch.strided for p in bucket.params)
         )

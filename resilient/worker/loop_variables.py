@@ -65,7 +65,16 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from resilient.errors import ConfigError
 from resilient.imports import is_library
-from resilient.state.encoding import ABSENT, check_tensor, decode, encode, pack, unpack
+from resilient.state.encoding import (
+    ABSENT,
+    Node,
+    Updated,
+    check_tensor,
+    decode,
+    encode,
+    pack,
+    unpack,
+)
 from resilient.torch_private.ddp import unwrap
 from resilient.torch_private.tensors import tree_leaves, version_of
 from resilient.worker.epochs import EpochNumbers
@@ -210,7 +219,7 @@ class _EpochStart(NamedTuple):
 class LargeVariables:
     """Large variables that live longer than one step, such as the weights of the best epoch.
 
-    New objects are kept by reference, which costs neither memory nor time. Objects that the loop
+    Most new objects are kept by reference, which costs no memory or time. Objects that the loop
     sometimes changes in place are copied. The inputs and the outputs of the model are not kept,
     because each step sets them before it reads them.
     """
@@ -309,6 +318,17 @@ class LargeVariables:
         self._sums[function] = new
         return {name: new[name][1] if name in new else None for name in self.names(function)}
 
+    def differing(self, checksums: dict[str, Any]) -> set[str]:
+        """Return the variables that are missing, or do not have these `checksums` by function."""
+        found = set()
+        for function, names in checksums.items():
+            values = self._values.get(function, {})
+            for name in names:
+                number = names[name] if isinstance(names, dict) else None  # older checkpoints
+                if name not in values or number not in (None, -1, _checksum(values[name])):
+                    found.add(name)
+        return found
+
     def tensors(self) -> dict[str, Tensor]:
         """Return the variables that are tensors, by name."""
         values = [item for its in self._values.values() for item in its.items()]
@@ -347,7 +367,9 @@ class _Shortcut:
 
     def __init__(self) -> None:
         self.num_steps = 0
-        self._state: dict[str, Any] = {}
+        self._values: dict[str, dict[str, Any]] = {}
+        self._rest: dict[str, Any] = {}  # the other items of the state
+        self._packed_rest: Node = None
         self._skipped: set[tuple[str, str]] = set()  # functions and names
         # A *holder* is a dict or a list with variables, attributes or elements. That of a frame is
         # filled only during `take`.
@@ -415,7 +437,9 @@ class _Shortcut:
             for function, its in state["values"].items()
         }
         names = {f: [k for k in its if k in values[f]] for f, its in state["in_batches"].items()}
-        self._state = {**state, "values": values, "in_batches": names}
+        self._values, self._rest = values, {**state, "in_batches": names}
+        del self._rest["values"]
+        self._packed_rest = pack(self._rest, "", lambda path, tensor: path)
 
     def take(self) -> dict[str, Any] | None:
         """Return the current state, or None if the step has changed something else."""
@@ -434,7 +458,7 @@ class _Shortcut:
             for value, copied in self._small:
                 if not is_equal(_copy(value), copied):
                     return None
-            values = {function: its.copy() for function, its in self._state["values"].items()}
+            values = {function: its.copy() for function, its in self._values.items()}
             for function, path, holder, key, kind in self._changing:
                 value = holder[key]
                 if type(value) is not kind:
@@ -446,7 +470,7 @@ class _Shortcut:
             for _, _, own in self._frames:
                 own.clear()  # it would keep the last batch alive
         self.num_steps += 1
-        return {**self._state, "values": values}
+        return Updated({"values": values}, self._rest, self._packed_rest)
 
 
 class LoopVariables:
@@ -500,6 +524,7 @@ class LoopVariables:
         self._borrowed: dict[str, set[str]] = {}  # variables with tensors of another rank
         self.missing_after_epoch: set[str] = set()
         self._contents: dict[tuple[str, str], tuple[Any, int | None]] = {}  # see `_check_contents`
+        self._loaded_checksums: dict[str, Any] = {}  # of `large`
         self._generators = b""  # at the beginning of the epoch
         self._iterators: dict[int, str] = {}  # by loader: where its newest iterator has begun
         self._shortcut: _Shortcut | None = None
@@ -716,8 +741,10 @@ class LoopVariables:
                 beginning of the epoch.
         """
         at_start, older = None, older or self.epoch_start.variables
+        # The interrupted code may have changed a tensor that was kept by reference.
+        self._reset = sorted({*self._reset, *self.large.differing(self._loaded_checksums)})
         if in_batches:
-            self.repeats_code = False
+            self.repeats_code, self._loaded_checksums = False, {}
         elif self.repeats_code and older:
             at_start = unpack(decode(older), lambda key, kind: ABSENT)
         for name, scope in self._scopes.items():
@@ -961,6 +988,7 @@ class LoopVariables:
         self._lost, self._reset = state["lost"], state.get("reset", [])
         self._load_epoch(state)
         self._is_restored, self._shortcut = True, None
+        self._loaded_checksums |= state.get("large", {})
 
     def _load_epoch(self, state: dict[str, Any]) -> None:
         """Load what the rank has noted about the current epoch, if the state has it."""
@@ -974,16 +1002,12 @@ class LoopVariables:
         for function, values in state.get("values", {}).items():
             theirs = self._values.get(function, {})
             self._values[function] = theirs | with_tensors(values, theirs)
-            self._borrowed[function] = {name for name in values if _tensors_in(values[name])}
+            if state.get("place") != self._place_of_values:
+                self._borrowed[function] = {name for name in values if _tensors_in(values[name])}
             in_batches = {*self._in_batches.get(function, ()), *state["in_batches"][function]}
             self._in_batches[function] = sorted(in_batches & self._values[function].keys())
         self._load_epoch(state)
-        for function, names in state.get("large", {}).items():
-            theirs = self.large.values_for(function)
-            for name in names:
-                number = names[name] if isinstance(names, dict) else None  # older checkpoints
-                if name not in theirs or number not in (None, -1, _checksum(theirs[name])):
-                    self.of_lost_process.add(name)
+        self.of_lost_process |= self.large.differing(state.get("large", {}))
 
 
 def _tensors_in(value: Any) -> list[Tensor]:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+import numpy
 import torch
 
 from resilient.core.batches import BatchSchedule, Microbatch, epoch_seed, microbatch_seed
@@ -86,12 +87,12 @@ class SamplerOrder:
 
     def __init__(self, sampler: Any) -> None:
         self._sampler = sampler
-        self._orders: dict[int, torch.Tensor] = {}  # by epoch
+        self._orders: dict[int, numpy.ndarray] = {}  # by epoch
 
     def __len__(self) -> int:
         return len(self._sampler)
 
-    def of_epoch(self, seed: int, epoch: int) -> torch.Tensor:
+    def of_epoch(self, seed: int, epoch: int) -> numpy.ndarray:
         """Return the indices of the samples of one epoch.
 
         Raises:
@@ -106,7 +107,7 @@ class SamplerOrder:
                 )
             # Keep the order of the last epoch, because data workers load the next epoch ahead.
             self._orders = {old: kept for old, kept in self._orders.items() if old >= epoch - 1}
-            self._orders[epoch] = order
+            self._orders[epoch] = order.numpy()
         return self._orders[epoch]
 
     def _draw(self, seed: int, epoch: int) -> list[int]:
@@ -126,12 +127,13 @@ class SamplerOrder:
 
 
 @functools.lru_cache(maxsize=4)  # enough for two data sets, and two epochs of each
-def order_of_epoch(num_samples: int, seed: int, epoch: int) -> torch.Tensor:
+def order_of_epoch(num_samples: int, seed: int, epoch: int) -> numpy.ndarray:
     """Return the order of the samples in one epoch.
 
     Returns:
-        A permutation of the indices (int64). It is cached, so the caller must not change it.
+        A permutation of the indices (int64). It is cached, so the caller must not change it. An
+        array gives a slice in much less time than a tensor.
     """
     generator = torch.Generator()
     generator.manual_seed(epoch_seed(seed, epoch))
-    return torch.randperm(num_samples, generator=generator)
+    return torch.randperm(num_samples, generator=generator).numpy()

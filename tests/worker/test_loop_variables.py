@@ -315,3 +315,16 @@ def test_the_shortcut_notices_a_rare_change(monkeypatch, change: str) -> None:
     fast, slow = states[:16], states[16:]
     assert fast.pop(6) > 2 and not slow.pop(6)
     assert fast == slow
+
+
+def test_a_change_of_a_tensor_that_was_kept_by_reference_is_named() -> None:
+    variables, again = LoopVariables(), LoopVariables()
+    best = None
+    variables.watch(sys._getframe(), has_batches=True)
+    best = torch.zeros(99)
+    commit(variables)
+    again.load_state_dict(commit(variables))
+    best.data.add_(1)  # a fault interrupts this step
+    again.large.load_state_dict(variables.large.state_dict())
+    again.write(in_batches=True)
+    assert again.reset_by_fault() == ([], ["best"])
