@@ -108,7 +108,7 @@ def _forward_without_reducer(self: Any, *inputs: Any, **kwargs: Any) -> Any:
     outer = DistributedDataParallel._active_ddp_module
     DistributedDataParallel._active_ddp_module = self
     try:
-        return self._modules["module"](*inputs, **kwargs)
+        return self.module(*inputs, **kwargs)
     finally:
         DistributedDataParallel._active_ddp_module = outer
 
