@@ -84,6 +84,10 @@ class Log:
             for thread in os.listdir("/proc/self/task"):
                 with contextlib.suppress(ProcessLookupError):
                     os.sched_setaffinity(int(thread), {cores[rank % len(cores)]})
+                    # Otherwise a thread of gloo that wakes up can displace the thread whose lock it
+                    # needs, and then spins for milliseconds.
+                    if os.sched_getscheduler(int(thread)) == os.SCHED_OTHER:
+                        os.sched_setscheduler(int(thread), os.SCHED_BATCH, os.sched_param(0))
 
     def committed(self, num_steps: int, generation: int) -> None:
         now_ns, processor_ns = time.monotonic_ns(), time.process_time_ns()
