@@ -5,11 +5,15 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 from hypothesis import given, settings
+
+NUM_KILLS = int(os.environ.get("RESILIENT_TEST_KILLS", "20"))
+"""How often a test of checkpoints kills a process at a random moment."""
 
 
 def slow(*values: Any) -> Any:

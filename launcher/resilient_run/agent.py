@@ -180,6 +180,7 @@ class Agent:
             has_copies.cancel()
             self.health.stop()
             await self._leave()
+            await self.pool.writer.finish()
             self.status.close(loop)
             await self.web.end()
             if self._wake is not None:
@@ -544,9 +545,10 @@ class Agent:
         if self._drains and now_s - self._drains[-1][0] < SAME_SIGNAL_S:
             return
         self._drains.append((now_s, signum))
-        # The upload of the last checkpoint must end within --shutdown-timeout, too.
+        # The last checkpoint must be written and uploaded within --shutdown-timeout, too.
         grace_s = self.options.config.grace_s if len(self._drains) == 1 else 0.0
         self.loop.call_later(grace_s, self.copies.cancel)
+        self.loop.call_later(grace_s, self.pool.writer.cancel)
         self._leave_by(signum, f"asked to stop by signal {signum}", again=len(self._drains) > 1)
 
     def _drain_unfit(self, why: str) -> None:

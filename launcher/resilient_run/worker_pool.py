@@ -41,6 +41,7 @@ from resilient_run.logs import Logs, WorkerLogs
 from resilient_run.options import Options
 from resilient_run.rank_pages import RankPages
 from resilient_run.workers import WorkerProcess, ZygoteChannel
+from resilient_run.writer import WriterProcess
 
 POLL_S = 0.1
 SPARE_DELAY_S = 0.25
@@ -107,6 +108,7 @@ class WorkerPool:
         self.detector = Detector(options.limits)
         self.rank_pages = RankPages()
         self._memory = NodeMemory.create()
+        self.writer = WriterProcess(zygote, self._memory, say)
         self._reported_checkpoints: tuple[StateCopy, ...] = ()
         self.work = WorkSummary()
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
@@ -151,7 +153,6 @@ class WorkerPool:
         """Stop watching the zygote and the workers."""
         self._is_closed = True
         self.loop.remove_reader(self.zygote.socket)
-        self._memory.close()
 
     async def wait_all_gone(self, timeout_s: float) -> bool:
         """Kill all workers. Return whether all of them have ended within this time."""
@@ -244,10 +245,10 @@ class WorkerPool:
             logs.error_file,
             self.logs.run_directory,
         )
-        if self.options.memory_checkpoint_every != 0:
-            every = self.options.memory_checkpoint_every or ""
+        every = self.options.memory_checkpoint_every
+        if every != 0 or self.options.checkpoint_every:
             path = f"/proc/{os.getpid()}/fd/{self._memory.fd}"
-            values = {**values, "RESILIENT_MEMORY": f"{path},{every}"}
+            values = {**values, "RESILIENT_MEMORY": f"{path},{'' if every is None else every}"}
         attach = self.options.launch.kind != "command"
         process = self.zygote.fork(worker, slot, values, logs, attach=attach)
         self.processes[worker] = process
@@ -487,6 +488,7 @@ class WorkerPool:
             self.loop.remove_reader(process.pidfd)
         note = "\n".join(filter(None, (note, self._diagnose(process, status))))
         event = _exited(process, status, note)
+        event = replace(event, persisted_step=self._newest_on_disk(event.persisted_step))
         self._report_memory_checkpoints()
         self.rank_pages.on_exit(worker, process.page)
         process.close()
@@ -539,6 +541,8 @@ class WorkerPool:
             if not self.managed:
                 self.managed = True
                 self.zygote.always_kill_groups()
+                if self.options.checkpoint_every:
+                    self.writer.start()
             self._see(ev.WorkerReady(worker, message.persisted_step, message.parallel))
             if self._imports and not self._is_member(worker):
                 process.send(wire.Import(self._imports))
@@ -572,14 +576,38 @@ class WorkerPool:
             self._report_memory_checkpoints()
             if isinstance(message, wire.Failed) and message.error.reentered:
                 self._check_reentry_error(message.error)
-            self._see(_report_of(worker, message))
+            report = _report_of(worker, message)
+            # A train function that has returned may have changed the model after the checkpoint of
+            # its last step. Only the worker knows this, so it must be asked to write this step.
+            if not isinstance(report, ev.WorkerFinished):
+                report = replace(report, persisted_step=self._newest_on_disk(report.persisted_step))
+            self._see(report)
+
+    def _newest_on_disk(self, known: int | None) -> int | None:
+        """Return this step, or a newer one that the writer process has published."""
+        written = self._memory.persisted_step
+        return written if written > (known or 0) else known
 
     def _report_memory_checkpoints(self) -> None:
         """Report the checkpoints in the memory of this node, if they have changed."""
         if self._is_closed:
             return
         found = self._memory.checkpoints()
-        state_copies = tuple(StateCopy(its.step, "memory", its.generation) for its in found)
+        if self.options.memory_checkpoint_every == 0:  # use only what is on its way to the disk
+            found = [its for its in found if its.step > self._memory.persisted_step]
+        state_copies = tuple(
+            StateCopy(
+                its.step,
+                "memory",
+                its.generation,
+                its.shard,
+                its.num_shards,
+                sharding_id=its.sharding_id,
+            )
+            for its in found
+            # With `job.shard`, the leader does not know which shard a new rank will ask for.
+            if its.num_shards == 1 or its.sharding_id
+        )
         if state_copies != self._reported_checkpoints:
             self._reported_checkpoints = state_copies
             self._see(ev.CheckpointsInMemory(self.options.node, state_copies))
@@ -627,6 +655,7 @@ class WorkerPool:
         if findings.hung is not None and self.options.detect_hangs:
             self._see(worker_probe.with_stopped(findings.hung, self.processes))
         self._measure_work()
+        self.writer.poll()
 
     def _measure_work(self) -> None:
         """Read how long the ranks have worked in their newest steps."""
@@ -650,13 +679,14 @@ class WorkerPool:
 
     @property
     def newest_checkpoint(self) -> int | None:
-        """The newest step that a worker of this node knows to be on disk, or 0.
+        """The newest step that this node knows to be on disk, or 0.
 
         None: rank 0, which writes the checkpoints, is on another node.
         """
         if self.plan is None or 0 not in self.plan.ranks_on(self.options.node):
             return None
-        return max((p.page.read().persisted_step or 0 for p in self.processes.values()), default=0)
+        steps = (process.page.read().persisted_step or 0 for process in self.processes.values())
+        return max([self._memory.persisted_step, *steps])
 
     def pids(self) -> list[int]:
         """Return the pids of all workers of this node. Can be called from any thread."""

@@ -153,6 +153,13 @@ class ZygoteChannel:
             os.close(stacks_fd)
         return WorkerProcess(worker, slot, page, logs, ours, observed=attach)
 
+    def fork_writer(self, memory_fd: int) -> socket.socket:
+        """Ask the zygote for a writer process. Return a socket that ends when the process ends."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with ours, theirs:
+            self._send(zg.ForkWriter(), [theirs.fileno(), memory_fd])
+            return ours.dup()
+
     def signal_group(self, number: int, signum: int) -> None:
         self._send(zg.SignalGroup(number, signum))
 

@@ -12,7 +12,9 @@ before it reaps the worker, because the kernel can give the group's number to ot
 afterwards. Workers die with the zygote (PR_SET_PDEATHSIG). When the agent ends, for whatever
 reason, the zygote kills all process groups of the workers, and then ends too.
 
-The zygote also creates and removes the temporary directory of the job (scratch.py), because it ends
+The zygote is also the parent of the writer process, which writes checkpoints to disk.
+
+The zygote creates and removes the temporary directory of the job (scratch.py), because it ends
 after the agent and the workers.
 
 In a new worker, `start` returns a `Child`. So the script runs near the bottom of the stack, and the
@@ -41,7 +43,7 @@ import traceback
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Union
+from typing import NoReturn, Union
 
 import msgspec
 
@@ -52,6 +54,7 @@ from resilient_run import scratch
 from resilient_run.hugepages import collapse_heap
 
 DEFAULT_PRELOAD = ("torch", "torch.distributed", "torch._dynamo", "resilient.worker.train")
+WRITER_MODULE = "resilient.state.writer_process"
 MAX_DATAGRAM_BYTES = 200_000
 _PR_SET_PDEATHSIG = 1
 _SPAWN_CODE = (
@@ -117,6 +120,13 @@ class Fork(msgspec.Struct, frozen=True, tag=True):
     stdout: str = ""
     stderr: str = ""
     local_rank: Union[int, None] = None
+
+
+class ForkWriter(msgspec.Struct, frozen=True, tag=True):
+    """Start the writer process. Its socket and the memory of the node are attached.
+
+    There is no reply. The socket ends if the process cannot be started, or when it has ended.
+    """
 
 
 class SignalGroup(msgspec.Struct, frozen=True, tag=True):
@@ -190,7 +200,7 @@ class Exited(msgspec.Struct, frozen=True, tag=True):
     status: int
 
 
-Request = Union[Fork, SignalGroup, ImportAhead, AlwaysKillGroup]
+Request = Union[Fork, ForkWriter, SignalGroup, ImportAhead, AlwaysKillGroup]
 Reply = Union[ImportsDone, Forked, ForkFailed, Exited]
 encode = msgspec.msgpack.Encoder().encode
 decode_request = msgspec.msgpack.Decoder(Request).decode
@@ -317,7 +327,7 @@ class _Zygote:
         self.always_kill_group = False
         self.is_successor = False
         self.successor: _Successor | None = None
-        self.pids: dict[int, int] = {}  # of the workers, by their numbers
+        self.pids: dict[int, int] = {}  # by the numbers of the workers; negative for writers
         self.pidfds: dict[int, int] = {}
         # A terminal or a scheduler may signal all processes of the job, but only the agent must
         # react. The workers get back the signal handlers with which the agent was started, for
@@ -445,6 +455,9 @@ class _Zygote:
         successor = self.successor
         if isinstance(request, ImportAhead):
             return self._start_successor(request) if successor is None else None
+        if isinstance(request, ForkWriter):
+            self._fork_writer(fds)
+            return None
         if isinstance(request, Fork):
             if successor is None or not successor.is_warm:
                 return self._fork(request, fds)
@@ -478,11 +491,24 @@ class _Zygote:
         for fd in fds:
             os.close(fd)
         if pid > 0:
-            pidfd = os.pidfd_open(pid)
-            self.pids[request.number], self.pidfds[request.number] = pid, pidfd
-            self.selector.register(pidfd, selectors.EVENT_READ, request.number)
-            self._reply(Forked(request.number, pid), [pidfd])
+            self._reply(Forked(request.number, pid), [self._watch(request.number, pid)])
         return None
+
+    def _fork_writer(self, fds: list[int]) -> None:
+        with contextlib.suppress(OSError):
+            pid = os.fork()
+            if pid == 0:
+                self._become_writer(fds)
+            self._watch(-pid, pid)
+        for fd in fds:
+            os.close(fd)
+
+    def _watch(self, number: int, pid: int) -> int:
+        """Have `serve` reap a child when it ends. Return its pidfd."""
+        pidfd = os.pidfd_open(pid)
+        self.pids[number], self.pidfds[number] = pid, pidfd
+        self.selector.register(pidfd, selectors.EVENT_READ, number)
+        return pidfd
 
     def _reply(self, reply: Reply, fds: Iterable[int] = ()) -> None:
         try:
@@ -504,7 +530,8 @@ class _Zygote:
             _kill_group(pid, signal.SIGKILL)
         _, status = os.waitpid(pid, 0)
         os.close(pidfd)
-        self._reply(Exited(number, os.waitstatus_to_exitcode(status)))
+        if number >= 0:
+            self._reply(Exited(number, os.waitstatus_to_exitcode(status)))
 
     def _shut_down(self) -> None:
         for pid in self.pids.values():
@@ -622,7 +649,25 @@ class _Zygote:
         os.kill(successor.pid, signal.SIGCONT if successor.is_warm else signal.SIGKILL)
         os.waitpid(successor.pid, 0)
 
-    # ------------------------------------------------------------ in the new worker
+    # ------------------------------------------------------------ in the new process
+
+    def _become_writer(self, fds: list[int]) -> NoReturn:
+        """Run the writer process. It ignores signals like the zygote, so that it can complete its
+        checkpoint when a scheduler signals all processes of the job."""
+        try:
+            die_with_parent(self.pid)
+            os.setsid()
+            self.selector.close()
+            self.channel.close()
+            if not self.launch.forks:
+                for fd in fds:
+                    os.set_inheritable(fd, True)
+                python = self.launch.python
+                os.execvp(python, [python, "-m", WRITER_MODULE, *map(str, fds)])
+            importlib.import_module(WRITER_MODULE).main(*fds)
+        except BaseException:
+            write(traceback.format_exc().rstrip())
+        os._exit(0)
 
     def _become_worker(self, request: Fork, fds: list[int], mask: Iterable[int]) -> Child:
         """Turn this process, which was just forked, into a worker."""

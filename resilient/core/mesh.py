@@ -116,6 +116,11 @@ def lay_out(state: State, chosen: Membership) -> PlacedMesh | Refusal:
         same = member is not None and member.rank == rank and member.slot == slot
         members.append(member if member and same else Member(rank, slot, worker))
     held, others = _held_by(state, chosen, workers, layout)
+    if any(state.in_memory.values()) and newest_whole(held_by_all(state, chosen)) is None:
+        # Each rank can read the memory checkpoints of its node.
+        for rank, slot in enumerate(layout.slots):
+            in_memory = tuple(filter(state.is_continued, state.in_memory.get(slot.node, ())))
+            held += [(bit(rank), in_memory)] if in_memory else []
     idle = _idle_slots(state, chosen, layout)
     return PlacedMesh(layout, tuple(members), idle, held, tuple(others))
 

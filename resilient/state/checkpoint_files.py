@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -56,6 +56,25 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     world_size: Number
     files: dict[str, tuple[Number, Number]]
     num_shards: Number = 1
+
+
+class WriteRequest(NamedTuple):
+    """Says where and how one shard of a checkpoint is written.
+
+    Attributes:
+        world_size: the number of ranks whose random number generators belong to the checkpoint.
+        shard, num_shards: the shard. Whoever writes shard 0 also publishes the checkpoint.
+        attempt: see `checkpoint_writer.leave_shard`.
+        keep, keep_every: see `checkpoint_writer.prune`.
+    """
+
+    directory: str
+    world_size: int = 1
+    shard: int = 0
+    num_shards: int = 1
+    attempt: str = ""
+    keep: int = 2
+    keep_every: int = 0
 
 
 @dataclass(frozen=True)

@@ -4,10 +4,13 @@ A checkpoint is written to a hidden directory. When all of its files are durable
 the directory its final name `step-*`. So a checkpoint with this name is complete, even if the
 writer is killed at any time.
 
-All replicas are equal, so only one rank writes the state: the first rank of the job, or of each
-shard. The other ranks only write their random number generators. Each rank puts them into a hidden
-file next to the checkpoints, and the rank that publishes the checkpoint copies them into it. So no
-other rank ever writes to the directory of a checkpoint.
+All replicas are equal, so only the state of one rank is written: of the first rank of the job, or
+of each shard. During the training, the writer process of its node does this (writer_process.py).
+The last step of a job is written by a worker.
+
+Each rank puts its random number generators into a hidden file next to the checkpoints. The process
+that writes shard 0 is the *publisher*. It takes these files and the other shards into the
+checkpoint. So no other process ever writes to the directory of a checkpoint.
 
 `torch.distributed.checkpoint` (DCP) writes the tensors, so that other tools can read them. It also
 writes the pickle `.metadata`, which `resilient` never unpickles.
@@ -15,20 +18,16 @@ writes the pickle `.metadata`, which `resilient` never unpickles.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import ctypes
 import itertools
 import os
-import queue
 import re
 import secrets
 import shutil
-import threading
 import time
 import warnings
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -46,6 +45,7 @@ from resilient.state.checkpoint_files import (
     MANIFEST,
     STEP_DIR,
     Manifest,
+    WriteRequest,
     measure,
     read_regular,
     rng_name,
@@ -75,7 +75,7 @@ __all__ = ["is_superseded", "load", "load_placement", "newest_complete", "rng_of
 warnings.filterwarnings("ignore", message="torch.distributed is disabled, unavailable")
 
 RANKS_TIMEOUT_S = 30.0
-"""How long the publishing rank waits for the files of the other ranks."""
+"""How long the publisher waits for the files of the other ranks."""
 STALE_TIMEOUT_S = 1.0
 """The same after the end of the generation. Files that are already being written still arrive."""
 
@@ -95,9 +95,9 @@ def _left_rng(directory: str | os.PathLike[str], step: int, rank: int) -> Path:
 
 
 def write_rng(directory: str | os.PathLike[str], step: int, rank: int, rng: bytes) -> None:
-    """Write the random number generators of a rank to a file for the publishing rank.
+    """Write the random number generators of a rank to a file for the publisher.
 
-    The file is not made durable, because this would delay a recovery. The publishing rank makes its
+    The file is not made durable, because this would delay a recovery. The publisher makes its
     copy durable.
     """
     target = _left_rng(directory, step, rank)
@@ -131,10 +131,10 @@ def forget_rng(directory: str | os.PathLike[str], rank: int, after_step: int) ->
 def leave_shard(
     directory: str | os.PathLike[str], snapshot: StateSnapshot, shard: int, attempt: str
 ) -> None:
-    """Write the snapshot of a shard to a hidden directory for the publishing rank.
+    """Write the snapshot of a shard to a hidden directory for the publisher.
 
     Args:
-        attempt: the generation. The publishing rank only takes shards with the same value, because
+        attempt: the generation. The publisher only takes shards with the same value, because
             a repeated step can differ.
     """
     target = _left_shard(directory, snapshot.step, shard, attempt)
@@ -413,183 +413,67 @@ def _listed(directory: str | os.PathLike[str]) -> list[str]:
         return []
 
 
-# ---------------------------------------------------------------- in the background
+# ---------------------------------------------------------------- requests
 
 
-@dataclass(frozen=True)
-class ShardLabel:
-    """The shard that a snapshot belongs to. For `attempt`, see `leave_shard`."""
-
-    shard: int = 0
-    num_shards: int = 1
-    attempt: str = ""
-
-
-ALL = ShardLabel()
-
-
-@dataclass
-class _Job:
-    step: int
-    rank: int
-    world_size: int
-    rng: bytes
-    snapshot: Callable[[], StateSnapshot] | None
-    entry: int
-    part: ShardLabel
-
-
-class Checkpoints:
-    """Writes the checkpoints of a job in a thread of this process.
-
-    A rank that writes the state must not start a checkpoint while `is_busy` returns True. The files
-    of the other ranks are small, and are written one after the other.
+def write(
+    request: WriteRequest,
+    snapshot: StateSnapshot,
+    published: Callable[[int], None],
+    is_stale: Callable[[], bool] = _never,
+    *,
+    is_last: bool = False,
+    replace: bool = False,
+) -> None:
+    """Write one shard. For shard 0, also publish the checkpoint, and remove old ones.
 
     Args:
-        keep, keep_every: see `prune`.
-        note: takes one line for each checkpoint that was not written.
-        published: takes the step of each new checkpoint.
-        written: is called when the snapshot is not needed any more.
+        published: takes the step when the checkpoint is complete.
+        is_last: the job ends with this step. It is published even if the random number generators
+            of some ranks are missing.
+        is_stale, replace: see `save`.
+
+    Raises:
+        CheckpointError, OSError: see `save`. An error is ignored if this step or a newer one is on
+            disk, because its publisher removes unfinished checkpoints.
     """
-
-    def __init__(
-        self,
-        directory: str | os.PathLike[str],
-        *,
-        keep: int = 2,
-        keep_every: int = 0,
-        note: Callable[[str], None] | None = None,
-        published: Callable[[int], None] | None = None,
-        written: Callable[[], None] | None = None,
-    ) -> None:
-        self.directory = Path(directory)
-        self._keep = (keep, keep_every)
-        self._note = note or (lambda line: None)
-        self._published = published or (lambda step: None)
-        self._written = written or (lambda: None)
-        self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
-        self._idle = threading.Condition()
-        self._num_waiting = 0
-        self._thread: threading.Thread | None = None
-        self._entry = 0
-        self._has_published = False
-        atexit.register(self._close)
-
-    def is_busy(self) -> bool:
-        return self._num_waiting > 0
-
-    def enter(self) -> None:
-        """Begin a new generation. Checkpoints of the old one wait only `STALE_TIMEOUT_S` longer."""
-        self._entry += 1
-
-    def start(
-        self,
-        step: int,
-        rank: int,
-        world_size: int,
-        rng: bytes,
-        snapshot: Callable[[], StateSnapshot] | None,
-        part: ShardLabel = ALL,
-    ) -> None:
-        """Begin to write a checkpoint in the background.
-
-        Args:
-            rng: the random number generators of this rank.
-            snapshot: on the first rank of each shard, a function that returns a snapshot in the
-                memory of the CPU. Nothing may change the snapshot until `written` is called. None
-                on other ranks. The rank with shard 0 publishes the checkpoint.
-        """
-        with self._idle:
-            self._num_waiting += 1
-        self._jobs.put(_Job(step, rank, world_size, rng, snapshot, self._entry, part))
-        if self._thread is None:
-            self._thread = threading.Thread(
-                target=self._run, name="resilient-checkpoint", daemon=True
-            )
-            self._thread.start()
-
-    def _run(self) -> None:
-        while True:
-            job = self._jobs.get()
-            try:
-                write_rng(self.directory, job.step, job.rank, job.rng)
-                if job.snapshot is not None:
-                    self._write(job.snapshot(), job.world_size, job.entry, job.part)
-            except Exception as error:
-                # The training continues, because the previous checkpoint still exists.
-                if not is_superseded(self.directory, job.step):
-                    self._note(f"checkpoint of step {job.step} was not written: {error}")
-                if job.snapshot is not None and job.part.shard == 0 and job.entry == self._entry:
-                    # Otherwise the files of the ranks would accumulate on a full disk.
-                    with contextlib.suppress(OSError):
-                        _clear(self.directory, job.step - NUM_HELD_STEPS - 1)
-            if job.snapshot is not None:
-                self._written()
-            del job  # frees the memory of the snapshot
-            with self._idle:
-                self._num_waiting -= 1
-                self._idle.notify_all()
-
-    def _write(
-        self, snapshot: StateSnapshot, world_size: int, entry: int, part: ShardLabel
-    ) -> None:
-        if part.shard > 0:
-            leave_shard(self.directory, snapshot, part.shard, part.attempt)
+    directory = request.directory
+    try:
+        if request.shard > 0:
+            leave_shard(directory, snapshot, request.shard, request.attempt)
             return
         save(
-            self.directory,
+            directory,
             snapshot,
-            world_size,
-            is_stale=lambda: self._entry != entry,
-            num_shards=part.num_shards,
-            attempt=part.attempt,
+            request.world_size,
+            ranks_timeout_s=STALE_TIMEOUT_S if is_last else RANKS_TIMEOUT_S,
+            is_stale=is_stale,
+            needs_all_ranks=not is_last,
+            num_shards=request.num_shards,
+            attempt=request.attempt,
+            replace=replace,
         )
-        self._published(snapshot.step)
-        prune(self.directory, *self._keep)
-        self._has_published = True
+    except (OSError, CheckpointError):
+        if replace or not is_superseded(directory, snapshot.step):
+            raise
+        return
+    published(snapshot.step)
+    prune(directory, request.keep, request.keep_every)
 
-    def finish(
-        self,
-        snapshot: StateSnapshot,
-        world_size: int,
-        part: ShardLabel = ALL,
-        *,
-        replace: bool = False,
-    ) -> None:
-        """Write a checkpoint in this thread. The generators of some ranks may be missing.
 
-        Args:
-            replace: also replace an intact checkpoint of this step.
-        """
-        if part.shard > 0:
-            leave_shard(self.directory, snapshot, part.shard, part.attempt)
-            return
-        try:
-            save(
-                self.directory,
-                snapshot,
-                world_size,
-                ranks_timeout_s=STALE_TIMEOUT_S,
-                needs_all_ranks=False,
-                num_shards=part.num_shards,
-                attempt=part.attempt,
-                replace=replace,
-            )
-        except (OSError, CheckpointError):
-            if replace or not is_superseded(self.directory, snapshot.step):
-                raise
-        self._published(snapshot.step)
-        prune(self.directory, *self._keep)
-
-    def _close(self) -> None:
-        """Finish all checkpoints before the process ends, because the thread is a daemon."""
-        self.enter()
-        self.wait_idle(RANKS_TIMEOUT_S)
-        if self._has_published:
+def try_write(
+    request: WriteRequest,
+    snapshot: StateSnapshot,
+    published: Callable[[int], None],
+    is_stale: Callable[[], bool] = _never,
+) -> str:
+    """Call `write` for a job that continues to train. Return a line about a failure, or ""."""
+    try:
+        write(request, snapshot, published, is_stale)
+    except Exception as error:
+        if request.shard == 0 and not is_stale():
+            # Otherwise the files of the ranks would accumulate on a full disk.
             with contextlib.suppress(OSError):
-                prune(self.directory, *self._keep)  # files that other ranks have written since
-
-    def wait_idle(self, timeout_s: float | None = None) -> bool:
-        """Wait until nothing is being written. Return False after the timeout."""
-        with self._idle:
-            return self._idle.wait_for(lambda: self._num_waiting == 0, timeout_s)
+                _clear(request.directory, snapshot.step - NUM_HELD_STEPS - 1)
+        return f"checkpoint of step {snapshot.step} was not written: {error}"
+    return ""

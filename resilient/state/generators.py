@@ -13,6 +13,7 @@ the microbatch.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -131,7 +132,15 @@ class Generators:
 
     def leave(self, disk: Any, directory: str, rank: int) -> None:
         """Write the states to disk, because another rank may need them to write a checkpoint."""
-        for step, rng in self.by_step.items():
+        self._leave(disk, directory, rank, self.by_step)
+
+    def leave_in_background(self, disk: Any, directory: str, rank: int, step: int) -> None:
+        """Write the state of one step to disk. The training does not wait for the storage."""
+        arguments = (disk, directory, rank, {step: self.by_step[step]})
+        threading.Thread(target=self._leave, args=arguments, daemon=True).start()
+
+    def _leave(self, disk: Any, directory: str, rank: int, by_step: dict[int, bytes]) -> None:
+        for step, rng in by_step.items():
             try:
                 disk.write_rng(directory, step, rank, rng)
             except OSError as error:

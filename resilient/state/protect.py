@@ -11,6 +11,8 @@ data, is copied at each commit. The copies of the last two steps are kept.
 
 from __future__ import annotations
 
+import math
+import os
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -25,25 +27,28 @@ from torch import Tensor
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.resume_point import Sources, source_of, sources
 from resilient.errors import CheckpointMissing, ConfigError
-from resilient.page import Page
+from resilient.page import Activity, Page
 from resilient.state import step_replay, transfer
+from resilient.state.checkpoint_files import WriteRequest
 from resilient.state.encoding import Node, encode, pack
 from resilient.state.generators import Generators
-from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness, WaitForCopy
+from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness
 from resilient.state.registry import VARIABLES, ProtectedObjects
 from resilient.state.rng import variables_in
 from resilient.state.rollback import STEPS_WITH_ROLLBACK, RollbackState, TensorState
 from resilient.state.snapshot import (
     NAMES,
     PLACEMENT_KEY,
-    SECTIONS,
     AlternatingCopies,
     StateSnapshot,
     Tensors,
     versions_of,
 )
 from resilient.torch_private.process_groups import num_collectives
-from resilient.torch_private.tensors import scale_of, version_of
+from resilient.torch_private.tensors import local_tensor, scale_of, version_of
+
+WRITE_TIMEOUT_S = 1200.0
+"""A rank that writes a checkpoint itself counts as hanging after this time."""
 
 # Keys of further values that a rank sends to another one with the metadata.
 _COURSE = ".generators"
@@ -127,7 +132,6 @@ class Protected:
         self.verify_every = verify_every
         self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
         self.checkpoint_directory = checkpoint_directory
-        self._checkpoints: Any = None  # checkpoint_writer.Checkpoints, after the first `persist`
         self._note = note or (lambda line: None)
         self._generators = Generators(page, self._note, are_derived=derived_random)
         self._registry: ProtectedObjects | None = None
@@ -202,10 +206,9 @@ class Protected:
         self._follow(group)
         for param in registry.parameters.values():
             param.grad = None
-        if shard.num_shards == 1:
-            self._agree_on_options(resume_point.step, predecessor)
-        if self._checkpoints is not None:
-            self._checkpoints.enter()
+        self._agree_on_options(
+            resume_point.step, predecessor, shard.index, is_supported=shard.num_shards == 1
+        )
         wanted, transfers = self._agree(registry, resume_point, shard, shared, group)
         replay_source, course = transfers.rests.get(rank), []
         source = transfers.states.get(rank)
@@ -221,7 +224,8 @@ class Protected:
         elif source is not None:
             course = self._receive(registry, source, group)
         else:
-            if self._held(resume_point.step - (replay_source is not None)) is None:
+            is_held = self.has_step(resume_point.step - (replay_source is not None))
+            if not is_held and shard.num_shards == 1:
                 has_own_variables = not self._read_memory_checkpoint(resume_point.step)
             self._keep_own(registry, resume_point.step - (replay_source is not None))
         if resume_point.kind is ResumeKind.MEMORY:
@@ -441,9 +445,8 @@ class Protected:
         """Remove unfinished checkpoints whose writers are gone."""
         if self.checkpoint_directory is None or not self._publishes:
             return
-        if self._checkpoints is not None:
-            # The files of a checkpoint that this process still writes must stay.
-            self._checkpoints.wait_idle(disk_module().RANKS_TIMEOUT_S)
+        # The files of a checkpoint that is still being written must stay.
+        self.wait_for_writer(disk_module().RANKS_TIMEOUT_S)
         disk_module().clear_pending(self.checkpoint_directory)
 
     def _keep_own(self, registry: ProtectedObjects, step: int) -> None:
@@ -493,35 +496,28 @@ class Protected:
         ]
         if not held:
             return None, {}
-        node, tensors = self._take(step if step in held else held[0], with_rng=True)
-        return node, {key: tensor.detach().cpu() for key, tensor in tensors.items()}
-
-    def _take(self, step: int, *, with_rng: bool) -> tuple[Node, Tensors]:
-        """Return the state of a step, with the tensors themselves instead of copies."""
-        snapshot, tensor_state = self._snapshot(step), self._tensor_state
-        rng = self._generators.by_step.get(step) if with_rng else None
-        node = [
-            step,
-            self._generation,
-            snapshot.tree,
-            rng,
-            tensor_state.is_split,
-            tensor_state.is_moved_early,
-        ]
-        tensors = {
-            f"{name} {key}": tensor
-            for name in SECTIONS
-            for key, tensor in snapshot.section(name).items()
-        }
-        return node, tensors
+        snapshot = self._snapshot(step if step in held else held[0])
+        rng = self._generators.by_step.get(snapshot.step)
+        node = [snapshot.step, snapshot.tree, self._extra(), rng]
+        return node, {key: tensor.detach().cpu() for key, tensor in snapshot.flatten().items()}
 
     def put_in(self, node: Node, tensors: Tensors) -> None:
         """Keep the state that `take_out` has returned in another process."""
         if node is None:
             return
-        step, self._generation, tree, rng, is_split, is_moved_early = node
-        sections = _sections_of(tensors)
-        parameters, states = sections["parameters"], sections["states"]
+        step, tree, extra, rng = node
+        self._hold(StateSnapshot.unflatten(step, tree, tensors), extra)
+        if rng is not None:
+            self._generators.by_step[step] = rng
+
+    def _extra(self) -> Node:
+        """Return what another process needs besides a snapshot, to continue from this state."""
+        return [self._generation, self._tensor_state.is_split, self._tensor_state.is_moved_early]
+
+    def _hold(self, snapshot: StateSnapshot, extra: Node) -> None:
+        """Keep the state of another process as that of this one."""
+        self._generation, is_split, is_moved_early = extra
+        step, parameters, states = snapshot.step, snapshot.parameters, snapshot.states
         tensor_state = [*parameters.values(), *states.values()]
         held = TensorState(
             step, self._generation, parameters, states, tensor_state, versions_of(tensor_state)
@@ -529,9 +525,7 @@ class Protected:
         self._tensor_state.live = held
         self._tensor_state.rollback = held if is_moved_early else None
         self._tensor_state.is_split, self._tensor_state.is_moved_early = is_split, is_moved_early
-        self._metadata[step] = _Metadata(tree, sections["buffers"], sections["others"])
-        if rng is not None:
-            self._generators.by_step[step] = rng
+        self._metadata[step] = _Metadata(snapshot.tree, snapshot.buffers, snapshot.others)
 
     # ------------------------------------------------------------ voting, and replaying a step
 
@@ -880,11 +874,11 @@ class Protected:
         """Remove the changes of all sections after this step, because some rank has not ended
         them."""
         self._tensor_state.drop_sections()
-        if self._memory_checkpoints is not None:
-            self._memory_checkpoints.erase(step)  # it may include the sections
         known = self._sections.pop(step, None)
         if known is not None:
             self._metadata[step] = known.before
+        if self._memory_checkpoints is not None:
+            self._memory_checkpoints.erase_unsharded(step)  # see `_copy_section_to_memory`
 
     def end_function(self) -> None:
         """Handle the end of the train function.
@@ -902,10 +896,9 @@ class Protected:
         self._final = replace(
             self._snapshot(live.step), parameters=live.parameters, buffers=buffers
         )
-        if self._checkpoints is not None and self._publishes and self.page is not None:
+        if self._publishes and self.page is not None:
             # The newest checkpoint may already be of this step, but with the parameters from before
             # the change. Report that there is none, so that the agent requests another one.
-            self._checkpoints.wait_idle(disk_module().RANKS_TIMEOUT_S)
             self.page.set_persisted(-1)
 
     def _read_tensor_state(
@@ -1029,25 +1022,35 @@ class Protected:
 
     # ------------------------------------------------------------ the memory of the node
 
-    def _agree_on_options(self, step: int, predecessor: Page | None) -> None:
+    def _agree_on_options(
+        self, step: int, predecessor: Page | None, shard: int, *, is_supported: bool = True
+    ) -> None:
         """Begin a generation with memory checkpoints if every rank has them. Collective.
 
         The nodes may have been started with different options. The same holds for `rebalances`.
+
+        Args:
+            shard: the shard of this rank.
+            is_supported: False turns all these options off.
         """
         checkpoints = self._memory_checkpoints
-        every = 0 if checkpoints is None else checkpoints.every
-        options = [every, int(self._wants_to_rebalance), self.verify_every]
-        intervals, rebalance, verify_every = zip(
+        every = checkpoints.every if checkpoints is not None and is_supported else 0
+        node = int(os.environ.get("GROUP_RANK", "0"))
+        options = [every, int(self._wants_to_rebalance), self.verify_every, node, shard]
+        intervals, rebalance, verify_every, nodes, shards = zip(
             *_all_gather(options, self._group(), self._world_size), strict=True
         )
-        self.rebalances = all(rebalance)
-        self.verify_every = max(verify_every)
+        self.rebalances = all(rebalance) and is_supported
+        self.verify_every = max(verify_every) if is_supported else 0
         if checkpoints is None:
             return
+        checkpoints.erase_after(step)
+        places = list(zip(nodes, shards, strict=True))
         if self.verify_every and 0 not in intervals:
-            checkpoints.enter(step - 1, 1)  # each call of `checkpoint_in_memory` makes one
+            # Each call of `checkpoint_in_memory` makes one.
+            checkpoints.enter(step - 1, 1, self._rank, places)
         else:
-            checkpoints.enter(step, 0 if 0 in intervals else max(intervals))
+            checkpoints.enter(step, 0 if 0 in intervals else max(intervals), self._rank, places)
         self._pinned_step = -1
         if predecessor is not None and self.page is not None:
             for other in checkpoints.steps():
@@ -1062,64 +1065,62 @@ class Protected:
         began_s = time.thread_time()
         metadata = self._metadata[live.step]
         tensors = [*live.tensors, *metadata.buffers.values(), *metadata.others.values()]
-        words = checkpoints.report(live.step, sum(tensor.nbytes for tensor in tensors))
+        words = checkpoints.report(live.step, sum(local_tensor(t).nbytes for t in tensors))
         reports = _all_gather(list(words), self._group(), self._world_size)
-        if checkpoints.agree(live.step, self._rank, [Readiness(*report) for report in reports]):
+        if checkpoints.agree(live.step, [Readiness(*report) for report in reports]):
             self._copy_to_memory(live.step)
         checkpoints.training_thread_s = time.thread_time() - began_s
 
-    def _copy_to_memory(self, step: int, *, for_disk: bool = False) -> WaitForCopy | None:
+    def _copy_to_memory(self, step: int, request: WriteRequest | None = None) -> bool:
         """Write a step to the memory of the node. All ranks call this at the same step.
 
-        Only one rank of each node writes the state. Every rank keeps its own random number
+        Only one rank of each node writes a shard. Every rank keeps its own random number
         generators and local variables.
 
         Args:
-            for_disk: see `MemoryCheckpoints.begin`.
+            request: have the writer process write the copy to disk.
 
         Returns:
-            None if this rank does not write.
+            Whether this rank has begun a copy.
         """
-        checkpoints = self._memory_checkpoints
+        checkpoints, tensor_state = self._memory_checkpoints, self._held(step)
         if checkpoints is None:
-            return None
-        if self._pinned_step != step:
+            return False
+        is_new = self._pinned_step != step
+        if is_new:
             self._pinned_step = step
             self._generators.pin(step, checkpoints.steps())
-        has_begun = checkpoints.newest_step == step
-        if has_begun or not checkpoints.can_write or self._held(step) is None:
-            return None
-        node, tensors = self._take(step, with_rng=False)
-        copied = checkpoints.begin(step, self._generation, node, tensors, for_disk=for_disk)
+        if tensor_state is None or not (request or (is_new and checkpoints.can_write)):
+            return False
+        label = self._state_copy(tensor_state, "memory")
+        has_begun = checkpoints.begin(label, self._snapshot_to_write(step), self._extra(), request)
         if self.may_write_early:
             self.wait_for_copies()
-        return copied
+        return has_begun
 
     def _copy_section_to_memory(self, step: int) -> None:
-        """Write the step again, if a section has changed it and it is in a memory checkpoint."""
-        checkpoints = self._memory_checkpoints
-        if checkpoints is not None and self._pinned_step == step:
-            self._pinned_step = checkpoints.newest_step = -1
-            self._copy_to_memory(step)
+        """Write the step again, if a section has changed it and it is in a memory checkpoint.
 
-    def _release_memory(self) -> None:
-        """Allow the memory checkpoint from which a checkpoint on disk was written to be
-        overwritten."""
-        if self._memory_checkpoints is not None:
-            self._memory_checkpoints.release()
+        Shards are not written again. A fault could leave some of them with the changes of the
+        section, and others without.
+        """
+        if self._pinned_step == step and self._shard.num_shards == 1:
+            self._pinned_step = -1
+            self._copy_to_memory(step)
 
     def _read_memory_checkpoint(self, step: int) -> bool:
         """Read the state of this step from the memory of the node. Return False if it is not
         there."""
         checkpoints = self._memory_checkpoints
-        found = None if checkpoints is None else checkpoints.read(step)
-        if found is None:
+        if checkpoints is None or not (found := checkpoints.find(step)):
             return False
-        node, tensors = found
+        snapshot, extra, *_ = checkpoints.read(found[0])
+        snapshot.tree.pop(NAMES)
         # The memory will be overwritten, so clone the tensors. Parameters need no clone, because
         # restoring them copies them into the modules.
-        own = {k: t if k.startswith("parameters ") else t.clone() for k, t in tensors.items()}
-        self.put_in(node, own)
+        for section in (snapshot.buffers, snapshot.states, snapshot.others):
+            section.update({key: tensor.clone() for key, tensor in section.items()})
+        self._hold(snapshot, extra)
         return True
 
     # ------------------------------------------------------------ the disk
@@ -1138,8 +1139,9 @@ class Protected:
         """Write a step to disk, if this process has its state.
 
         With wait=False, all ranks call this at the same commit. The first rank of each shard copies
-        its state, and writes the copy in the background. The other ranks only leave their random
-        number generators.
+        its state to the memory of the node, and the writer process writes the copy. If there is no
+        memory for a copy, the rank writes the state itself before it returns. The other ranks only
+        leave their random number generators.
 
         With wait=True, only one rank of each shard is asked, and this can be any rank. The call
         returns when the checkpoint, or its shard of it, is on disk. Generators that a rank has not
@@ -1155,89 +1157,77 @@ class Protected:
             CheckpointMissing: this process does not have the step.
             OSError: the storage has failed. With wait=False, the user gets a note instead.
         """
-        checkpoint_writer = disk_module()
+        disk, checkpoints = disk_module(), self._memory_checkpoints
         self.checkpoint_directory = directory
-        if self._checkpoints is None:
-            published = self.page.set_persisted if self.page is not None else None
-            self._checkpoints = checkpoint_writer.Checkpoints(
-                directory,
-                keep=keep,
-                keep_every=keep_every,
-                note=self._note,
-                published=published,
-                written=self._release_memory,
-            )
-        if not wait:
-            snapshot = None
-            if self._writes and not self._checkpoints.is_busy():
-                snapshot = self._snapshot_for_disk(step)
-            else:
-                self._copy_to_memory(step)
-            if self._writes and snapshot is None:
-                self._note(
-                    f"checkpoint of step {step} is skipped: the one before is still being written"
-                )
-                return
-            rng = self._generators.by_step[step]
-            part = self._part(str(self._generation))
-            self._checkpoints.start(step, self._rank, self._world_size, rng, snapshot, part)
+        request = WriteRequest(
+            directory,
+            self._world_size,
+            self._shard.index,
+            self._shard.num_shards,
+            attempt="end" if wait else str(self._generation),
+            keep=keep,
+            keep_every=keep_every,
+        )
+        if wait:
+            self.wait_for_writer()
+            if self._final is not None or disk.newest_complete(directory) != step:
+                if step in self._generators.by_step:
+                    disk.write_rng(directory, step, self._rank, self._generators.by_step[step])
+                self._finish(request, step, sharding_id, shards)
             return
-        self._checkpoints.enter()
-        self._checkpoints.wait_idle()
-        if self._final is not None or checkpoint_writer.newest_complete(directory) != step:
-            if step in self._generators.by_step:
-                checkpoint_writer.write_rng(
-                    directory, step, self._rank, self._generators.by_step[step]
-                )
-            self._finish(self._checkpoints, step, sharding_id, shards)
+        if self._writes and checkpoints is not None and checkpoints.is_writing_to_disk():
+            self._note(
+                f"checkpoint of step {step} is skipped: the one before is still being written"
+            )
+            if self._shard.num_shards == 1:  # for shards, see `MemoryCheckpoints.report`
+                self._copy_to_memory(step)
+            self._pinned_step = step
+            return
+        self._generators.leave_in_background(disk, directory, self._rank, step)
+        if not self._writes:
+            self._copy_to_memory(step)
+        elif not self._copy_to_memory(step, request):
+            self._write_without_copy(request, step)
 
-    def _snapshot_for_disk(self, step: int) -> Callable[[], StateSnapshot]:
-        """Start to copy the state, and return a function that returns the copy."""
-        original = self._snapshot_to_write(step)
-        copied = self._copy_to_memory(step, for_disk=True)
-        if copied is None:
-            snapshot = original.on_cpu()
-            return lambda: snapshot
+    def _write_without_copy(self, request: WriteRequest, step: int) -> None:
+        """Write a checkpoint from the live state, while the training waits."""
+        checkpoints, snapshot = self._memory_checkpoints, self._snapshot_to_write(step)
 
-        def wait() -> StateSnapshot:
-            _, tensors = copied()
-            return StateSnapshot(step, original.tree, **_sections_of(tensors))
+        def is_stale() -> bool:
+            return checkpoints is not None and checkpoints.is_aborted()
 
-        return wait
+        if self.page is not None:  # so that the job does not count as hanging
+            self.page.enter_section("checkpoint", int(1e9 * WRITE_TIMEOUT_S))
+        if problem := disk_module().try_write(request, snapshot, self._published, is_stale):
+            self._note(problem)
+        if self.page is not None:
+            self.page.leave_section(Activity.TRAINING)
+
+    def _published(self, step: int) -> None:
+        if self.page is not None:
+            self.page.set_persisted(step)
+
+    def wait_for_writer(self, timeout_s: float = math.inf) -> None:
+        """Wait for the checkpoints that the writer process of this node is writing."""
+        if self._memory_checkpoints is not None:
+            self._memory_checkpoints.wait_for_writer(timeout_s)
 
     def _snapshot_to_write(self, step: int) -> StateSnapshot:
         """Return the snapshot that the first rank of a shard writes."""
         snapshot = self._final if self._final is not None else self._snapshot(step)
         return replace(snapshot, tree={**snapshot.tree, NAMES: self._names})
 
-    def _part(self, attempt: str) -> Any:
-        """Return the label of this rank's shard in a checkpoint.
-
-        Args:
-            attempt: distinguishes attempts to write the same step, so that their shards are not
-                mixed.
-        """
-        return disk_module().ShardLabel(self._shard.index, self._shard.num_shards, attempt)
-
-    def _finish(self, checkpoints: Any, step: int, sharding_id: int, shards: Sequence[int]) -> None:
-        """Write a checkpoint, or a shard of it, in this thread."""
-        has_changed = self._final is not None
-        snapshot, part = self._snapshot_to_write(step), self._part("end")
-        checkpoints.finish(snapshot, self._world_size, part, replace=has_changed)
+    def _finish(
+        self, request: WriteRequest, step: int, sharding_id: int, shards: Sequence[int]
+    ) -> None:
+        """Write the last checkpoint of the job, or a shard of it, in this thread."""
+        snapshot, has_changed = self._snapshot_to_write(step), self._final is not None
+        disk_module().write(request, snapshot, self._published, is_last=True, replace=has_changed)
 
     def _progress(self) -> None:
         """Tell the agent that this rank still makes progress."""
         if self.page is not None:
             self.page.progress()
-
-
-def _sections_of(tensors: Tensors) -> dict[str, Tensors]:
-    """Sort the tensors of `Protected._take` by the sections of a snapshot."""
-    sections: dict[str, Tensors] = {name: {} for name in SECTIONS}
-    for name, tensor in tensors.items():
-        section, _, key = name.partition(" ")
-        sections[section][key] = tensor
-    return sections
 
 
 def _scaler_marks(registry: ProtectedObjects) -> list[Any]:

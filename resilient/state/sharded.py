@@ -16,7 +16,8 @@ that, a fault may leave some ranks without their new part, and then only the old
 
 A checkpoint on disk contains the parts of the ranks that have written it, and the sharding
 metadata. When a generation continues from disk, its ranks read these parts, and then give them to
-each other in the same way.
+each other in the same way. A memory checkpoint has the same content, and each rank can read all
+parts that its node has.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.page import Page
 from resilient.state import shard_checks as checks
-from resilient.state.encoding import decode, encode, unpack
+from resilient.state.checkpoint_files import WriteRequest
+from resilient.state.encoding import Node, decode, encode, unpack
 from resilient.state.gather import gather, gather_distinct, gather_words
 from resilient.state.optimizers import groups_of
 from resilient.state.peer_checkpoint import (
@@ -64,7 +66,7 @@ from resilient.state.sharding import (
     share,
     with_states,
 )
-from resilient.state.snapshot import NAMES, StateSnapshot, local_of
+from resilient.state.snapshot import NAMES, PLACEMENT_KEY, StateSnapshot, local_of
 
 _VALUES = ".values"
 """Key in the metadata of a part, for optimizer state that is not a tensor; see `Values`."""
@@ -116,6 +118,7 @@ class ShardedState(Protected):
         # Peer checkpoints of older generations, until this one has complete ones.
         self._kept: list[Copy] = []
         self._copy_every: int | None = None
+        self._reads_memory = False  # the last restore from memory has needed a memory checkpoint
         self._interval: int | None = None  # of the last generation, between peer checkpoints
 
     def enter(self, mesh: Mesh, node: int, copy_every: int | None = None) -> None:
@@ -152,6 +155,8 @@ class ShardedState(Protected):
             CheckpointCorrupt: the restored state is not complete, or differs between replicas.
         """
         registry = ProtectedObjects(objects, sharded=True)
+        if self._memory_checkpoints is not None:
+            self._memory_checkpoints.stop()
         self.release()
         self._rank, self._world_size = rank, world_size
         self._follow(group)
@@ -164,11 +169,13 @@ class ShardedState(Protected):
         elif resume_point.kind is ResumeKind.MEMORY:
             parts = self._parts_of(resume_point)
             older = parts.get(self._old_rank(parts))
+            parts = self._add_memory_checkpoints(resume_point, parts, group)
             tables = self._reshard(registry, resume_point, parts, predecessor, group)
         else:
             tables = self._load_sharded(registry, resume_point, group)
         self._generation, self._tensor_state.votes = generation, False
         self._placement = placement = ShardPlacement.of(tables, self._mesh, rank, world_size)
+        self._shard = Shard(placement.shard, placement.num_shards)
         self._enter_disk(resume_point, classes_of(layouts_of(tables), world_size))
         self._tensor_state.needs_peers = placement.num_shards > 1
         self._tensor_state.drop_rollback()
@@ -176,6 +183,7 @@ class ShardedState(Protected):
         self._param_names = {e.name: registry.param_names(e) for e in registry.optimizers}
         self._aliases = dict(registry.aliases)
         self._adopt(registry, resume_point.step)
+        self._agree_on_options(resume_point.step, predecessor, placement.shard)
         self._begin_copies(generation, group)
         self._say_what_is_copied(registry)
         return resume_point.step
@@ -230,7 +238,14 @@ class ShardedState(Protected):
             kept = None if predecessor is None else predecessor.kept(resume_point.step)
             if old_rank < 0 and kept:
                 rngs.setdefault(self._rank, kept)
-            reports = self._tell(old_rank, parts, rngs, group)
+            own_rank, last = old_rank, self._placement
+            if self._reads_memory:
+                # These parts have no generators. Each rank has kept its own ones in its page.
+                is_same = last is not None and last.name == resume_point.sharding_id
+                own_rank = last.rank if last is not None and is_same else self._rank
+                if rng := (self.page and self.page.kept(resume_point.step)) or kept:
+                    rngs[own_rank] = rng
+            reports = self._tell(own_rank, parts, rngs, group)
         for entry in registry.optimizers:
             entry.optimizer.state.clear()
             named = list(zip(registry.param_names(entry), entry.params, strict=True))
@@ -287,6 +302,39 @@ class ShardedState(Protected):
                 placement, resume_point.step, tensor_state.generation, part
             )
         return found
+
+    def _add_memory_checkpoints(
+        self, resume_point: ResumePoint, parts: dict[int, _HeldPart], group: Any
+    ) -> dict[int, _HeldPart]:
+        """Return the parts from which this rank restores. Collective.
+
+        These are its own parts, if the ranks have every shard that a memory checkpoint has.
+        Otherwise the memory checkpoint provides all of its shards, because the parts of the ranks
+        may include a section that has run after the checkpoint.
+        """
+        checkpoints, step = self._memory_checkpoints, resume_point.step
+        found = [] if checkpoints is None else checkpoints.find(step, resume_point.sharding_id)
+        own = [[held.placement.shard, held.generation] for held in parts.values()]
+        report = encode([own, [[its.shard, its.generation] for its in found]])
+        reports = [decode(data) for data in gather(report, group)]
+        # If the step was repeated, only the copy from the newest generation is valid.
+        newest = dict(sorted(pair for _, pairs in reports for pair in pairs))
+        in_ranks = dict(sorted(pair for pairs, _ in reports for pair in pairs))
+        newest = {shard: its for shard, its in newest.items() if its >= in_ranks.get(shard, -1)}
+        self._reads_memory = bool(newest.keys() - in_ranks.keys())
+        if not self._reads_memory:
+            return parts
+        parts = {rank: held for rank, held in parts.items() if held.placement.shard not in newest}
+        for checkpoint in reversed(found):
+            if checkpoints is not None and checkpoint.generation == newest.get(checkpoint.shard):
+                snapshot, rank, *_ = checkpoints.read(checkpoint)
+                placement = read_placement(snapshot.tree[PLACEMENT_KEY], step)
+                placement = replace(placement, rank=rank, shard=checkpoint.shard)
+                parts[rank] = _HeldPart(placement, step, checkpoint.generation, part_of(snapshot))
+        return parts
+
+    def _extra(self) -> Node:
+        return self._rank
 
     def _old_rank(self, parts: Mapping[int, _HeldPart]) -> int:
         """Return the rank that this process had when it got its own part. -1: all parts belong to
@@ -497,7 +545,8 @@ class ShardedState(Protected):
                     copies.wait_for_copies()
 
     def wait_for_copies(self) -> None:
-        """Wait until peer checkpoints are copied from the state, because it is about to change."""
+        """Wait until all checkpoints are copied from the state, because it is about to change."""
+        super().wait_for_copies()
         if self._copies is not None:
             self._copies.wait_for_copies()
 
@@ -508,6 +557,7 @@ class ShardedState(Protected):
 
     def end_function(self) -> None:
         """Add the changes that the train function has made after the last step to this step."""
+        self.wait_for_copies()
         live, registry = self._tensor_state.live, self._registry
         if live is not None and registry is not None and self._held(live.step) is None:
             self._tensor_state.accept_changes(registry)
@@ -559,8 +609,6 @@ class ShardedState(Protected):
         directory = self.checkpoint_directory
         self._writes = classes.index(classes[self._rank]) == self._rank
         self._publishes = self._rank == 0
-        if self._checkpoints is not None:
-            self._checkpoints.enter()
         if directory is None:
             return
         if resume_point.kind is ResumeKind.MEMORY:
@@ -611,11 +659,9 @@ class ShardedState(Protected):
         assert self._placement is not None
         return to_snapshot(self._placement, step, self._share_of(step))
 
-    def _part(self, attempt: str) -> Any:
-        assert self._placement is not None
-        return disk_module().ShardLabel(self._placement.shard, self._placement.num_shards, attempt)
-
-    def _finish(self, checkpoints: Any, step: int, sharding_id: int, shards: Sequence[int]) -> None:
+    def _finish(
+        self, request: WriteRequest, step: int, sharding_id: int, shards: Sequence[int]
+    ) -> None:
         """Write shards that this process has, also those of other ranks. Shard 0 comes last,
         because whoever writes it waits for all others."""
         found = self._parts_of(ResumePoint(ResumeKind.MEMORY, step, sharding_id=sharding_id))
@@ -629,8 +675,10 @@ class ShardedState(Protected):
             if part.rng:
                 disk_module().write_rng(self.checkpoint_directory, step, placement.rank, part.rng)
             snapshot = to_snapshot(placement, step, part)
-            where = disk_module().ShardLabel(shard, placement.num_shards, "end")
-            checkpoints.finish(snapshot, size_of(placement.mesh), where)
+            request = request._replace(
+                world_size=size_of(placement.mesh), shard=shard, num_shards=placement.num_shards
+            )
+            disk_module().write(request, snapshot, self._published, is_last=True)
 
     # ------------------------------------------------------------ sending parts of idle processes
 

@@ -57,12 +57,22 @@ class StateSnapshot:
         tensors: Tensors = getattr(self, name)
         return tensors
 
-    def on_cpu(self) -> StateSnapshot:
-        """Return a copy in host memory, which the following steps do not change."""
-        copying = ToHost()
-        copies = {name: clone_all(self.section(name), copying) for name in SECTIONS}
-        copying.wait()
-        return StateSnapshot(self.step, self.tree, **copies)
+    def flatten(self) -> Tensors:
+        """Return the tensors of all sections. Each name begins with the section."""
+        return {
+            f"{name} {key}": tensor
+            for name in SECTIONS
+            for key, tensor in self.section(name).items()
+        }
+
+    @classmethod
+    def unflatten(cls, step: int, tree: dict[str, Node], tensors: Tensors) -> StateSnapshot:
+        """Return the snapshot for a result of `flatten`."""
+        snapshot = cls(step, tree)
+        for name, tensor in tensors.items():
+            section, _, key = name.partition(" ")
+            snapshot.section(section)[key] = tensor
+        return snapshot
 
 
 def local_of(tensor: Tensor) -> Tensor:
@@ -132,31 +142,6 @@ def _stream_of(device: torch.device) -> torch.Stream:
     if device not in _streams:
         _streams[device] = torch.Stream(device)
     return _streams[device]
-
-
-def clone_all(tensors: Tensors, to_host: ToHost | None = None) -> Tensors:
-    """Return copies of tensors, by name. The copies of dense tensors have the same strides.
-
-    For a DTensor, the part of this rank is copied. A tensor with several names is copied once.
-
-    Args:
-        to_host: copies the tensors to host memory. The copies are valid after `to_host.wait()`.
-            None: the copies are on the same device.
-    """
-    copies: dict[int, Tensor] = {}
-    pairs: list[tuple[Tensor, Tensor]] = []
-    for tensor in tensors.values():
-        if id(tensor) in copies:
-            continue
-        local = local_of(tensor)
-        if to_host is None or local.device.type == "cpu":
-            copies[id(tensor)] = local.clone()
-        else:
-            copies[id(tensor)] = torch.empty_like(local, device="cpu", pin_memory=True)
-            pairs.append((copies[id(tensor)], local))
-    if to_host is not None:
-        to_host.start(pairs)
-    return {key: copies[id(tensor)] for key, tensor in tensors.items()}
 
 
 def versions_of(tensors: Iterable[Tensor]) -> list[int]:

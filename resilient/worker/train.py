@@ -58,6 +58,8 @@ MEMORY_VARIABLE = "RESILIENT_MEMORY"
 REBALANCE_VARIABLE = "RESILIENT_REBALANCE"
 VERIFY_VARIABLE = "RESILIENT_VERIFY"
 DEVICE_LOST_EXIT_CODE = 71
+WRITER_WAIT_S = 30.0
+"""How long the search for the newest checkpoint waits for one that is being written."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -392,8 +394,6 @@ def _state(
     page: Page, exact: bool, parallel: Parallel | None, client: AgentClient | None = None
 ) -> Protected:
     """Create the object that holds the training state of this process."""
-    if parallel is not None:
-        return ShardedState(page, note=say, derived_random=exact)
     path, _, every = os.environ.get(MEMORY_VARIABLE, "").partition(",")
     checkpoints = None
     if client is not None and path:
@@ -401,6 +401,8 @@ def _state(
             memory = NodeMemory(os.open(path, os.O_RDWR | os.O_CLOEXEC))
             number = int(every) if every else AUTOMATIC
             checkpoints = MemoryCheckpoints(memory, number, say, client.is_aborting)
+    if parallel is not None:
+        return ShardedState(page, note=say, derived_random=exact, memory_checkpoints=checkpoints)
     return Protected(
         page,
         note=say,
@@ -770,6 +772,7 @@ class _Worker:
         """Report the newest complete checkpoint. A rank on another node may have written it."""
         note = ""
         try:
+            self._context.protected.wait_for_writer(WRITER_WAIT_S)
             self._find_checkpoint()
         except Exception as error:
             note = f"{type(error).__name__}: {error}"

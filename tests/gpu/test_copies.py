@@ -9,6 +9,10 @@ from collections.abc import Callable, Iterator
 import pytest
 import torch
 
+from resilient.core.model import StateCopy
+from resilient.node_memory import NodeMemory
+from resilient.state.checkpoint_files import WriteRequest
+from resilient.state.memory_checkpoint import MemoryCheckpoints
 from resilient.state.peer_checkpoint import Stored
 from resilient.state.snapshot import StateSnapshot
 from tests.gpu.conftest import Figure
@@ -96,13 +100,20 @@ def test_what_is_written_after_the_fence_is_not_in_the_copy(kind: str) -> None:
         assert torch.equal(copied, before[name] + 1), name
 
 
-def test_a_snapshot_of_a_device_is_on_the_cpu(kind: str, figure: Figure) -> None:
-    tensors = parts_of_a_state(kind)
-    snapshot = StateSnapshot(3, {}, tensors, {}, {}, {})
-    snapshot.on_cpu()  # pins the memory
-    began_s = time.perf_counter()
-    copy = snapshot.on_cpu()
-    took_s = time.perf_counter() - began_s
+def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) -> None:
+    tensors, memory = parts_of_a_state(kind), NodeMemory.create()
+    checkpoints = MemoryCheckpoints(memory, 0, print)
+    checkpoints.enter(0, 0, 0, [(0, 0)])
+    for state in ({"t0": tensors["t0"]}, tensors, tensors):  # the slot grows, and is pinned again
+        began_s = time.perf_counter()
+        assert checkpoints.begin(StateCopy(3), StateSnapshot(3, {}, state), None, WriteRequest(""))
+        assert checkpoints.is_writing_to_disk()
+        took_s = time.perf_counter() - began_s
+        memory.release(0)
+    copy = checkpoints.read(checkpoints.find(3)[0]).snapshot
+    checkpoints._unmap()
+    memory.close()
+    assert copy.parameters.keys() == tensors.keys()
     for name, tensor in copy.parameters.items():
         assert tensor.device.type == "cpu" and torch.equal(tensor, tensors[name].cpu())
     if kind == "cuda":

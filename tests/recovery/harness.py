@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -135,6 +137,16 @@ def open_gate(job: Launch, timeout_s: float = 90) -> Run:
     """Let the ranks go on, and return the finished run."""
     (job.out / "go").touch()
     return job.wait(timeout_s)
+
+
+def kill_at_once(job, *ranks: int) -> None:
+    """At one moment: all are stopped before the first one is killed."""
+    pids = job.process.pids()
+    for rank in ranks:
+        os.kill(pids[rank], signal.SIGSTOP)
+    for rank in ranks:
+        with suppress(ProcessLookupError):  # the agent kills stopped ranks after the first death
+            os.kill(pids[rank], signal.SIGKILL)
 
 
 def launched(

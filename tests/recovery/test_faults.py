@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-from contextlib import suppress
 
 import pytest
 
@@ -20,6 +19,7 @@ from tests.recovery.harness import (
     assert_same_samples,
     assert_same_state,
     at_gate,
+    kill_at_once,
     open_gate,
 )
 
@@ -229,16 +229,6 @@ def test_a_device_error_at_one_step_for_ever_stops_the_job(launch, kind):
     assert "again at step 10" in run.stderr and "Traceback" in run.stderr, run.text()
 
 
-def kill_at_once(job, *ranks: int) -> None:
-    """At one moment: all are stopped before the first one is killed."""
-    pids = job.process.pids()
-    for rank in ranks:
-        os.kill(pids[rank], signal.SIGSTOP)
-    for rank in ranks:
-        with suppress(ProcessLookupError):  # the agent kills stopped ranks after the first death
-            os.kill(pids[rank], signal.SIGKILL)
-
-
 def test_all_ranks_at_once_without_a_copy_stops_with_a_clear_word(launch):
     job = at_gate(launch, "--memory-checkpoint-every=0")
     kill_at_once(job, 0, 1, 2, 3)
@@ -254,12 +244,13 @@ def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, k
     options = ["--memory-checkpoint-every=3"]
     if kind == "disk":
         options = [
-            "--memory-checkpoint-every=0", f"--checkpoint-dir={directory}", "--checkpoint-every=5",
+            "--memory-checkpoint-every=0", f"--checkpoint-dir={directory}", "--checkpoint-every=10",
             "--checkpoint-keep=1", "--checkpoint-keep-every=10",
         ]  # fmt: skip
     job = at_gate(launch, *options)
     if kind == "disk":
-        job.wait_until(lambda: list(directory.glob("step-*")), "a checkpoint")
+        only_one = [directory / "step-00000010"]  # the writer has also removed the hidden files
+        job.wait_until(lambda: list(directory.iterdir()) == only_one, "a checkpoint")
     kill_at_once(job, 0, 1, 2, 3)
     run = open_gate(job)
     assert run.code == 0, run.text()

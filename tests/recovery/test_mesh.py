@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from resilient import Parallel
+from resilient.state.checkpoint_reader import scan
 from tests.forms import slow
 from tests.launcher.harness import Launcher, Run
 from tests.recovery.nodes import Nodes
@@ -266,7 +267,7 @@ def test_more_is_lost_than_the_copies_cover_and_it_goes_on_from_disk(launcher, w
     parallel, mesh = "shard_data=True, copy_every=0", (1, 3, 1)
     job = alone(
         launcher, tmp_path / "out", mesh, parallel, "--checkpoint-dir", tmp_path / "disk",
-        "--checkpoint-every", "5", TOY="kill:before:1:14",
+        "--checkpoint-every", "10", "--memory-checkpoint-every=0", TOY="saved-kill:before:1:14",
     )  # fmt: skip
     assert job.wait() == 0, job.stderr
     assert "shard 1 of 3 is lost" in job.stderr, job.stderr
@@ -315,6 +316,70 @@ def test_a_job_without_parallel_does_not_take_its_checkpoint(launcher, tmp_path)
     plain = launcher("--standalone", "--nproc-per-node=1", *disk, PLAIN, "--out", tmp_path)
     assert plain.wait() == 2
     assert "was written by a job with parallel=" in plain.stderr, plain.stderr
+
+
+# ------------------------------------------------------------ from the memory of the nodes
+
+
+def kills(ranks: range, step: int) -> str:
+    return " ".join(f"kill:before:{rank}:{step}" for rank in ranks)
+
+
+def resume_points(job: Run) -> list[tuple[str, int]]:
+    points = [effect["plan"]["resume_point"] for effect in job.effects("PublishPlan")[1:]]
+    return [(point["kind"], point["step"]) for point in points]
+
+
+@pytest.mark.parametrize(
+    ("parallel", "mesh"),
+    [
+        ("shard_data=True", (1, 2, 1)),
+        slow("tensor=(2,)", (1, 2, 2)),
+        slow("pipeline=(2,)", (2, 1, 1)),
+    ],
+)
+def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, tmp_path):
+    """The second fault comes before a new checkpoint. Each replica has its own random numbers."""
+    ranks = range(mesh[0] * mesh[1] * mesh[2])
+    for name, toy in (("unbroken", ""), ("out", f"{kills(ranks, 7)} {kills(ranks, 8)}")):
+        job = alone(
+            launcher, tmp_path / name, mesh, parallel, "--memory-checkpoint-every=3",
+            TOY=toy, STEPS="10", NOISE="1",
+        )  # fmt: skip
+        assert job.wait() == 0, job.stderr
+    assert set(resume_points(job)) == {("memory", 6)}, job.stderr
+    compare(tmp_path / "out", tmp_path / "unbroken", exactly=True)
+
+
+@pytest.mark.slow
+def test_a_smaller_mesh_continues_from_the_memory_of_the_node(launcher, whole, tmp_path):
+    parallel = "shard_data=True, copy_every=0"
+    options = ("--memory-checkpoint-every=3", "--replace=no")
+    job = alone(
+        launcher, tmp_path / "out", (1, 3, 1), parallel, *options,
+        TOY="kill:before:1:7 kill:before:0:13",
+    )  # fmt: skip
+    assert job.wait() == 0, job.stderr
+    assert resume_points(job) == [("memory", 6), ("memory", 12)], job.stderr
+    compare(tmp_path / "out", whole(Chain(parallel, 0, 0, ((1, 1, 1),), ()), FEW_STEPS))
+
+
+@pytest.mark.slow
+def test_all_ranks_of_two_nodes_die_and_continue_from_memory(launcher, etcd, whole, tmp_path):
+    """Each node has one shard, and its own writer process."""
+    out, disk = tmp_path / "out", tmp_path / "disk"
+    toy = kills(range(2), 7)
+    job = MeshJob(
+        launcher, etcd.endpoint, out, script=TOY, max_nodes=2,
+        environment={"OUT": str(out), "STEPS": str(FEW_STEPS), "PARALLEL": SHARDED, "TOY": toy},
+        options=("--memory-checkpoint-every=3", f"--checkpoint-dir={disk}", "--checkpoint-every=13"),
+    )  # fmt: skip
+    job.start()
+    job.start()
+    assert job.finish() == [0, 0], job.seen()
+    assert {point for agent in job.agents for point in resume_points(agent)} == {("memory", 6)}
+    compare(out, whole(Chain(SHARDED, 0, 0, ((1, 2, 1),), ()), FEW_STEPS), exactly=True)
+    assert [(its.step, its.problem) for its in scan(disk)] == [(FEW_STEPS, ""), (13, "")]
 
 
 # ------------------------------------------------------------ what is wrong, and what has changed

@@ -52,6 +52,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--gate", type=int, default=-1, help="in this step, wait for the file 'go'")
+    parser.add_argument("--stay-at", type=int, default=-1, help="generation 0 stops in this step")
+    parser.add_argument("--pause-s", type=float, default=0.0, help="in each step")
     parser.add_argument("--no-dropout", action="store_true")
     parser.add_argument("--no-batch-norm", action="store_true")
     parser.add_argument("--talks", action="store_true", help="much, in each step")
@@ -93,6 +95,10 @@ def main(job: resilient.Job) -> None:
     used = open(ARGS.out / f"samples-{os.getpid()}.txt", "a", buffering=1)
     for batch in batches:
         step = job.step
+        while (step, job.generation) == (ARGS.stay_at, 0):
+            time.sleep(0.01)
+        if ARGS.pause_s:
+            time.sleep(ARGS.pause_s)
         for inputs, targets, indexes in batch:
             numbers = " ".join(map(str, indexes.tolist()))
             used.write(f"{step} {job.generation} {job.rank} {numbers}\n")

@@ -332,7 +332,6 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     protected.persist(2, str(target))
     _wait(lambda: rank != 1 or began, "the thread that writes begins")
     protected.state_copies()
-    assert protected._checkpoints.wait_idle(30)
     everyones: list[Any] = [None] * world_size
     dist.all_gather_object(everyones, (mine, notes))
     assert [said for _, said in everyones] == [[]] * world_size
@@ -340,7 +339,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
         assert checkpoint_writer.newest_complete(target) == 2
         for other, (rng, _) in enumerate(everyones):
             assert checkpoint_writer.load(target, 2, other)[1] == rng
-        protected._checkpoints._close()
+        checkpoint_writer.prune(target, 2)
         assert os.listdir(target) == ["step-00000002"]
 
 

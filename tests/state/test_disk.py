@@ -18,7 +18,6 @@ import sys
 import threading
 import time
 import zlib
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -30,14 +29,15 @@ from torch import nn
 from resilient import cli
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
-from resilient.page import Page
+from resilient.node_memory import NodeMemory
 from resilient.state import checkpoint_reader, checkpoint_writer
-from resilient.state.checkpoint_files import step_dir
+from resilient.state.checkpoint_files import WriteRequest, step_dir
 from resilient.state.protect import Protected
 from resilient.state.snapshot import SECTIONS, StateSnapshot
 from resilient.stderr import say
 from tests.forms import both_forms
 from tests.state.rank_checks import _bits, _odd_tensors
+from tests.state.writing import writer_of
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -54,6 +54,20 @@ def save(directory, step, world_size=1, snapshot=None):
         checkpoint_writer.write_rng(directory, step, rank, b"generators %d" % rank)
     checkpoint_writer.save(directory, snapshot or make_snapshot(step), world_size)
     return step_dir(directory, step)
+
+
+def submit(directory, snapshot, world_size=1, *, is_stale=False, **options) -> list[str]:
+    """Write a checkpoint through the memory of a node, as rank 0. Return the warnings."""
+    memory, notes = NodeMemory.create(), []
+    with contextlib.suppress(OSError):
+        checkpoint_writer.write_rng(directory, snapshot.step, 0, b"mine")
+    with contextlib.closing(memory), writer_of(memory, notes.append) as checkpoints:
+        checkpoints.enter(0, 0, 0, [(0, 0)])
+        request = WriteRequest(str(directory), world_size, **options)
+        assert checkpoints.begin(StateCopy(snapshot.step), snapshot, None, request)
+        if is_stale:
+            memory.mark_stale()
+    return notes
 
 
 @pytest.fixture(autouse=True)
@@ -77,12 +91,18 @@ def test_a_checkpoint_with_other_weights_replaces_the_one_of_the_same_step(
     assert snapshot.parameters["model.weight"].tolist() == [1, 1, 1]
 
 
-def test_every_kind_of_tensor_comes_back(tmp_path):
+@pytest.mark.parametrize("through_memory", [False, True])
+def test_every_kind_of_tensor_comes_back(tmp_path, through_memory):
     tensors = _odd_tensors()
     snapshot = make_snapshot(7, **tensors)
     snapshot.buffers["model.seen"] = torch.tensor(3)
     snapshot.states["optimizer.state.0.step"] = torch.tensor(7.0)
-    save(tmp_path, 7, 3, snapshot)
+    if through_memory:
+        for rank in (1, 2):
+            checkpoint_writer.write_rng(tmp_path, 7, rank, b"generators %d" % rank)
+        assert submit(tmp_path, snapshot, 3) == []
+    else:
+        save(tmp_path, 7, 3, snapshot)
     assert checkpoint_writer.newest_complete(tmp_path) == 7
     back, rng = checkpoint_writer.load(tmp_path, 7, 2)
     assert rng == b"generators 2" and back.step == 7 and back.tree == snapshot.tree
@@ -385,13 +405,13 @@ if start == 0:  # the zygote of the test: forks a writer for each line it is sen
         os.write(1, b"gone\\n")
     else:
         sys.exit()
-kept = checkpoint_writer.Checkpoints(directory, keep=2)
+request = checkpoint_writer.WriteRequest(directory, 3)
 for step in range(start, start + 10_000):
     tensors = {f"model.{i}": torch.full((20_000,), float(step)) for i in range(5)}
     snapshot = StateSnapshot(step, {"cursor": {"consumed": step}}, parameters=tensors)
     for rank in range(3):
         checkpoint_writer.write_rng(directory, step, rank, b"%d of %d" % (rank, step))
-    kept.finish(snapshot, 3)
+    checkpoint_writer.write(request, snapshot, lambda step: None)
     os.write(1, b"wrote %d\\n" % step)
 """
 
@@ -492,14 +512,14 @@ def test_saved_in_the_background_and_loaded(tmp_path):
     unbroken = train(protected, begin(protected, ResumePoint(ResumeKind.INITIAL, 0)), 1, 9)
 
     torch.manual_seed(4)
-    page = Page.create()
-    protected = Protected(page)
-    objects = begin(protected, ResumePoint(ResumeKind.INITIAL, 0))
-    train(protected, objects, 1, 4, tmp_path, every=4)
-    train(protected, objects, 5, 6)  # goes on while it is written
-    assert protected._checkpoints.wait_idle(60)
-    assert page.read().persisted_step == 4 and checkpoint_writer.newest_complete(tmp_path) == 4
-    page.close()
+    memory = NodeMemory.create()
+    with writer_of(memory) as checkpoints:
+        protected = Protected(memory_checkpoints=checkpoints)
+        objects = begin(protected, ResumePoint(ResumeKind.INITIAL, 0))
+        train(protected, objects, 1, 4, tmp_path, every=4)
+        train(protected, objects, 5, 6)  # goes on while it is written
+    assert memory.persisted_step == 4 and checkpoint_writer.newest_complete(tmp_path) == 4
+    memory.close()
 
     torch.manual_seed(77)
     late = Protected(checkpoint_directory=str(tmp_path))
@@ -512,7 +532,6 @@ def test_only_the_newest_are_kept(tmp_path):
     objects = begin(protected, ResumePoint(ResumeKind.INITIAL, 0))
     for step in range(1, 6):
         train(protected, objects, step, step, tmp_path, every=1)
-        assert protected._checkpoints.wait_idle(60)
     assert sorted(os.listdir(tmp_path)) == ["step-00000004", "step-00000005"]
 
 
@@ -553,45 +572,31 @@ def test_persist_when_asked(tmp_path):
 
 
 def test_a_rank_that_never_comes(tmp_path):
-    notes = []
-    kept = checkpoint_writer.Checkpoints(tmp_path, note=notes.append)
     save(tmp_path, 5)
-    kept.start(10, 0, 2, b"mine", partial(make_snapshot, 10))
-    kept.enter()  # the generation ended: rank 1 is dead
-    assert kept.wait_idle(30)
+    notes = submit(tmp_path, make_snapshot(10), 2, is_stale=True)  # rank 1 is dead
     assert len(notes) == 1 and "rng-00001.bin" in notes[0] and "step 10" in notes[0]
     assert checkpoint_writer.newest_complete(tmp_path) == 5
     checkpoint_writer.write_rng(tmp_path, 15, 1, b"theirs")
-    kept.start(15, 0, 2, b"mine", partial(make_snapshot, 15))
-    assert kept.wait_idle(30)
+    submit(tmp_path, make_snapshot(15), 2)
     assert checkpoint_writer.newest_complete(tmp_path) == 15
     assert sorted(os.listdir(tmp_path)) == ["step-00000005", "step-00000015"]
 
 
 def test_storage_that_refuses(tmp_path):
     (tmp_path / "file").write_text("no directory")
-    notes = []
-    kept = checkpoint_writer.Checkpoints(tmp_path / "file", note=notes.append)
-    kept.start(10, 0, 1, b"mine", partial(make_snapshot, 10))
-    assert kept.wait_idle(30)
+    notes = submit(tmp_path / "file", make_snapshot(10))
     assert len(notes) == 1 and "was not written" in notes[0]
 
 
-def test_a_full_disk_is_said_and_the_thread_lives_on(tmp_path, monkeypatch):
+def test_a_full_disk_is_reported_and_the_next_checkpoint_is_written(tmp_path, monkeypatch):
     def refuse(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    notes = []
-    kept = checkpoint_writer.Checkpoints(tmp_path, note=notes.append)
     with monkeypatch.context() as patch:
         patch.setattr(checkpoint_writer._Writer, "write_data", refuse)
-        kept.start(10, 0, 1, b"mine", partial(make_snapshot, 10))
-        assert kept.wait_idle(30)
+        notes = submit(tmp_path, make_snapshot(10))
     assert len(notes) == 1 and "step 10 was not written" in notes[0] and "No space" in notes[0]
-    kept.start(20, 0, 1, b"mine", partial(make_snapshot, 20))
-    assert (
-        kept.wait_idle(30) and checkpoint_writer.newest_complete(tmp_path) == 20 and len(notes) == 1
-    )
+    assert submit(tmp_path, make_snapshot(20)) == []
     assert os.listdir(tmp_path) == ["step-00000020"]
 
 
@@ -613,44 +618,35 @@ def test_generators_that_do_not_fit_leave_no_file(tmp_path):
 
 
 def test_checkpoints_that_do_not_fit_pile_nothing_up(tmp_path):
-    notes = []
-    kept = checkpoint_writer.Checkpoints(tmp_path, note=notes.append)
-
     def write(step):
-        checkpoint_writer.write_rng(tmp_path, step, 1, b"theirs")
-        kept.start(step, 0, 2, b"mine", partial(make_snapshot, step, weight=torch.ones(1 << 19)))
-        assert kept.wait_idle(30)
+        for rank in (0, 1):
+            checkpoint_writer.write_rng(tmp_path, step, rank, b"generators")
+        snapshot = make_snapshot(step, weight=torch.ones(1 << 19))
+        return checkpoint_writer.try_write(WriteRequest(str(tmp_path), 2), snapshot, print)
 
     with refusing_files_above(1 << 20):
         for step in (10, 20, 30):
-            write(step)
-    assert len(notes) == 3 and "step 30 was not written" in notes[2]
+            assert f"step {step} was not written" in write(step)
     # Another rank may still be asked to write that step.
     last = [".rng-step-00000030-00000", ".rng-step-00000030-00001"]
     assert sorted(os.listdir(tmp_path)) == last
-    write(40)
-    assert len(notes) == 3 and os.listdir(tmp_path) == ["step-00000040"]
+    assert write(40) == "" and os.listdir(tmp_path) == ["step-00000040"]
 
 
 def test_damaged_ones_do_not_count_as_kept(tmp_path):
     save(tmp_path, 10)
     for step in (80, 90):
         _flip(save(tmp_path, step) / "__0_0.distcp")
-    assert checkpoint_writer.newest_complete(tmp_path) == 10
-    kept = checkpoint_writer.Checkpoints(tmp_path, keep=2)
     for step in (20, 30):
-        kept.start(step, 0, 1, b"mine", partial(make_snapshot, step))
-        assert kept.wait_idle(30)
+        submit(tmp_path, make_snapshot(step))
     complete = [found.step for found in checkpoint_reader.scan(tmp_path) if not found.problem]
     assert complete == [30, 20]
     assert checkpoint_writer.newest_complete(tmp_path) == 30
 
 
 def test_some_checkpoints_are_kept_for_ever(tmp_path):
-    kept = checkpoint_writer.Checkpoints(tmp_path, keep=1, keep_every=20)
     for step in range(10, 60, 10):
-        kept.start(step, 0, 1, b"mine", partial(make_snapshot, step))
-        assert kept.wait_idle(30)
+        submit(tmp_path, make_snapshot(step), keep=1, keep_every=20)
     complete = [found.step for found in checkpoint_reader.scan(tmp_path) if not found.problem]
     assert complete == [50, 40, 20] and len(os.listdir(tmp_path)) == 3
 
@@ -665,12 +661,8 @@ def test_the_newest_complete_checkpoint_is_never_removed(tmp_path):
 
 
 def test_a_rank_that_died_is_no_news_when_a_newer_one_is_there(tmp_path):
-    notes = []
-    kept = checkpoint_writer.Checkpoints(tmp_path, note=notes.append)
-    kept.start(10, 0, 2, b"mine", partial(make_snapshot, 10))  # rank 1 never comes
     save(tmp_path, 12, 2)  # by another rank, which was asked to
-    kept.enter()
-    assert kept.wait_idle(30)
+    notes = submit(tmp_path, make_snapshot(10), 2, is_stale=True)  # rank 1 never comes
     assert notes == [] and checkpoint_writer.newest_complete(tmp_path) == 12
 
 
@@ -685,11 +677,12 @@ def test_two_writers_of_one_step(tmp_path, monkeypatch):
         publish(pending, final, **options)
 
     monkeypatch.setattr(checkpoint_writer, "_publish", together)
-    notes = []
-    kept = checkpoint_writer.Checkpoints(tmp_path, note=notes.append)
-    kept.start(10, 0, 1, b"mine", partial(make_snapshot, 10))
-    kept.finish(make_snapshot(10), 1)
-    assert kept.wait_idle(30)
+    other = threading.Thread(
+        target=checkpoint_writer.write, args=(WriteRequest(str(tmp_path)), make_snapshot(10), print)
+    )
+    other.start()
+    notes = submit(tmp_path, make_snapshot(10))
+    other.join()
     assert notes == [] and os.listdir(tmp_path) == ["step-00000010"]
     assert checkpoint_writer.newest_complete(tmp_path) == 10
 
@@ -702,20 +695,6 @@ def test_what_was_left_for_steps_that_are_done_anew_is_forgotten(tmp_path):
     left = sorted(os.listdir(tmp_path))
     assert [name for name in left if "00000005" in name] == [".rng-step-00000005-00000"]
     assert len(left) == 5
-
-
-def test_the_last_one_is_finished_at_exit(tmp_path):
-    code = (
-        "import sys, torch\n"
-        "from resilient.state import checkpoint_writer\n"
-        "from resilient.state.snapshot import StateSnapshot\n"
-        "snapshot = StateSnapshot(6, {}, parameters={'w': torch.ones(3_000_000)})\n"
-        "checkpoint_writer.Checkpoints(sys.argv[1]).start(6, 0, 1, b'mine', lambda: snapshot)\n"
-    )
-    env = {**os.environ, "PYTHONPATH": str(ROOT)}
-    command = [sys.executable, "-c", code, str(tmp_path)]
-    subprocess.run(command, env=env, check=True, timeout=90)
-    assert checkpoint_writer.newest_complete(tmp_path) == 6
 
 
 # ---------------------------------------------------------------- `resilient checkpoints`

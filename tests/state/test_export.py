@@ -44,7 +44,6 @@ def checkpoints(tmp_path: Path) -> tuple[Path, Net]:
         optimizer.step()
         state.commit(step)
         state.persist(step, str(directory))
-        assert state._checkpoints.wait_idle(60)
     return directory, net
 
 

@@ -10,23 +10,39 @@ import threading
 import pytest
 import torch
 
-from resilient.errors import CheckpointError
+from resilient.core.model import StateCopy
 from resilient.node_memory import NodeMemory
 from resilient.state import memory_checkpoint
+from resilient.state.checkpoint_files import WriteRequest
 from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.snapshot import StateSnapshot
 from tests.waiting import wait_until
+
+ALONE = (0, [(0, 0)])
 
 
 def state_of(step: int, num_elements: int = 1 << 20) -> dict[str, torch.Tensor]:
     return {"a": torch.full((num_elements,), float(step)), "b": torch.tensor([step, step])}
 
 
+def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -> bool:
+    snapshot = StateSnapshot(step, {}, state or state_of(step))
+    return checkpoints.begin(StateCopy(step), snapshot, None, request)
+
+
+def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:
+    checkpoints._wait_copied()
+    snapshot = checkpoints.read(checkpoints.find(step)[0]).snapshot
+    assert snapshot.step == step
+    return snapshot.parameters
+
+
 def ready(memory: NodeMemory, num_bytes: int = 5 << 20) -> MemoryCheckpoints:
     """As the only rank, which has agreed with itself that the memory is reserved."""
     checkpoints = MemoryCheckpoints(memory, 1, print)
-    checkpoints.enter(0, 1)
-    assert not checkpoints.agree(1, 0, [checkpoints.report(1, num_bytes)])
-    assert checkpoints.agree(2, 0, [checkpoints.report(2, num_bytes)])
+    checkpoints.enter(0, 1, *ALONE)
+    assert not checkpoints.agree(1, [checkpoints.report(1, num_bytes)])
+    assert checkpoints.agree(2, [checkpoints.report(2, num_bytes)])
     assert checkpoints.can_write
     return checkpoints
 
@@ -36,7 +52,7 @@ def write_for_ever(memory_fd: int) -> int:
     step = checkpoints._memory.checkpoints()[0].step if checkpoints._memory.checkpoints() else 0
     while True:
         step += 1
-        checkpoints.begin(step, 0, ["step", step], state_of(step))
+        begin(checkpoints, step)
 
 
 def test_a_writer_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(warm, tmp_path):
@@ -59,8 +75,7 @@ def test_a_writer_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(warm
             assert found and found[0].step >= newest
             newest = found[0].step
             for checkpoint in found:
-                (_, step), tensors = reader.read(checkpoint.step)
-                assert step == checkpoint.step
+                step, tensors = checkpoint.step, copied(reader, checkpoint.step)
                 assert (tensors["a"] == step).all() and tensors["b"].tolist() == [step, step]
     memory.close()
 
@@ -68,32 +83,32 @@ def test_a_writer_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(warm
 def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
     memory = NodeMemory.create()
     checkpoints = ready(memory)
-    copied = checkpoints.begin(10, 0, None, state_of(10), for_disk=True)
+    begin(checkpoints, 10, request=WriteRequest("nowhere"))
     for step in (11, 12, 13):
-        checkpoints.begin(step, 0, None, state_of(step))()
-    _, tensors = copied()
-    assert (tensors["a"] == 10).all()
+        begin(checkpoints, step)
+    assert checkpoints.is_writing_to_disk() and (copied(checkpoints, 10)["a"] == 10).all()
     assert [its.step for its in memory.checkpoints()] == [13, 10]
-    checkpoints.release()
-    checkpoints.begin(14, 0, None, state_of(14))()
+    memory.release(*memory.submitted())
+    begin(checkpoints, 14)
+    assert not checkpoints.is_writing_to_disk()
     assert [its.step for its in memory.checkpoints()] == [14, 13]
 
 
 def test_the_state_may_change_after_the_fence():
     checkpoints = ready(NodeMemory.create())
     state = state_of(1)
-    copied = checkpoints.begin(1, 0, None, state)
+    begin(checkpoints, 1, state)
     checkpoints.wait_for_copies()
     state["a"].zero_()
-    assert (copied()[1]["a"] == 1).all()
+    assert (copied(checkpoints, 1)["a"] == 1).all()
 
 
 def test_a_state_that_has_grown_gets_larger_slots():
     checkpoints = ready(NodeMemory.create())
     large = state_of(3, 4 << 20)
-    assert checkpoints.begin(3, 0, None, large) is None
-    assert checkpoints.agree(4, 0, [checkpoints.report(4, 17 << 20)])
-    assert checkpoints.begin(4, 0, None, large) is not None
+    assert not begin(checkpoints, 3, large)
+    assert checkpoints.agree(4, [checkpoints.report(4, 17 << 20)])
+    assert begin(checkpoints, 4, large)
 
 
 def test_too_little_memory_is_said_once_and_ends_the_checkpoints(monkeypatch):
@@ -101,31 +116,58 @@ def test_too_little_memory_is_said_once_and_ends_the_checkpoints(monkeypatch):
     lines: list[str] = []
     checkpoints = MemoryCheckpoints(NodeMemory.create(), AUTOMATIC, lines.append)
     for generation in range(2):
-        checkpoints.enter(20 * generation, AUTOMATIC)
+        checkpoints.enter(20 * generation, AUTOMATIC, *ALONE)
         for step in range(20 * generation + 1, 20 * generation + 21):
             if checkpoints.is_due(step):
-                assert not checkpoints.agree(step, 0, [checkpoints.report(step, 9 << 20)])
+                assert not checkpoints.agree(step, [checkpoints.report(step, 9 << 20)])
         assert not checkpoints.is_due(step + 1000)
     assert len(lines) == 1 and "0.0 GiB are free" in lines[0]
 
 
+def ranks_at(places: list[tuple[int, int]]) -> list[MemoryCheckpoints]:
+    """Return a rank for each pair of a node and a shard."""
+    memories = {node: NodeMemory.create() for node in dict(places)}
+    ranks = [MemoryCheckpoints(memories[node], AUTOMATIC, print) for node, _ in places]
+    for number, rank in enumerate(ranks):
+        rank.enter(0, AUTOMATIC, number, places)
+    return ranks
+
+
+def agree(ranks: list[MemoryCheckpoints], step: int) -> bool:
+    reports = [rank.report(step, 5 << 20) for rank in ranks]
+    (agreed,) = {rank.agree(step, reports) for rank in ranks}
+    return agreed
+
+
 @pytest.mark.parametrize("nodes", [(0, 0, 1, 1), (0, 1, 0, 1)])
-def test_one_rank_of_each_node_writes(nodes, monkeypatch):
-    ranks = []
-    for node in nodes:
-        monkeypatch.setenv("GROUP_RANK", str(node))
-        ranks.append(MemoryCheckpoints(NodeMemory.create(), AUTOMATIC, print))
-        ranks[-1].enter(0, AUTOMATIC)
+@pytest.mark.parametrize("shards", [(0, 0, 0, 0), (0, 1, 0, 1)])
+def test_one_rank_of_each_node_writes_a_shard(nodes, shards):
+    places = list(zip(nodes, shards, strict=True))
+    ranks = ranks_at(places)
     for step in (4, 8):
         assert all(rank.is_due(step) for rank in ranks)
-        told = [rank.report(step, 1 << 10) for rank in ranks]
-        agreed = {rank.agree(step, number, told) for number, rank in enumerate(ranks)}
-        assert agreed == {step == 8}
-    assert [rank.can_write for rank in ranks] == [nodes.index(n) == r for r, n in enumerate(nodes)]
+        assert agree(ranks, step) == (step == 8)
+    assert [its.can_write for its in ranks] == [places.index(p) == r for r, p in enumerate(places)]
     assert len({rank._due for rank in ranks}) == 1
 
 
-def test_a_state_that_the_script_changes_too_early_is_no_checkpoint(monkeypatch):
+def test_shards_are_not_copied_while_one_of_them_is_written_to_disk():
+    ranks = ranks_at([(0, 0), (1, 1)])
+    assert not agree(ranks, 4) and agree(ranks, 8)
+    begin(ranks[0], 9, request=WriteRequest("nowhere"))
+    assert ranks[0].is_writing_to_disk() and not agree(ranks, 12)
+    ranks[0]._memory.release(0)
+    assert agree(ranks, 16)
+
+
+def test_the_memory_of_all_shards_of_a_node_counts(monkeypatch):
+    monkeypatch.setattr(memory_checkpoint, "free_memory_bytes", lambda: 40 << 20)
+    for places, has_room in (([(0, 0), (1, 1)], True), ([(0, 0), (0, 1)], False)):
+        ranks = ranks_at(places)
+        assert not agree(ranks, 4) and agree(ranks, 8) == has_room
+
+
+def test_a_state_that_the_script_changes_too_early_is_no_checkpoint(monkeypatch, capsys):
     has_changed, copy = threading.Event(), memory_checkpoint._Copy._run
     monkeypatch.setattr(
         memory_checkpoint._Copy, "_run", lambda self: has_changed.wait() and copy(self)
@@ -133,14 +175,14 @@ def test_a_state_that_the_script_changes_too_early_is_no_checkpoint(monkeypatch)
     memory = NodeMemory.create()
     checkpoints = ready(memory)
     state = state_of(3)
-    copied = checkpoints.begin(3, 0, None, state)
+    begin(checkpoints, 3, state, WriteRequest("nowhere"))
     state["b"].zero_()  # before the fence
     has_changed.set()
     checkpoints.wait_for_copies()
-    with pytest.raises(CheckpointError, match="changed parameters between two steps"):
-        copied()
+    assert not checkpoints.is_writing_to_disk()
+    assert "changed parameters between two steps" in capsys.readouterr().out
     assert memory.checkpoints() == []
     state = state_of(4)
-    copied = checkpoints.begin(4, 0, None, state)
+    begin(checkpoints, 4, state)
     state["b"].zero_()  # from now on, `begin` waits for the copy
-    assert copied()[1]["b"].tolist() == [4, 4]
+    assert copied(checkpoints, 4)["b"].tolist() == [4, 4]

@@ -942,7 +942,7 @@ def test_the_last_checkpoint_has_the_weights_with_which_the_function_has_ended(t
         run.step += 1
         protected.commit(run.step)
     protected.persist(3, str(tmp_path))
-    assert protected._checkpoints.wait_idle(30) and page.read().persisted_step == 3
+    assert page.read().persisted_step == 3
     with torch.no_grad():
         model.weight.fill_(7.0)
     protected.end_function()

@@ -128,7 +128,6 @@ def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Ten
             entries.state.commit(step + 1)
         if stop == 3 and disk:
             entries.state.persist(3, disk)
-            entries.state._checkpoints.wait_idle()
             dist.barrier()
             entries, resume_point = Entries(rank), ResumePoint(ResumeKind.DISK, 3)
             entries.state.checkpoint_directory = disk
@@ -137,7 +136,6 @@ def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Ten
             assert resume_point.step == 3
     if disk:
         entries.state.persist(6, disk)
-        entries.state._checkpoints.wait_idle()
         dist.barrier()
     plain = net()
     optimizer = CountingAdam(plain.parameters())
@@ -302,7 +300,6 @@ def share_a_weight(rank: int, disk: str) -> dict[str, Tensor]:
         if number < 2:
             resume_point = entries.leave()
     entries.state.persist(6, disk)
-    entries.state._checkpoints.wait_idle()
     dist.barrier()
     return {name: param.detach() for name, param in model.named_parameters()}
 

@@ -10,22 +10,7 @@ import torch
 from resilient.state import snapshot
 from resilient.state.peer_checkpoint import Copy, Stored, send_copy
 from resilient.state.sharding import ShardPlacement
-from resilient.state.snapshot import StateSnapshot, ToHost
-
-
-def snapshot_of(weight: torch.Tensor) -> StateSnapshot:
-    return StateSnapshot(3, {}, {"a": weight, "tied": weight}, {"b": torch.arange(3)}, {}, {})
-
-
-def test_a_snapshot_on_the_cpu_is_a_copy_and_what_is_tied_stays_so() -> None:
-    weight = torch.randn(4, 3).t()
-    snapshot = snapshot_of(weight).on_cpu()
-    before = weight.clone()
-    weight.zero_()
-    assert torch.equal(snapshot.parameters["a"], before)
-    assert snapshot.parameters["a"].stride() == before.stride()
-    assert snapshot.parameters["a"] is snapshot.parameters["tied"]
-    assert torch.equal(snapshot.buffers["b"], torch.arange(3))
+from resilient.state.snapshot import ToHost
 
 
 class Device:

@@ -2,7 +2,7 @@
 
 Told by the environment: $OUT, $PARALLEL (arguments of Parallel, as Python), $STEPS, $TOY (words),
 $PACED (steps take longer and longer, until there is a file `hurry`), $FROZEN (blocks that are not
-trained). Writes a line for each entry
+trained), $NOISE (random numbers are added to the data). Writes a line for each entry
 and step, and at the end the whole parameters and optimizer state that its stage has.
 """
 
@@ -159,7 +159,9 @@ def fault(job: resilient.Job, where: str) -> None:
         if kind in MISTAKES:
             MISTAKES[kind](job._context.protected)
             return
-        if kind == "kill":
+        while kind == "saved-kill" and {p.name[:5] for p in OUT.parent.glob("disk/*")} != {"step-"}:
+            time.sleep(0.01)  # until a checkpoint is complete, and its hidden files are gone
+        if kind in ("kill", "saved-kill"):
             wait_for_others(kind, at, step)
             os.kill(os.getpid(), signal.SIGKILL)
         if kind == "raise":
@@ -230,6 +232,8 @@ def main(job: resilient.Job) -> None:
     )
     if job.generation:
         inject_while_restoring(job)
+    if "NOISE" in os.environ:
+        torch.manual_seed(mesh.get_local_rank("dp"))
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, batches=batches)
     tell("entries", f"{os.getpid()} {job.generation} {job.rank} {sizes} {job.step}")
     fault(job, "entered")
@@ -246,6 +250,8 @@ def main(job: resilient.Job) -> None:
         total = 0.0
         for microbatch in batch:
             microbatch = microbatch.to(job.device)
+            if "NOISE" in os.environ:
+                microbatch = microbatch + torch.randn_like(microbatch) / 10
             fault(job, "forward")
             if schedule is None:
                 loss = loss_of(model(microbatch), microbatch)

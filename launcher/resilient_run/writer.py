@@ -1,0 +1,106 @@
+"""Keeps the writer process of this node running, and waits for it when the job has ended.
+
+The writer process writes checkpoints from the memory of the node to disk; see
+resilient/state/writer_process.py. The ranks give it work through this memory, without the agent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from resilient.core.transitions import LAST_STEP_TIMEOUT_S
+from resilient.node_memory import NodeMemory
+from resilient_run.workers import ZygoteChannel
+
+MAX_ATTEMPTS = 3
+"""A checkpoint is given up when so many writer processes have died with it."""
+PATIENCE_S = 5.0
+"""If the last checkpoint takes longer, one line says that the job waits for it."""
+POLL_S = 0.01
+
+
+class WriterProcess:
+    """The writer process as the agent sees it.
+
+    Args:
+        say: prints one line for the user.
+    """
+
+    def __init__(
+        self, zygote: ZygoteChannel, memory: NodeMemory, say: Callable[[str], None]
+    ) -> None:
+        self._zygote, self._memory, self._say = zygote, memory, say
+        self._channel: socket.socket | None = None  # while the process lives
+        self._unwritten: list[int] = []  # the submitted steps at the last death
+        self._num_attempts = 0  # to write these steps
+        self._is_cancelled = False
+
+    def start(self) -> None:
+        """Start the process, unless it runs. If this fails, `poll` tries again."""
+        if self._channel is None:
+            with suppress(OSError):
+                self._channel = self._zygote.fork_writer(self._memory.fd)
+                self._memory.heartbeat()
+                asyncio.get_running_loop().add_reader(self._channel, self._on_readable)
+
+    def poll(self) -> None:
+        """Replace a process that has died, if there is work for it."""
+        if self._channel is None and self._memory.submitted():
+            self.start()
+
+    async def finish(self) -> None:
+        """Wait until the submitted checkpoints are on disk, after all workers have ended."""
+        memory, began_s, has_said = self._memory, time.monotonic(), False
+        memory.mark_stale()
+        self.poll()
+        while self._channel is not None and (memory.submitted() or memory.persisted_step):
+            waited_s = time.monotonic() - began_s
+            if self._is_cancelled or waited_s > LAST_STEP_TIMEOUT_S or not memory.is_writer_alive:
+                break
+            if waited_s > PATIENCE_S and not has_said:
+                has_said = True
+                self._say("waiting for the checkpoint that is being written")
+            self._channel.shutdown(socket.SHUT_WR)
+            await asyncio.sleep(POLL_S)
+            self.poll()
+        if memory.submitted():
+            self._say("a checkpoint was still being written when the job ended, and is given up")
+        self._close()
+
+    def cancel(self) -> None:
+        """Let `finish` return at once. The process ends together with the zygote."""
+        self._is_cancelled = True
+
+    def _close(self) -> None:
+        if self._channel is not None:
+            asyncio.get_running_loop().remove_reader(self._channel)
+            self._channel.close()
+            self._channel = None
+
+    def _on_readable(self) -> None:
+        """Print a line of the process, or handle its end."""
+        assert self._channel is not None
+        if line := self._channel.recv(4096):
+            self._say(line.decode(errors="replace"))
+            return
+        self._close()
+        slots = self._memory.submitted()
+        if not slots:
+            return
+        self._memory.mark_stale()  # the process may have taken shards that nobody writes again
+        steps = sorted({its.step for its in self._memory.checkpoints() if its.slot in slots})
+        self._num_attempts = self._num_attempts + 1 if steps == self._unwritten else 1
+        self._unwritten = steps
+        if self._num_attempts < MAX_ATTEMPTS:
+            self._say("the checkpoint writer has died, and a new one writes its checkpoint again")
+            return
+        self._say(
+            f"a checkpoint was not written, because the checkpoint writer has died {MAX_ATTEMPTS} "
+            "times. Check whether this node has too little memory"
+        )
+        for slot in slots:
+            self._memory.release(slot)

@@ -1,0 +1,100 @@
+"""The writer process of a node, which writes checkpoints from the node's memory to disk.
+
+The zygote starts this process, and no code of the user runs in it. So a checkpoint is completed
+even if all ranks die, and writing it does not compete with the training for the GIL.
+
+The process looks for slots that the ranks have submitted (see resilient/node_memory.py). It writes
+each slot in a thread, because the shards of a node should be written at the same time. It has no
+state of its own. If it is killed, the agent starts another one, which finds the same slots.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import sys
+import threading
+from contextlib import suppress
+
+import torch
+
+from resilient.node_memory import NodeMemory
+from resilient.process_title import set_process_title
+from resilient.state import checkpoint_writer
+from resilient.state.checkpoint_files import WriteRequest
+from resilient.state.memory_checkpoint import SlotContent, read_slot
+
+POLL_S = 0.01
+TITLE = "checkpoint writer"
+
+
+def main(channel_fd: int, memory_fd: int) -> None:
+    """Run the writer process. For the arguments, see `SlotWriter`."""
+    set_process_title(TITLE)
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # otherwise DCP would take memory on the first GPU
+    torch.set_num_threads(1)
+    SlotWriter(socket.socket(fileno=channel_fd), NodeMemory(memory_fd)).run()
+
+
+class SlotWriter:
+    """Writes the submitted slots of a node to disk.
+
+    Args:
+        channel: the socket to the agent. Each datagram to the agent is a line for the user. The
+            agent sends nothing, and shuts its side when the job has ended.
+    """
+
+    def __init__(self, channel: socket.socket, memory: NodeMemory) -> None:
+        self._channel = channel
+        self._memory = memory
+        self._threads: dict[int, threading.Thread] = {}  # by slot
+        self._published: WriteRequest | None = None  # of the last checkpoint
+
+    def run(self) -> None:
+        """Write slots until the job has ended and no slot is left."""
+        has_ended = False
+        while not has_ended or self._threads:
+            watched = [] if has_ended else [self._channel]
+            has_ended |= bool(select.select(watched, [], [], POLL_S)[0])
+            self._memory.heartbeat()
+            if not self._running():
+                # Release all shards together, so that the memory keeps the whole step until then.
+                for slot in self._threads:
+                    self._memory.release(slot)
+                self._threads = {}
+            for slot, num_bytes in self._memory.submitted().items():
+                if slot not in self._threads:
+                    self._threads[slot] = threading.Thread(
+                        target=self._write, args=(read_slot(self._memory, slot, num_bytes),)
+                    )
+                    self._threads[slot].start()
+        if request := self._published:
+            with suppress(OSError):  # remove the files that ranks have left since
+                checkpoint_writer.prune(request.directory, request.keep, request.keep_every)
+
+    def _running(self) -> list[threading.Thread]:
+        return [thread for thread in list(self._threads.values()) if thread.is_alive()]
+
+    def _write(self, content: SlotContent) -> None:
+        request = content.request
+        assert request is not None
+
+        def published(step: int) -> None:
+            self._published = request
+            self._memory.set_persisted(step)
+
+        def is_stale() -> bool:
+            # A shard that another thread is writing will come, whatever has happened to the ranks.
+            return self._memory.is_stale(content.began_ns) and len(self._running()) == 1
+
+        if request.shard == 0:
+            # The first call finds damaged checkpoints, which must not count among those that stay.
+            checkpoint_writer.newest_complete(request.directory)
+        if problem := checkpoint_writer.try_write(request, content.snapshot, published, is_stale):
+            with suppress(OSError):
+                self._channel.send(problem.encode(errors="replace")[:4000])
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))
