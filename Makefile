@@ -128,6 +128,7 @@ bench: $(VENV)/.run
 	$(BIN)/python bench/slow_ranks.py --jobs 5
 	$(BIN)/python bench/step_overhead.py
 	$(BIN)/python bench/memory.py
+	$(BIN)/python bench/checkpoint_stall.py
 	$(BIN)/python bench/exact_cost.py
 	$(BIN)/python bench/core_scale.py
 

@@ -1,89 +1,105 @@
-"""How long a checkpoint stops the training, for a state of 1 GiB.
+"""How long a checkpoint stops the training, and how fast a job continues if all ranks die.
 
-One rank trains with AdamW. The forward and backward passes are a pause, as for a process whose GPU
-computes. Two calls can wait for a checkpoint: the request for the next batch, and the step of the
-optimizer. The result is by how much these calls take longer in the steps with a checkpoint.
+One rank trains with AdamW, by default with a state of 1 GiB. The forward and backward passes are a
+pause, as for a process whose GPU computes. Two places can wait for a checkpoint: the commit, and
+the beginning of the next optimizer step. The first result is by how much both take longer in the
+steps with a checkpoint on disk.
 
-The second line is for a checkpoint without a copy in the memory of the node, where the training
-waits until the state is copied.
+Then the rank is killed several times. The other results are the times from SIGKILL until a new
+process has restored the state from the memory of the node, and until it has committed a step. This
+step has no pause.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
+import signal
 import statistics
 import sys
 import tempfile
+import time
+from collections import defaultdict
 from pathlib import Path
 
 from common import command_of, run
 
 EVERY = 6
+NUM_KILLS = 3
 
 
-def train(gib: float, num_steps: int, pause_s: float, out: Path) -> None:
+def train(args: argparse.Namespace) -> None:
     """Run in the worker."""
-    import time
-
     import torch
 
     import resilient
 
-    @resilient.train
+    def log(name: str, seconds: float) -> None:
+        with (args.out / "times.txt").open("a") as file:
+            file.write(f"{name} {seconds}\n")
+
+    @resilient.train(parallel=resilient.Parallel() if args.mesh else None)
     def main(job: resilient.Job) -> None:
-        size = int(gib * 2**30 / 4 / 3)  # parameters, and two values of the optimizer for each
-        model = torch.nn.ParameterDict(
-            {str(i): torch.nn.Parameter(torch.zeros(size // 64)) for i in range(64)}
-        )
+        size = int(args.gib * 2**30 / 4 / 3)  # parameters, and two values of the optimizer for each
+        model = torch.nn.ParameterList(torch.zeros(size // 64) for _ in range(64))
         optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
-        loader = job.loader(torch.utils.data.TensorDataset(torch.zeros(num_steps, 1)))
-        job.protect(model=model, optimizer=optimizer, loader=loader)
-        with (out / "times.txt").open("w") as log:
-            for _ in job.epochs(1):
-                asked_s = time.perf_counter()
-                for _ in loader:
-                    batch_s = time.perf_counter() - asked_s
-                    for parameter in model.values():
-                        if parameter.grad is None:
-                            parameter.grad = torch.ones_like(parameter)
-                    time.sleep(pause_s)
-                    began_s = time.perf_counter()
-                    optimizer.step()
-                    log.write(f"{job.step} {batch_s} {time.perf_counter() - began_s}\n")
-                    asked_s = time.perf_counter()
+        job.protect(model=model, optimizer=optimizer)
+        log("restored", time.monotonic())
+        ready_s: list[float] = []  # this hook runs after the one that waits for the copy
+        optimizer.register_step_pre_hook(lambda *_: ready_s.append(time.monotonic()))
+        for parameter in model:
+            parameter.grad = torch.ones_like(parameter)
+        first, commit_s = job.step, 0.0
+        for step in range(first, args.steps + job.generation):
+            time.sleep(0 if job.generation else args.pause_s)
+            began_s = time.monotonic()
+            optimizer.step()
+            if job.generation == 0 and step > EVERY:
+                log("plain" if step % EVERY else "checkpoint", commit_s + ready_s[-1] - began_s)
+            began_s = time.monotonic()
+            job.commit()
+            commit_s = time.monotonic() - began_s
+            if step == first:
+                log("stepped", time.monotonic())
+        if job.generation < NUM_KILLS:
+            time.sleep(1)  # for the next spare
+            log("killed", time.monotonic())
+            os.kill(os.getpid(), signal.SIGKILL)
 
     main()
 
 
-def stall_s(path: Path) -> float:
-    """Return the difference of the medians, without the first steps."""
-    steps = [list(map(float, line.split())) for line in path.read_text().splitlines()][2 * EVERY :]
-    with_one = [batch + step for number, batch, step in steps if number % EVERY == 0]
-    others = [batch + step for number, batch, step in steps if number % EVERY]
-    return statistics.median(with_one) - statistics.median(others)
+def spread_ms(times_s: list[float]) -> str:
+    middle, least, most = (1000 * pick(times_s) for pick in (statistics.median, min, max))
+    return f"{middle:.1f} ms ({least:.1f} to {most:.1f}, {len(times_s)} times)"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--gib", type=float, default=1.0)
-    parser.add_argument("--steps", type=int, default=48)
+    parser.add_argument("--steps", type=int, default=31)
     parser.add_argument("--pause-s", type=float, default=1.0)
+    parser.add_argument("--mesh", action="store_true", help="train with parallel=")
     parser.add_argument("--out", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.out is not None:
-        train(args.gib, args.steps, args.pause_s, args.out)
+        train(args)
         return
-    for name, options in (
-        ("from the copy in memory", []),
-        ("without this copy", ["--memory-checkpoint-every=0"]),
-    ):
-        with tempfile.TemporaryDirectory(prefix="resilient-bench-") as directory:
-            out = Path(directory, "run")
-            command = [*command_of("resilient-run"), "--nproc-per-node=1", *options]
-            command += [f"--checkpoint-dir={directory}/checkpoints", f"--checkpoint-every={EVERY}"]
-            command += [__file__, f"--gib={args.gib}", f"--steps={args.steps}"]
-            run([*command, f"--pause-s={args.pause_s}", f"--out={out}"], out)
-            print(f"{name}: {1000 * stall_s(out / 'times.txt'):.1f} ms")
+    times: dict[str, list[float]] = defaultdict(list)
+    with tempfile.TemporaryDirectory(prefix="resilient-bench-") as directory:
+        out = Path(directory, "run")
+        command = [*command_of("resilient-run"), "--nproc-per-node=1"]
+        command += [f"--checkpoint-dir={directory}/checkpoints", f"--checkpoint-every={EVERY}"]
+        run([*command, __file__, *sys.argv[1:], f"--out={out}"], out)
+        for name, seconds in map(str.split, (out / "times.txt").read_text().splitlines()):
+            times[name].append(float(seconds))
+        output = (out / "output.txt").read_text()
+    usual_s = statistics.median(times["plain"])
+    print(f"stall of a checkpoint: {spread_ms([its - usual_s for its in times['checkpoint']])}")
+    print(f"checkpoints that were skipped, because the disk is slow: {output.count('is skipped')}")
+    for name, what in (("restored", "the restored state"), ("stepped", "the next committed step")):
+        pairs = zip(times["killed"], times[name][1:], strict=True)
+        print(f"from SIGKILL to {what}: {spread_ms([end - start for start, end in pairs])}")
 
 
 if __name__ == "__main__":

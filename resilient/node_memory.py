@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 MAX_SLOTS = 512
 WRITER_SILENCE_S = 10.0
-"""Nobody waits for a writer process that has shown no sign of life for this long."""
+"""No worker waits for a writer process that has shown no sign of life for this long."""
 
 _HEADER_BYTES = 1 << 16
 _SLOT_BYTES = 1 << 40  # from slot to slot. The file is sparse: only written parts take memory.

@@ -180,11 +180,11 @@ class Agent:
             has_copies.cancel()
             self.health.stop()
             await self._leave()
-            await self.pool.writer.finish()
             self.status.close(loop)
             await self.web.end()
             if self._wake is not None:
                 self._wake.cancel()
+        await self.pool.writer.finish(has_failed=end.outcome not in SUCCESSFUL)
         self.console.close()
         self.logs.close()
         self._tell_end(end, leads)
@@ -277,6 +277,7 @@ class Agent:
                 end.outcome,
                 self.pool.managed,
                 self.options.checkpoint_dir,
+                written_step=self.pool.newest_checkpoint or 0,
                 with_traceback=not is_shown,
             )
         elif end.outcome is not Outcome.DONE:

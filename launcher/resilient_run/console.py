@@ -10,6 +10,7 @@ import os
 import sys
 from collections import deque
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TextIO
 
@@ -230,10 +231,12 @@ class Console:
         managed: bool,
         checkpoint_dir: str,
         *,
+        written_step: int,
         with_traceback: bool,
     ) -> None:
         """Write what `resilient report` says of the run, with the path of the checkpoint.
 
+        written_step: a step on disk. It may have been completed after the end of the journal.
         with_traceback: False if the rank that failed first has written it to the same stream.
         """
         if outcome is Outcome.MISCONFIGURED or (outcome is Outcome.DONE and not managed):
@@ -243,6 +246,8 @@ class Console:
         try:
             events = read_journal(journal.path, journal.unwritten)
             summary = summarize(events)
+            if written_step > (summary.persisted_step or 0):
+                summary = replace(summary, persisted_step=written_step)
             text = summary_text(summary, checkpoint_dir, with_traceback=with_traceback)
         except ConfigError as error:
             text = str(error)

@@ -52,14 +52,20 @@ class WriterProcess:
         if self._channel is None and self._memory.submitted():
             self.start()
 
-    async def finish(self) -> None:
-        """Wait until the submitted checkpoints are on disk, after all workers have ended."""
+    async def finish(self, *, has_failed: bool) -> None:
+        """Wait until the submitted checkpoints are on disk, after all workers have ended.
+
+        Args:
+            has_failed: the job has failed, so these checkpoints may be all that is left of it.
+                Then also wait for a process that shows no sign of life. It may still be starting.
+        """
         memory, began_s, has_said = self._memory, time.monotonic(), False
         memory.mark_stale()
         self.poll()
         while self._channel is not None and (memory.submitted() or memory.persisted_step):
             waited_s = time.monotonic() - began_s
-            if self._is_cancelled or waited_s > LAST_STEP_TIMEOUT_S or not memory.is_writer_alive:
+            is_useful = memory.is_writer_alive or (has_failed and memory.submitted())
+            if self._is_cancelled or waited_s > LAST_STEP_TIMEOUT_S or not is_useful:
                 break
             if waited_s > PATIENCE_S and not has_said:
                 has_said = True

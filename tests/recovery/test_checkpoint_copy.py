@@ -6,12 +6,16 @@ import importlib.util
 import json
 import os
 import random
+import secrets
 import shutil
 import signal
+import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import fsspec
@@ -21,36 +25,75 @@ import torch
 from resilient.state import checkpoint_writer
 from resilient.state.snapshot import StateSnapshot
 from resilient_run.checkpoint_copy import MANIFEST, Storage
+from tests.forms import NUM_KILLS, slow
 from tests.recovery.harness import Launch, assert_same_state
-
-NUM_KILLS = 25
+from tests.waiting import wait_until
 
 KEEP = 2
 
 
-@pytest.fixture(params=["file", "s3"])
-def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+class S3Server:
+    """MinIO on the loopback interface. Its objects are on disk, so they survive a restart."""
+
+    url = "s3://bucket/runs/a"
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.address = f"127.0.0.1:{free.getsockname()[1]}"
+
+    def start(self) -> None:
+        command = [
+            "minio",
+            "server",
+            "--quiet",
+            "--address",
+            self.address,
+            self._directory / "data",
+        ]
+        environment = {"HOME": str(self._directory), "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
+        self._process = subprocess.Popen(command, env={**os.environ, **environment})
+        wait_until(self._is_ready, "the S3 server is ready")
+
+    def _is_ready(self) -> bool:
+        with suppress(OSError), closing(HTTPConnection(self.address, timeout=10)) as connection:
+            connection.request("GET", "/minio/health/cluster")
+            return connection.getresponse().status == 200
+        return False
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+
+@pytest.fixture
+def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
+    if not (importlib.util.find_spec("s3fs") and shutil.which("minio")):
+        pytest.skip("needs the package s3fs, and the S3 server `minio` in the PATH")
+    server, key = S3Server(tmp_path / "s3"), secrets.token_hex(8)
+    for name in (
+        "AWS_ACCESS_KEY_ID",
+        "AWS_SECRET_ACCESS_KEY",
+        "MINIO_ROOT_USER",
+        "MINIO_ROOT_PASSWORD",
+    ):
+        monkeypatch.setenv(name, key)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{server.address}")
+    fsspec.get_filesystem_class("s3").clear_instance_cache()  # of clients for an earlier server
+    try:
+        server.start()
+        fsspec.filesystem("s3").mkdir("bucket")
+        yield server
+    finally:
+        server.kill()
+
+
+@pytest.fixture(params=["file", slow("s3")])
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """An empty place in a storage."""
     if request.param == "file":
-        yield f"file://{tmp_path}/storage"
-        return
-    if not all(map(importlib.util.find_spec, ("s3fs", "moto", "flask_cors"))):
-        pytest.skip("needs s3fs and an S3 server: pip install s3fs 'moto[server]'")
-    environment = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret"}
-    command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", "0"]
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in environment.items():
-            patch.setenv(name, value)
-        server = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
-        try:
-            assert server.stderr is not None
-            address = next(line for line in server.stderr if "Running on http" in line).split()[-1]
-            patch.setenv("AWS_ENDPOINT_URL", address)
-            fsspec.filesystem("s3").mkdir("bucket")
-            yield "s3://bucket/runs/a"
-        finally:
-            server.kill()
-            server.wait()
+        return f"file://{tmp_path}/storage"
+    return request.getfixturevalue("s3").url
 
 
 def save(directory: Path, step: int) -> None:
@@ -105,6 +148,36 @@ def test_uploads_that_are_killed(
     copies = Storage(url, KEEP).copies()
     assert copies[0][0] == 1 + NUM_KILLS
     assert len(copies) == KEEP, "what was left from killed uploads is removed"
+
+
+@pytest.mark.slow
+def test_an_s3_server_that_is_killed(
+    s3: S3Server, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch
+) -> None:
+    """The storage keeps only one checkpoint. The client does not retry, so a kill ends uploads."""
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    disk, storage = tmp_path / "disk", Storage(s3.url, 1)
+    storage.fs.retries = 1
+    for newest in (1, 2):
+        save(disk, newest)
+        began_s = time.monotonic()
+        storage.upload(disk)
+        took_s = time.monotonic() - began_s
+    num_failed = 0
+    for step in range(3, 3 + NUM_KILLS):
+        save(disk, step)
+        with ThreadPoolExecutor() as pool:
+            upload = pool.submit(storage.upload, disk)
+            time.sleep(random.uniform(0, 1.5 * took_s))  # the random moment
+            s3.kill()
+        num_failed += upload.exception() is not None
+        s3.start()
+        found = downloaded_step(s3.url, tmp_path / f"empty-{step}")
+        assert found == step or (found == newest and upload.exception())
+        newest = found
+    assert num_failed > 0 and "skipped" not in capsys.readouterr().out
+    storage.upload(disk)
+    assert [step for step, _ in storage.copies()] == [2 + NUM_KILLS]
 
 
 def test_a_checkpoint_that_the_job_removes_during_its_upload(tmp_path: Path) -> None:

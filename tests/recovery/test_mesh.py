@@ -369,10 +369,11 @@ def test_all_ranks_of_two_nodes_die_and_continue_from_memory(launcher, etcd, who
     """Each node has one shard, and its own writer process."""
     out, disk = tmp_path / "out", tmp_path / "disk"
     toy = kills(range(2), 7)
+    options = ("--memory-checkpoint-every=3", f"--checkpoint-dir={disk}", "--checkpoint-every=13")
     job = MeshJob(
         launcher, etcd.endpoint, out, script=TOY, max_nodes=2,
         environment={"OUT": str(out), "STEPS": str(FEW_STEPS), "PARALLEL": SHARDED, "TOY": toy},
-        options=("--memory-checkpoint-every=3", f"--checkpoint-dir={disk}", "--checkpoint-every=13"),
+        options=options,
     )  # fmt: skip
     job.start()
     job.start()

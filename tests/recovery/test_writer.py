@@ -69,6 +69,7 @@ def test_a_checkpoint_is_completed_after_all_ranks_have_died(
     os.kill(writer, signum)
     run = job.wait()
     assert run.code == 70 and os.listdir(directory) == ["step-00000012"], run.text()
+    assert "The next start continues from step 12" in run.stderr, run.text()
     assert ("the checkpoint writer has died" in run.stderr) == (signum == signal.SIGKILL)
     run = launch(f"--checkpoint-dir={directory}", num_ranks=2).wait()
     assert run.code == 0, run.text()
@@ -117,9 +118,9 @@ def test_kills_at_random_moments_damage_no_checkpoint(launch, unbroken, tmp_path
         job = job or launch(*options, arguments=("--steps=0", "--pause-s=0.02"), num_ranks=1)
         job.wait_until(has_newer_one, "a new checkpoint")
         writer, pid = writer_of(job), job.process.pid
-        time.sleep(dice.uniform(0, 0.05))  # the random moment
+        job.wait_until(lambda: any(directory.glob(".pending-*")), "the next one begins")
+        time.sleep(dice.uniform(0, 0.2) ** 2)  # the random moment
         if victim == "agent":
-            job.ended()  # notes all processes
             kill(pid)
             job.assert_nothing_left()
             job = None
