@@ -204,7 +204,8 @@ class Storage:
 
         # Other nodes change the storage, too, so listings must not be cached. The client keeps up
         # to 500 MB of each file in memory, so only a few files are transferred at the same time.
-        fs, root = fsspec.url_to_fs(url, use_listings_cache=False, batch_size=4)
+        fs, root = fsspec.url_to_fs(url, use_listings_cache=False)
+        fs.batch_size = 4  # s3fs does not accept this as an argument
         self.fs: Any = fs
         self.url, self.root, self._keep = url, root.rstrip("/"), keep
         if "file" in fs.protocol:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from dataclasses import replace
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -26,7 +27,8 @@ from resilient.state import checkpoint_writer
 from resilient.state.snapshot import StateSnapshot
 from resilient_run.checkpoint_copy import MANIFEST, Storage
 from tests.forms import NUM_KILLS, slow
-from tests.recovery.harness import Launch, assert_same_state
+from tests.launcher.harness import Launcher
+from tests.recovery.harness import SCRIPT, Launch, assert_same_state
 from tests.waiting import wait_until
 
 KEEP = 2
@@ -239,6 +241,21 @@ def test_a_job_on_an_empty_disk_continues(
     assert_same_state(run, unbroken(num_ranks=2))
     step, copy = Storage(f"file://{storage}", KEEP).copies()[0]
     assert step == 20 and Path(copy, MANIFEST).exists(), "the job waits for its last upload"
+
+
+@pytest.mark.slow
+def test_a_job_continues_from_s3(
+    s3: S3Server, launcher: Launcher, unbroken: Callable, tmp_path: Path
+) -> None:
+    environment = {name: value for name, value in os.environ.items() if name.startswith("AWS_")}
+    for num_steps in (7, 20):
+        disk = tmp_path / f"disk-{num_steps}"
+        options = ("--standalone", f"--checkpoint-dir={disk}", f"--checkpoint-copy-to={s3.url}")
+        run = launcher(*options, SCRIPT, "--out", tmp_path, "--steps", num_steps, env=environment)
+        assert run.wait() == 0, run.stderr
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 7, run.stderr
+    expected = unbroken(num_ranks=1)
+    assert_same_state(replace(expected, out=tmp_path), expected)
 
 
 def test_a_storage_that_cannot_be_used(launch: Callable[..., Launch], tmp_path: Path) -> None:
