@@ -5,7 +5,7 @@ pause, as for a process whose GPU computes. Two places can wait for a checkpoint
 the beginning of the next optimizer step. The first result is by how much both take longer in the
 steps with a checkpoint on disk.
 
-Then the rank is killed several times. The other results are the times from SIGKILL until a new
+With `--kills`, the rank is then killed. The other results are the times from SIGKILL until a new
 process has restored the state from the memory of the node, and until it has committed a step. This
 step has no pause.
 """
@@ -25,7 +25,6 @@ from pathlib import Path
 from common import command_of, run
 
 EVERY = 6
-NUM_KILLS = 3
 
 
 def train(args: argparse.Namespace) -> None:
@@ -55,13 +54,13 @@ def train(args: argparse.Namespace) -> None:
             began_s = time.monotonic()
             optimizer.step()
             if job.generation == 0 and step > EVERY:
-                log("plain" if step % EVERY else "checkpoint", commit_s + ready_s[-1] - began_s)
+                log("plain" if step % EVERY else str(step), commit_s + ready_s[-1] - began_s)
             began_s = time.monotonic()
             job.commit()
             commit_s = time.monotonic() - began_s
             if step == first:
                 log("stepped", time.monotonic())
-        if job.generation < NUM_KILLS:
+        if job.generation < args.kills:
             time.sleep(1)  # for the next spare
             log("killed", time.monotonic())
             os.kill(os.getpid(), signal.SIGKILL)
@@ -79,6 +78,7 @@ def main() -> None:
     parser.add_argument("--gib", type=float, default=1.0)
     parser.add_argument("--steps", type=int, default=31)
     parser.add_argument("--pause-s", type=float, default=1.0)
+    parser.add_argument("--kills", type=int, default=0)
     parser.add_argument("--mesh", action="store_true", help="train with parallel=")
     parser.add_argument("--out", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -95,8 +95,14 @@ def main() -> None:
             times[name].append(float(seconds))
         output = (out / "output.txt").read_text()
     usual_s = statistics.median(times["plain"])
-    print(f"stall of a checkpoint: {spread_ms([its - usual_s for its in times['checkpoint']])}")
-    print(f"checkpoints that were skipped, because the disk is slow: {output.count('is skipped')}")
+    steps = range(2 * EVERY, args.steps, EVERY)
+    written = [step for step in steps if f"step {step} is skipped" not in output]
+    if not written:
+        sys.exit("all checkpoints were skipped, because the disk is slow: raise --pause-s")
+    stalls_s = [times[str(step)][0] - usual_s for step in written]
+    print(f"stall of a checkpoint: {spread_ms(stalls_s)}")
+    if not args.kills:
+        return
     for name, what in (("restored", "the restored state"), ("stepped", "the next committed step")):
         pairs = zip(times["killed"], times[name][1:], strict=True)
         print(f"from SIGKILL to {what}: {spread_ms([end - start for start, end in pairs])}")
