@@ -58,7 +58,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     num_shards: Number = 1
 
 
-class WriteRequest(NamedTuple):
+class DiskRequest(NamedTuple):
     """Says where and how one shard of a checkpoint is written.
 
     Attributes:

@@ -44,8 +44,8 @@ from resilient.state.checkpoint_files import (
     INDEX,
     MANIFEST,
     STEP_DIR,
+    DiskRequest,
     Manifest,
-    WriteRequest,
     measure,
     read_regular,
     rng_name,
@@ -417,7 +417,7 @@ def _listed(directory: str | os.PathLike[str]) -> list[str]:
 
 
 def write(
-    request: WriteRequest,
+    request: DiskRequest,
     snapshot: StateSnapshot,
     published: Callable[[int], None],
     is_stale: Callable[[], bool] = _never,
@@ -462,7 +462,7 @@ def write(
 
 
 def try_write(
-    request: WriteRequest,
+    request: DiskRequest,
     snapshot: StateSnapshot,
     published: Callable[[int], None],
     is_stale: Callable[[], bool] = _never,

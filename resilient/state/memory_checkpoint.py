@@ -28,7 +28,7 @@ from resilient.core.peer_placement import interval
 from resilient.errors import CheckpointError
 from resilient.health.host import free_memory_bytes
 from resilient.node_memory import MAX_SLOTS, MemoryCheckpoint, NodeMemory
-from resilient.state.checkpoint_files import WriteRequest
+from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node, decode, encode
 from resilient.state.peer_checkpoint import Spec, lay_out, views_of
 from resilient.state.sharding import dtype_of
@@ -65,7 +65,7 @@ class SlotContent(NamedTuple):
 
     snapshot: StateSnapshot
     extra: Node
-    request: WriteRequest | None
+    request: DiskRequest | None
     began_ns: int
 
 
@@ -82,7 +82,7 @@ def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
         flat = torch.frombuffer(data, dtype=dtype, count=count, offset=start) if count else ()
         tensors[name] = torch.as_tensor(flat, dtype=dtype, device="cpu").view(shape)
     snapshot = StateSnapshot.unflatten(step, tree, tensors)
-    return SlotContent(snapshot, extra, WriteRequest(*request) if request else None, began_ns)
+    return SlotContent(snapshot, extra, DiskRequest(*request) if request else None, began_ns)
 
 
 class Readiness(NamedTuple):
@@ -304,7 +304,7 @@ class MemoryCheckpoints:
         label: StateCopy,
         snapshot: StateSnapshot,
         extra: Node = None,
-        request: WriteRequest | None = None,
+        request: DiskRequest | None = None,
     ) -> bool:
         """Start to copy a state into the memory of the node.
 

@@ -29,7 +29,7 @@ from resilient.core.resume_point import Sources, source_of, sources
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.page import Activity, Page
 from resilient.state import step_replay, transfer
-from resilient.state.checkpoint_files import WriteRequest
+from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node, encode, pack
 from resilient.state.generators import Generators
 from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness
@@ -1071,7 +1071,7 @@ class Protected:
             self._copy_to_memory(live.step)
         checkpoints.training_thread_s = time.thread_time() - began_s
 
-    def _copy_to_memory(self, step: int, request: WriteRequest | None = None) -> bool:
+    def _copy_to_memory(self, step: int, request: DiskRequest | None = None) -> bool:
         """Write a step to the memory of the node. All ranks call this at the same step.
 
         Only one rank of each node writes a shard. Every rank keeps its own random number
@@ -1159,7 +1159,7 @@ class Protected:
         """
         disk, checkpoints = disk_module(), self._memory_checkpoints
         self.checkpoint_directory = directory
-        request = WriteRequest(
+        request = DiskRequest(
             directory,
             self._world_size,
             self._shard.index,
@@ -1189,7 +1189,7 @@ class Protected:
         elif not self._copy_to_memory(step, request):
             self._write_without_copy(request, step)
 
-    def _write_without_copy(self, request: WriteRequest, step: int) -> None:
+    def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""
         checkpoints, snapshot = self._memory_checkpoints, self._snapshot_to_write(step)
 
@@ -1218,7 +1218,7 @@ class Protected:
         return replace(snapshot, tree={**snapshot.tree, NAMES: self._names})
 
     def _finish(
-        self, request: WriteRequest, step: int, sharding_id: int, shards: Sequence[int]
+        self, request: DiskRequest, step: int, sharding_id: int, shards: Sequence[int]
     ) -> None:
         """Write the last checkpoint of the job, or a shard of it, in this thread."""
         snapshot, has_changed = self._snapshot_to_write(step), self._final is not None

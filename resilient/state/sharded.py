@@ -35,7 +35,7 @@ from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.page import Page
 from resilient.state import shard_checks as checks
-from resilient.state.checkpoint_files import WriteRequest
+from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node, decode, encode, unpack
 from resilient.state.gather import gather, gather_distinct, gather_words
 from resilient.state.optimizers import groups_of
@@ -660,7 +660,7 @@ class ShardedState(Protected):
         return to_snapshot(self._placement, step, self._share_of(step))
 
     def _finish(
-        self, request: WriteRequest, step: int, sharding_id: int, shards: Sequence[int]
+        self, request: DiskRequest, step: int, sharding_id: int, shards: Sequence[int]
     ) -> None:
         """Write shards that this process has, also those of other ranks. Shard 0 comes last,
         because whoever writes it waits for all others."""

@@ -22,7 +22,7 @@ import torch
 from resilient.node_memory import NodeMemory
 from resilient.process_title import set_process_title
 from resilient.state import checkpoint_writer
-from resilient.state.checkpoint_files import WriteRequest
+from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.memory_checkpoint import SlotContent, read_slot
 
 POLL_S = 0.01
@@ -49,7 +49,7 @@ class SlotWriter:
         self._channel = channel
         self._memory = memory
         self._threads: dict[int, threading.Thread] = {}  # by slot
-        self._published: WriteRequest | None = None  # of the last checkpoint
+        self._published: DiskRequest | None = None  # of the last checkpoint
 
     def run(self) -> None:
         """Write slots until the job has ended and no slot is left."""

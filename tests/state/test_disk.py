@@ -31,7 +31,7 @@ from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
 from resilient.node_memory import NodeMemory
 from resilient.state import checkpoint_reader, checkpoint_writer
-from resilient.state.checkpoint_files import WriteRequest, step_dir
+from resilient.state.checkpoint_files import DiskRequest, step_dir
 from resilient.state.protect import Protected
 from resilient.state.snapshot import SECTIONS, StateSnapshot
 from resilient.stderr import say
@@ -63,7 +63,7 @@ def submit(directory, snapshot, world_size=1, *, is_stale=False, **options) -> l
         checkpoint_writer.write_rng(directory, snapshot.step, 0, b"mine")
     with contextlib.closing(memory), writer_of(memory, notes.append) as checkpoints:
         checkpoints.enter(0, 0, 0, [(0, 0)])
-        request = WriteRequest(str(directory), world_size, **options)
+        request = DiskRequest(str(directory), world_size, **options)
         assert checkpoints.begin(StateCopy(snapshot.step), snapshot, None, request)
         if is_stale:
             memory.mark_stale()
@@ -405,7 +405,7 @@ if start == 0:  # the zygote of the test: forks a writer for each line it is sen
         os.write(1, b"gone\\n")
     else:
         sys.exit()
-request = checkpoint_writer.WriteRequest(directory, 3)
+request = checkpoint_writer.DiskRequest(directory, 3)
 for step in range(start, start + 10_000):
     tensors = {f"model.{i}": torch.full((20_000,), float(step)) for i in range(5)}
     snapshot = StateSnapshot(step, {"cursor": {"consumed": step}}, parameters=tensors)
@@ -622,7 +622,7 @@ def test_checkpoints_that_do_not_fit_pile_nothing_up(tmp_path):
         for rank in (0, 1):
             checkpoint_writer.write_rng(tmp_path, step, rank, b"generators")
         snapshot = make_snapshot(step, weight=torch.ones(1 << 19))
-        return checkpoint_writer.try_write(WriteRequest(str(tmp_path), 2), snapshot, print)
+        return checkpoint_writer.try_write(DiskRequest(str(tmp_path), 2), snapshot, print)
 
     with refusing_files_above(1 << 20):
         for step in (10, 20, 30):
@@ -678,7 +678,7 @@ def test_two_writers_of_one_step(tmp_path, monkeypatch):
 
     monkeypatch.setattr(checkpoint_writer, "_publish", together)
     other = threading.Thread(
-        target=checkpoint_writer.write, args=(WriteRequest(str(tmp_path)), make_snapshot(10), print)
+        target=checkpoint_writer.write, args=(DiskRequest(str(tmp_path)), make_snapshot(10), print)
     )
     other.start()
     notes = submit(tmp_path, make_snapshot(10))

@@ -13,7 +13,7 @@ import torch
 from resilient.core.model import StateCopy
 from resilient.node_memory import NodeMemory
 from resilient.state import memory_checkpoint
-from resilient.state.checkpoint_files import WriteRequest
+from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.snapshot import StateSnapshot
 from tests.waiting import wait_until
@@ -83,7 +83,7 @@ def test_a_writer_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(warm
 def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
     memory = NodeMemory.create()
     checkpoints = ready(memory)
-    begin(checkpoints, 10, request=WriteRequest("nowhere"))
+    begin(checkpoints, 10, request=DiskRequest("nowhere"))
     for step in (11, 12, 13):
         begin(checkpoints, step)
     assert checkpoints.is_writing_to_disk() and (copied(checkpoints, 10)["a"] == 10).all()
@@ -154,7 +154,7 @@ def test_one_rank_of_each_node_writes_a_shard(nodes, shards):
 def test_shards_are_not_copied_while_one_of_them_is_written_to_disk():
     ranks = ranks_at([(0, 0), (1, 1)])
     assert not agree(ranks, 4) and agree(ranks, 8)
-    begin(ranks[0], 9, request=WriteRequest("nowhere"))
+    begin(ranks[0], 9, request=DiskRequest("nowhere"))
     assert ranks[0].is_writing_to_disk() and not agree(ranks, 12)
     ranks[0]._memory.release(0)
     assert agree(ranks, 16)
@@ -175,7 +175,7 @@ def test_a_state_that_the_script_changes_too_early_is_no_checkpoint(monkeypatch,
     memory = NodeMemory.create()
     checkpoints = ready(memory)
     state = state_of(3)
-    begin(checkpoints, 3, state, WriteRequest("nowhere"))
+    begin(checkpoints, 3, state, DiskRequest("nowhere"))
     state["b"].zero_()  # before the fence
     has_changed.set()
     checkpoints.wait_for_copies()
