@@ -11,5 +11,5 @@ The other modules are:
   (why it has ended), `environment`, `logs`, and `scratch` (its temporary files)
 * for several nodes: `rendezvous_session`, `leader_loop`, `peers`, and `stores` (a TCPStore for each
   generation)
-* for people: `journal`, `status`, `web`, `metrics` and `console`
+* for people: `journal`, `status`, `web`, `metrics`, `exporters` and `console`
 """

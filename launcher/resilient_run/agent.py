@@ -36,6 +36,7 @@ from resilient_run.checkpoint_lock import claim
 from resilient_run.console import Console
 from resilient_run.diagnostics import write_error_file
 from resilient_run.exit_codes import exit_code
+from resilient_run.exporters import Exporters
 from resilient_run.health import Health
 from resilient_run.journal import JournalWriter
 from resilient_run.leader_loop import Leading
@@ -68,6 +69,7 @@ class Agent:
         self.journal = JournalWriter(self.logs.run_directory, self.console.say)
         self.status = StatusServer(self.logs.run_directory, self.describe)
         self.web = Web(options, self.journal.path, self.describe, self.console.say)
+        self.exporters = Exporters(self.console.say)
         self.pool = WorkerPool(
             options,
             zygote,
@@ -149,6 +151,7 @@ class Agent:
         for signum in (signal.SIGUSR1, signal.SIGUSR2):
             loop.add_signal_handler(signum, self.pool.forward, signum)
         init_reaper.reap_if_first(loop, self.zygote.pid)
+        self.exporters.start(self.options, self.logs.run_directory)
         await self.web.start()
         self.status.start(loop)  # first, so that each job with a journal answers `resilient status`
         options = self.options
@@ -184,6 +187,7 @@ class Agent:
             await self.web.end()
             if self._wake is not None:
                 self._wake.cancel()
+        await self.exporters.end(is_done=end.outcome is Outcome.DONE)
         self.console.close()
         self.logs.close()
         self._tell_end(end, leads)
@@ -582,7 +586,9 @@ class Agent:
             return
         self.loop.call_later(SHOW_S, self._show)
         if self.pool.managed:
-            self.console.show(self.describe())
+            status = self.describe()
+            self.console.show(status)
+            self.exporters.show(status)
 
     def describe(self) -> dict[str, Any]:
         """Return what this node does now, for `resilient status`, the progress line and `Web`."""

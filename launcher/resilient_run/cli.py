@@ -236,6 +236,8 @@ def make_parser() -> argparse.ArgumentParser:
         "port, for this machine only unless there is a HOST (default: no page)")  # fmt: skip
     add("metrics", default="", metavar="[HOST:]PORT", help="serve metrics for Prometheus at this "
         "port, in the same way (default: none)")  # fmt: skip
+    add("tensorboard", default="", metavar="DIR", help="also write the values of job.log() to this "
+        "directory, for TensorBoard (default: none)")  # fmt: skip
     group.add_argument(
         "--inject",
         action="append",
@@ -439,9 +441,20 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
         error_file=os.environ.get("TORCHELASTIC_ERROR_FILE", ""),
         dashboard=_parse_address("--dashboard", args.dashboard),
         metrics=_parse_address("--metrics", args.metrics),
+        tensorboard=args.tensorboard,
+        kubeflow=_read_kubeflow(),
         slow_ranks=args.slow_ranks,
         verify_every=args.verify_every,
     )
+
+
+def _read_kubeflow() -> Any:
+    """Return the variables that Kubeflow Trainer sets in its pods, or None if one is missing."""
+    from resilient_run.options import KubeflowOptions
+
+    names = ("URL", "CA_CERT", "TOKEN")
+    values = [os.environ.get(f"KUBEFLOW_TRAINER_SERVER_{name}", "") for name in names]
+    return KubeflowOptions(*values) if all(values) else None
 
 
 def _parse_address(option: str, text: str) -> tuple[str, int] | None:

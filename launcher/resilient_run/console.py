@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, TextIO
@@ -32,6 +33,22 @@ _KILLS_OF_ALL = ("the job has ended", UNVERIFIED)  # these get no line for each 
 _PHASES = {"forming": "starting", "collecting": "waiting for ranks", "closed": "ending"}
 
 
+class StepTimer:
+    """Estimates the time of a step from successive results of `Agent.describe`."""
+
+    def __init__(self) -> None:
+        self._seen: deque[tuple[float, int]] = deque(maxlen=100)  # times and steps
+
+    def step_s(self, status: Mapping[str, Any]) -> float | None:
+        """Take in a new result, and return the mean time of the newest steps if it is known."""
+        seen, step = self._seen, max(status["steps"].values(), default=0)
+        if status["phase"] != Phase.RUNNING.value or (seen and step < seen[-1][1]):
+            seen.clear()
+        elif not seen or step != seen[-1][1]:
+            seen.append((status["since_s"], step))
+        return (seen[-1][0] - seen[0][0]) / (step - seen[0][1]) if len(seen) > 1 else None
+
+
 class Console:
     """Prints events, the progress line and the report."""
 
@@ -39,7 +56,7 @@ class Console:
         self._stream = NonblockingStream(stream or sys.stderr)
         self._num_rows = 0  # of the terminal, while the progress line has the last one
         self._is_closed = False
-        self._steps_seen: deque[tuple[float, int]] = deque(maxlen=100)  # with their times
+        self._timer = StepTimer()
         self._recovering_since_s: float | None = None
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
         self._shown_errors: set[tuple[str, str]] = set()  # types and lines, of tracebacks
@@ -194,14 +211,9 @@ class Console:
         parts = [f"step {step}/{total}" if total else f"step {step}"]
         if status["loss"] is not None:
             parts.append(f"loss {status['loss']:.4g}")
-        seen = self._steps_seen
         if status["phase"] != Phase.RUNNING.value:
-            seen.clear()
             parts.append(_PHASES.get(status["phase"], status["phase"]))
-        elif not seen or step != seen[-1][1]:
-            seen.append((status["since_s"], step))
-        if seen and step > seen[0][1]:
-            step_s = (seen[-1][0] - seen[0][0]) / (step - seen[0][1])
+        if step_s := self._timer.step_s(status):
             parts.append(f"{1 / step_s:.1f} steps/s" if step_s < 1 else f"{step_s:.1f} s/step")
             if total > step:
                 parts.append(f"{timedelta(seconds=round(min((total - step) * step_s, 1e9)))} left")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from resilient.core.detector import Limits
 from resilient.core.model import Config
@@ -29,6 +29,14 @@ class HealthOptions:
     checks: tuple[str, ...] = ()
     interval_s: float = 10.0
     checkpoint_dir: str = ""
+
+
+class KubeflowOptions(NamedTuple):
+    """Where Kubeflow Trainer takes the status of a job, and the files that the request needs."""
+
+    url: str
+    ca_file: str
+    token_file: str
 
 
 @dataclass(frozen=True)
@@ -59,6 +67,8 @@ class Options:
         error_file: the file for the first failure of the job. "": none.
         dashboard: host and port of the page of the job. None: there is no page.
         metrics: host and port of the metrics for Prometheus. None: there are no metrics.
+        tensorboard: the directory for the event files of TensorBoard. "": there are none.
+        kubeflow: None if Kubeflow Trainer does not ask for the progress of the job.
         slow_ranks: "report" names slow ranks, "replace" also replaces their processes, "rebalance"
             also gives them fewer samples, and "off" does nothing.
     """
@@ -95,6 +105,8 @@ class Options:
     error_file: str = ""
     dashboard: tuple[str, int] | None = None
     metrics: tuple[str, int] | None = None
+    tensorboard: str = ""
+    kubeflow: KubeflowOptions | None = None
     slow_ranks: str = "report"
 
     @property

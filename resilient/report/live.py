@@ -15,7 +15,7 @@ from typing import Any
 
 from resilient.report.as_json import summary_to_json
 from resilient.report.journal import GrowingFile, Journal, parse_record
-from resilient.report.metrics import DIRECTORY, Curve, parse_logged
+from resilient.report.metrics import Curve, LoggedValues
 from resilient.report.summary import Summarizer, Summary
 
 MAX_SHOWN = 100
@@ -34,7 +34,7 @@ class Follower:
         """name: the name of the logged value that the page draws."""
         self.curve = Curve(name)
         self._journal = GrowingFile(journal)
-        self._logged: dict[str, GrowingFile] = {}
+        self._logged = LoggedValues(os.path.dirname(journal))
         self._header: dict[str, Any] = {}
         self._summarizer = Summarizer()
 
@@ -47,13 +47,8 @@ class Follower:
             record = parse_record(line, 0)
             if record is not None:
                 self._summarizer.read(record)
-        directory = os.path.join(os.path.dirname(self._journal.path), DIRECTORY)
-        for name in os.listdir(directory) if os.path.isdir(directory) else ():
-            path = os.path.join(directory, name)
-            for line in self._logged.setdefault(path, GrowingFile(path)).new_lines():
-                logged = parse_logged(line)
-                if logged is not None:
-                    self.curve.add(*logged)
+        for logged in self._logged.new_lines():
+            self.curve.add(*logged)
         return self._summarizer.summary(Journal(self._journal.path, self._header), now_s)
 
 

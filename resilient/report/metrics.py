@@ -6,7 +6,9 @@ If a step was repeated after a fault, the values of the newest generation count.
 from __future__ import annotations
 
 import json
+import math
 import os
+import sys
 from collections.abc import Iterator, Mapping
 
 from resilient.errors import ConfigError
@@ -14,6 +16,7 @@ from resilient.report.journal import (
     FILE_NAME,
     MAX_LINE_BYTES,
     UNREADABLE,
+    GrowingFile,
     find_journal,
     lines_of,
 )
@@ -91,6 +94,27 @@ class Curve:
         return [(step, sum(values) / len(values)) for step, _, values in kept]
 
 
+class LoggedValues:
+    """Reads the values that the ranks of a node log, while the job runs.
+
+    Args:
+        keeps_nan: a value that is not finite becomes NaN. Otherwise it is left out.
+    """
+
+    def __init__(self, run_directory: str, *, keeps_nan: bool = False) -> None:
+        self._directory = os.path.join(run_directory, DIRECTORY)
+        self._keeps_nan = keeps_nan
+        self._files: dict[str, GrowingFile] = {}
+
+    def new_lines(self) -> Iterator[tuple[int, int, dict[str, float]]]:
+        """Yield the step, the generation and the values of each line since the last call."""
+        for name in _listed(self._directory):
+            file = self._files.setdefault(name, GrowingFile(os.path.join(self._directory, name)))
+            for line in file.new_lines(sys.maxsize):
+                if logged := parse_logged(line, keeps_nan=self._keeps_nan):
+                    yield logged
+
+
 def thinned_curve(logdir: str, name: str) -> Curve:
     """Return the curve of a job. It has no points if the value was not logged."""
     curve = Curve(name)
@@ -109,12 +133,12 @@ def _lines(logdir: str) -> Iterator[tuple[int, int, dict[str, float]]]:
                         yield logged
 
 
-def parse_logged(line: bytes) -> tuple[int, int, dict[str, float]] | None:
+def parse_logged(line: bytes, *, keeps_nan: bool = False) -> tuple[int, int, dict[str, float]] | None:
     """Return the step, the generation and the values of a line; None if a kill has torn it."""
     try:
         as_json = json.loads(line)
         values = {
-            str(k): float(value) for k, value in as_json["values"].items() if value is not None
+            str(k): math.nan if value is None else float(value) for k, value in as_json["values"].items() if keeps_nan or value is not None
         }
         return int(as_json["step"]), int(as_json["generation"]), values
     except UNREADABLE:
