@@ -89,22 +89,10 @@ def _run(what: str, timeout_s: float) -> list[Check]:
     name = f"own.{os.path.basename(what) if is_script(what) else what}"
     command = [what] if is_script(what) else [sys.executable, "-m", __name__, what]
     try:
-        ours, theirs = socket.socketpair()
-        with theirs:
-            process = subprocess.Popen(
-                [sys.executable, "-I", "-S", subprocess_guard.__file__, *command],
-                stdin=theirs.fileno(),
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                start_new_session=True,
-            )
+        answer = run_guarded(command, timeout_s)
     except OSError as error:
         return [Check(name, "not run", Verdict.UNKNOWN, error.strerror or str(error))]
-    with ours:  # closing this socket ends the check
-        answer = _wait_answer(process, ours, timeout_s)
     if answer is None:
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(1.0)
         why = f"the check has not answered in {timeout_s:g} s, and was killed"
         return [Check(name, "no answer", Verdict.UNKNOWN, why)]
     code, out, err = answer
@@ -116,6 +104,27 @@ def _run(what: str, timeout_s: float) -> list[Check]:
     output = (lines[1:] or err.strip().splitlines()[-1:]) if code else []
     why = (output[-1] if output else f"exit code {code}")[:MAX_TEXT] if code else ""
     return [Check(name, reading, verdict, why)]
+
+
+def run_guarded(command: Sequence[str], timeout_s: float) -> tuple[int, str, str] | None:
+    """Run a command, and return its exit code, its output and its errors.
+
+    After the timeout, kill the command and return None, even if the process cannot be killed.
+    """
+    ours, theirs = socket.socketpair()
+    with ours:  # closing this socket ends the command
+        with theirs:
+            process = subprocess.Popen(
+                [sys.executable, "-I", "-S", subprocess_guard.__file__, *command],
+                stdin=theirs.fileno(),
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                start_new_session=True,
+            )
+        answer = _wait_answer(process, ours, timeout_s)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        process.wait(1.0)
+    return answer
 
 
 def _wait_answer(

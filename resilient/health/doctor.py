@@ -6,15 +6,20 @@ from __future__ import annotations
 import argparse
 import json
 import shutil
+import sys
+import threading
 import time
 from collections.abc import Sequence
+from typing import Any
 
+import msgspec
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from resilient.core.health import Check, Verdict, is_fit
+from resilient.core.health import Check, StressResult, Verdict, is_fit, judge_stress, stress_check
 from resilient.core.health_host import judge
+from resilient.errors import ConfigError
 from resilient.health import custom_checks
 from resilient.health.gpu import gpu_checks
 from resilient.health.host import read_host
@@ -26,6 +31,10 @@ _STYLES = {
     Verdict.EXCLUDE: "bold red",
 }
 WATCH_S = 0.2  # time between the two readings, which shows whether error counters increase
+STRESS_PROBE = "resilient.health.stress_probe"
+MAX_STRESS_S = 86400
+STRESS_MARGIN_S = 120.0
+"""The time that a process of the stress test gets to import torch and to set up its device."""
 
 
 def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -50,6 +59,13 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         metavar="WHAT",
         help="a check of your own: module:function or ./script; may be repeated",
     )
+    doctor.add_argument(
+        "--stress",
+        type=float,
+        metavar="SECONDS",
+        help="also multiply matrices for this time on each GPU, or on the processors if there is "
+        "no GPU, to find devices that compute wrongly or slowly",
+    )
     doctor.set_defaults(command=_doctor)
 
 
@@ -68,8 +84,60 @@ def check_node(checkpoint_dir: str = "", own_checks: Sequence[str] = ()) -> list
     return checks
 
 
+def stress_node(seconds: float) -> list[Check]:
+    """Run the stress test on all GPUs that torch can see, or else on the processors."""
+    devices = _ask_probe([], list[str], 0.0, None)
+    return [devices] if isinstance(devices, Check) else stress_devices(devices, seconds)
+
+
+def stress_devices(devices: Sequence[str], seconds: float) -> list[Check]:
+    """Run the stress test on these devices at the same time, with one process for each."""
+    slots = {device: None if device == "cpu" else index for index, device in enumerate(devices)}
+    answers: dict[str, StressResult | Check] = {}
+
+    def run(device: str) -> None:
+        answers[device] = _ask_probe([device, str(seconds)], StressResult, seconds, slots[device])
+
+    # Unlike the threads of an executor, these do not delay the exit after Ctrl-C.
+    threads = [threading.Thread(target=run, args=(device,), daemon=True) for device in devices]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    results = [answer for answer in answers.values() if isinstance(answer, StressResult)]
+    checks = []
+    for device, slot in slots.items():
+        answer = answers[device]
+        checks.append(answer if isinstance(answer, Check) else judge_stress(answer, results, slot))
+    return checks
+
+
+def _ask_probe(arguments: list[str], kind: Any, seconds: float, slot: int | None) -> Any:
+    """Return the answer of stress_probe.py as this type, or a `Check` that says what has failed."""
+    command, timeout_s = [sys.executable, "-m", STRESS_PROBE, *arguments], seconds + STRESS_MARGIN_S
+    try:
+        answer = custom_checks.run_guarded(command, timeout_s)
+        if answer is None:
+            why = "the device or its driver hangs: reset the device, or restart the node"
+            return stress_check(slot, f"no answer in {timeout_s:g} s", Verdict.EXCLUDE, why)
+        code, out, err = answer
+        if code:
+            why = err.strip().rpartition("\n")[2] or "read the log of the kernel (dmesg)"
+            return stress_check(slot, f"exit code {code}", Verdict.EXCLUDE, why)
+        result = msgspec.json.decode(out.strip().rpartition("\n")[2], type=kind | None)
+    except (OSError, msgspec.DecodeError) as error:
+        return stress_check(slot, "not run", Verdict.UNKNOWN, str(error))
+    why = "the device has too little free memory: end the programs that use it"
+    return result or stress_check(slot, "not run", Verdict.UNKNOWN, why)
+
+
 def _doctor(arguments: argparse.Namespace) -> int:
+    seconds = arguments.stress
+    if seconds is not None and not 0 < seconds <= MAX_STRESS_S:
+        raise ConfigError(f"--stress {seconds:g}: must be more than 0 and at most {MAX_STRESS_S}")
     checks = check_node(arguments.checkpoint_dir, arguments.health_check)
+    if seconds is not None:
+        checks += stress_node(seconds)
     if arguments.json:
         as_json = [
             {
