@@ -660,7 +660,7 @@ def _check_injections(specs: Sequence[str], num_slots: int) -> tuple[str, ...]:
             injection = injections.parse(spec)
             rank = getattr(injection, "rank", None)
             if rank is not None and rank >= num_slots:
-                raise ConfigError(f"--inject {spec}: there are only {num_slots} ranks (0 is first)")
+                raise ConfigError(f"--inject {spec}: the highest rank is {num_slots - 1}")
     return tuple(specs)
 
 

@@ -61,6 +61,7 @@ class Host:
         oom_kills: number of processes in this cgroup that were killed for lack of memory.
         load: number of runnable tasks of the machine, as an average over a minute.
         num_cpus: number of processors of the machine, even if this process may use fewer.
+        is_single_threaded: OMP_NUM_THREADS is 1.
         disk: None: no directory was given.
         shm_bytes, shm_free_bytes: size of /dev/shm.
         max_files, max_processes: soft limits of this process; -1: no limit.
@@ -75,6 +76,7 @@ class Host:
     oom_kills: int | None = None
     load: float | None = None
     num_cpus: int | None = None
+    is_single_threaded: bool = False
     disk: Disk | None = None
     shm_bytes: int | None = None
     shm_free_bytes: int | None = None
@@ -158,7 +160,9 @@ def _load(host: Host, before: Host, limits: HostLimits) -> Check:
         return _unknown("host.load")
     reading = f"{host.load:.1f} on {host.num_cpus} processors"
     if host.load > limits.load_warn * host.num_cpus:
-        why = "ranks wait for a processor: something else runs here, or OMP_NUM_THREADS is too high"
+        why = "ranks wait for a processor: end other programs, or use fewer ranks or data workers"
+        if not host.is_single_threaded:
+            why += ", or set OMP_NUM_THREADS=1"
         return Check("host.load", reading, Verdict.WARN, why)
     return Check("host.load", reading, Verdict.OK)
 

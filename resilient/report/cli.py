@@ -32,7 +32,7 @@ from resilient.report.live import page, page_data
 from resilient.report.metrics import curve_of, thinned_curve
 from resilient.report.plot import plot
 from resilient.report.summary import summarize
-from resilient.report.text import summary_text
+from resilient.report.text import counted, summary_text
 from resilient.stderr import printable
 
 STATUS_SOCKET = "status.sock"
@@ -119,12 +119,12 @@ def _now_text(now: dict[str, Any]) -> str:
     """Return the answer of the agent, with a line for each rank."""
     lines = [
         f"now: {now['phase']}, generation {now.get('generation', '?')}, "
-        f"{now.get('world_size', '?')} ranks, {now.get('spares', '?')} spares"
+        f"{counted(now.get('world_size', '?'), 'rank')}, {counted(now.get('spares', '?'), 'spare')}"
     ]
     if now.get("mesh"):
         lines[0] += f"; {now['mesh']}"
     for rank, step in sorted(now["steps"].items()):
-        lines.append(f"  rank {rank}: {step} steps, pid {now['pids'].get(str(rank), '?')}")
+        lines.append(f"  rank {rank}: {counted(step, 'step')}, pid {now['pids'].get(str(rank), '?')}")
     return "\n".join(lines)
 
 

@@ -209,13 +209,13 @@ def _head(summary: Summary) -> str:
         state += f" ({_signal_name(summary.drained_by)})"
     parts = []
     if summary.training_s is not None:
-        steps = f"{summary.num_steps} {_plural('step', summary.num_steps)}"
+        steps = counted(summary.num_steps, "step")
         parts.append(f"{steps} in {summary.training_s:.1f} s")
         parts.append(f"start-up {summary.startup_s or 0.0:.1f} s")
     elif summary.num_steps:
         parts.append(_optimizer_steps(summary))
     if summary.world_size:
-        parts.append(f"{summary.world_size} {_plural('rank', summary.world_size)}")
+        parts.append(counted(summary.world_size, "rank"))
     if summary.num_generations > 1:
         parts.append(f"{summary.num_generations} generations")
     line = f"{state}: {', '.join(parts) or 'nothing has begun'}"
@@ -236,10 +236,10 @@ def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
         lines.append(_phases_line(recovery.phases.items()))
     notes = []
     if recovery.resume_step is not None and recovery.num_redone:
-        steps = f"{recovery.num_redone} {_plural('step', recovery.num_redone)}"
+        steps = counted(recovery.num_redone, "step")
         notes.append(f"{steps} repeated, from step {recovery.resume_step} on")
     if recovery.shrunk and recovery.world_size is not None:
-        ranks = f"{recovery.world_size} {_plural('rank', recovery.world_size)}"
+        ranks = counted(recovery.world_size, "rank")
         notes.append(f"the job continued with {ranks}")
     if recovery.collateral:
         notes.append(f"errors that this fault caused: {_folded(recovery.collateral)}")
@@ -364,6 +364,11 @@ def _error_text(error: ErrorInfo) -> str:
 
 def _type_name(error: ErrorInfo) -> str:
     return error.type_name.removeprefix("builtins.").removeprefix("__main__.")
+
+
+def counted(count: int, word: str) -> str:
+    """Return a text like "1 step" or "2 steps"."""
+    return f"{count} {_plural(word, count)}"
 
 
 def _plural(word: str, number: int) -> str:

@@ -153,7 +153,7 @@ def _pack_rare(value: Any, path: str, put: Put) -> Node:
             if isinstance(value, numpy.generic):
                 return [_NUMPY, dtype.str, value.tobytes()]
     raise ConfigError(
-        f"{path} is a {kind.__module__}.{kind.__qualname__}, which cannot be kept as state: let "
+        f"{path} ({kind.__module__}.{kind.__qualname__}) cannot be kept as state: let "
         "state_dict() return numbers, strings, tensors, arrays, and dicts, lists or tuples of them"
     )
 

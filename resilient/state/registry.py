@@ -141,8 +141,8 @@ class ProtectedObjects:
     def _add_other(self, name: str, value: Any) -> None:
         if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
             raise ConfigError(
-                f"job.protect({name}=...) is a {type(value).__name__} without state_dict() and "
-                "load_state_dict(): give an object that has both"
+                f"job.protect({name}=...) has the type {type(value).__name__}, which lacks "
+                "state_dict() or load_state_dict(): give an object that has both"
             )
         if isinstance(value, torch.amp.GradScaler):
             self.scalers.append(value)
@@ -151,8 +151,8 @@ class ProtectedObjects:
             return
         if hasattr(value, "param_groups") and callable(getattr(value, "step", None)):
             raise ConfigError(
-                f"job.protect({name}=...) is a {type(value).__name__}, an optimizer without "
-                "torch's step hooks: protect the torch.optim.Optimizer that it drives"
+                f"job.protect({name}=...) has the type {type(value).__name__}, an optimizer "
+                "without torch's step hooks: protect the torch.optim.Optimizer that it drives"
             )
         self._others.append((name, value))
 
@@ -167,8 +167,8 @@ class ProtectedObjects:
             type(optimizer).step, "hooked", False
         ) or "_optimizer_step_pre_hooks" not in (vars(optimizer)):
             raise ConfigError(
-                f"job.protect({name}=...) is a {kind} whose step() runs no torch step hooks: call "
-                "torch.optim.Optimizer.__init__() in it"
+                f"job.protect({name}=...) has the type {kind}, whose step() runs no torch step "
+                "hooks: call torch.optim.Optimizer.__init__() in it"
             )
         given = [id(value) for value in self.objects.values()]
         for attribute, inner in vars(optimizer).items():

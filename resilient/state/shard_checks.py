@@ -62,7 +62,7 @@ def check_protectable(registry: ProtectedObjects) -> None:
     for optimizer in registry.hooked:
         if id(optimizer) not in known or isinstance(optimizer, torch.optim.LBFGS):
             raise ConfigError(
-                f"a {type(optimizer).__name__} cannot be resharded, because its state does not "
+                f"{type(optimizer).__name__} cannot be resharded, because its state does not "
                 "consist of tensors for each parameter: use another optimizer, or leave parallel= "
                 "out"
             )

@@ -221,7 +221,7 @@ class Batches(MicrobatchSource):
         """
         if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
             raise ConfigError(
-                f"the data set is a {type(dataset).__name__}, which can only be read from its "
+                f"the data set ({type(dataset).__name__}) can only be read from its "
                 "beginning: give a map-style data set (with __len__ and __getitem__), or use "
                 "job.stream()"
             )

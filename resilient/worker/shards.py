@@ -230,7 +230,7 @@ class OpenShard:
         self.source = context.make(number, context.num_shards, position.epoch)
         if not hasattr(self.source, "__iter__"):
             raise ConfigError(
-                f"job.stream: make() gave a {type(self.source).__name__} for shard {number}: give "
+                f"job.stream: make() gave {type(self.source).__name__} for shard {number}: give "
                 "an iterable of microbatches"
             )
         self._is_stateful = hasattr(self.source, "state_dict") and hasattr(

@@ -80,7 +80,7 @@ class Stream(MicrobatchSource):
         """
         if not callable(make):
             raise ConfigError(
-                f"job.stream needs make(shard, num_shards, epoch), not a {type(make).__name__}"
+                f"job.stream needs make(shard, num_shards, epoch), not {type(make).__name__}"
             )
         self._may_adopt_microbatches = num_microbatches is None
         if num_microbatches is None:

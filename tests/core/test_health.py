@@ -93,3 +93,10 @@ def test_a_node_and_its_slots_stand_by_themselves() -> None:
     for _ in range(3):
         found = standings(found, bad[:1])  # the other device says nothing bad of itself any more
     assert found[0].is_out and not found[2].is_out and not found[None].is_out
+
+
+@pytest.mark.parametrize("is_single_threaded", [False, True])
+def test_a_high_load_is_not_blamed_on_a_single_thread(is_single_threaded: bool) -> None:
+    host = Host(load=65.0, num_cpus=2, is_single_threaded=is_single_threaded)
+    (check,) = [check for check in judge(host, host) if check.name == "host.load"]
+    assert ("OMP_NUM_THREADS" in check.reason) is not is_single_threaded

@@ -97,7 +97,7 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ),
         ("--slow-ranks replace --replace no script.py", "exclude each other"),
         ("--inject explode:rank=1 script.py", "unknown kind 'explode'"),
-        ("--inject kill:rank=1 script.py", "there are only 1 ranks"),
+        ("--inject kill:rank=1 script.py", "the highest rank is 0"),
         ("--signals-to-handle SIGFOO script.py", "there is no signal 'SIGFOO'"),
         ("--signals-to-handle SIGKILL script.py", "cannot be handled"),
         ("--redirects 7 script.py", "--redirects 7"),

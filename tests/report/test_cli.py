@@ -148,7 +148,7 @@ def test_status_asks_the_agent(run_dir: Path, capsys: pytest.CaptureFixture[str]
         assert main(["status", str(run_dir)]) == 0
     out = capsys.readouterr().out
     assert out.startswith(
-        "now: running, generation 1, 2 ranks, 1 spares\n  rank 0: 57 steps, pid 7\n"
+        "now: running, generation 1, 2 ranks, 1 spare\n  rank 0: 57 steps, pid 7\n"
     )
     assert "\nrunning: 57 steps in 8.0 s, " in out, "the journal ends after 41 steps"
     assert "recovery 1" in out

@@ -678,7 +678,7 @@ def torch_part(data):
 @pytest.mark.parametrize(
     ("objects", "words"),
     [
-        (lambda m, o: {"model": m, "cursor": object()}, ["cursor", "without state_dict()"]),
+        (lambda m, o: {"model": m, "cursor": object()}, ["cursor", "lacks state_dict()"]),
         (lambda m, o: {"model": m, "lr": 0.1}, ["lr", "float"]),
         (lambda m, o: {"model": nn.LazyLinear(3)}, ["model.weight", "run one batch"]),
         (lambda m, o: {"model": m, "o": Duck(m)}, ["o=", "without torch's step hooks"]),

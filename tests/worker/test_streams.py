@@ -613,5 +613,5 @@ def test_states_come_back_in_type_and_bits():
     assert back["empty"].shape == (0, 2)
     for a, b in zip(back["tensors"], state["tensors"], strict=True):
         assert a.dtype == b.dtype and a.shape == b.shape and torch.equal(a, b)
-    with pytest.raises(ConfigError, match=r"state\.x is a .*object"):
+    with pytest.raises(ConfigError, match=r"state\.x \(builtins.object\)"):
         encode_state({"x": object()}, "state")
