@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from resilient.core import events as ev
 from resilient.core import leader, node
 from resilient.core import log as ch
-from resilient.core.model import Outcome, Plan, Worker
+from resilient.core.model import Outcome, Plan, StateCopy, Worker
 from resilient.sim import store as st
 from resilient.sim.link import SimulatedWatch, call
-from resilient.sim.processes import Process
+from resilient.sim.processes import Copy, Process
 
 if TYPE_CHECKING:
     from resilient.sim.cluster import Cluster, SimulatedHost
@@ -34,6 +34,9 @@ class SimulatedAgent:
         self.host = host
         self.name = host.name
         self.processes: dict[Worker, Process] = {}
+        # The complete memory checkpoints of this node, newest first, and those that it has reported.
+        self.memory: list[Copy] = []
+        self.reported_memory: list[Copy] = []
         self.has_ended = False
         self.outcome: Outcome | None = None  # the outcome with which this node has ended
         self.is_dead = False
@@ -90,6 +93,14 @@ class SimulatedAgent:
         if self.runs:
             self.note(self.cluster.show(event))
             self.feed(node.Seen(event))
+
+    def report_memory(self) -> None:
+        """Report the memory checkpoints if they have changed."""
+        if self.memory != self.reported_memory:
+            self.reported_memory = list(self.memory)
+            steps = self.cluster.lineage.steps
+            found = (StateCopy(steps[content], "memory", made) for content, made in self.memory)
+            self.see(ev.CheckpointsInMemory(self.name, tuple(found)))
 
     def measure_pace(self, generation: int) -> None:
         """Report the step time, after the first rank of this node has committed a step of the

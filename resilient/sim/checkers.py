@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from resilient.sim.agent import SimulatedAgent
     from resilient.sim.cluster import Cluster
     from resilient.sim.generation_model import GenerationModel
-    from resilient.sim.processes import Process
+    from resilient.sim.processes import Copy, Process
 
 SETTLED_S = 20.0
 """How long a node must have been in the job before no plan may ignore its copies."""
@@ -156,6 +156,7 @@ class Checks:
             if process.stage != "gone":
                 surest = max([surest, *held])
         self._check_others(plan, base)
+        newest = max(newest, self._check_memory(plan, base))
         if resume_point.kind is ResumeKind.INITIAL:
             self.ensure(
                 surest <= 0,
@@ -178,7 +179,8 @@ class Checks:
         given = set()
         for rank in resume_point.source_ranks:
             process = self.cluster.processes[plan.members[rank].worker]
-            valid = [c for c in self.valid_copies(process, base) if steps[c] == resume_point.step]
+            readable = self.continued(process.copies() + process.agent.memory, base)
+            valid = [c for c in readable if steps[c] == resume_point.step]
             self.ensure(
                 bool(valid),
                 "source_ranks",
@@ -191,6 +193,28 @@ class Checks:
             f"{name}: ranks have different states of step {resume_point.step}",
         )
         return given.pop()
+
+    def _check_memory(self, plan: Plan, base: int | None) -> int:
+        """Check that a plan without a surviving copy uses the memory checkpoints of its nodes.
+
+        Returns:
+            The newest step in the memory of these nodes, or -1.
+        """
+        steps = self.cluster.lineage.steps
+        processes = [self.cluster.processes[member.worker] for member in plan.members]
+
+        def newest(copies: list[Copy]) -> int:
+            return max((steps[content] for content in self.continued(copies, base)), default=-1)
+
+        if not any(self.valid_copies(process, base) for process in processes):
+            step = max(newest(process.agent.reported_memory) for process in processes)
+            self.ensure(
+                step <= plan.resume_point.step,
+                "memory checkpoints",
+                f"plan {plan.generation} resumes from {plan.resume_point.step}, but one of its "
+                f"nodes has reported step {step}",
+            )
+        return max(newest(process.agent.memory) for process in processes)
 
     def _check_others(self, plan: Plan, base: int | None) -> None:
         """Check that the plan does not ignore a node with a newer copy, if the node has been there
@@ -219,13 +243,17 @@ class Checks:
                 )
 
     def valid_copies(self, process: Process, base: int | None) -> list[int]:
-        """Return the copies of a process that belong to the history of the job: the state that
+        """Return the copies of a process that belong to the history of the job."""
+        return self.continued(process.copies(), base)
+
+    def continued(self, copies: list[Copy], base: int | None) -> list[int]:
+        """Return those of the copies that belong to the history of the job: the state that
         the last plan restored, all states before it, and those that its own generation has
         committed."""
         lineage, last = self.cluster.lineage, max(self.plans, default=-1)
         return [
             content
-            for content, _ in process.copies()
+            for content, _ in copies
             if base is None
             or lineage.is_ancestor(content, base)
             or (lineage.generations[content] == last and lineage.is_ancestor(base, content))

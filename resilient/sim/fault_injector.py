@@ -122,6 +122,12 @@ class FaultInjector:
         if process is not None and not process.unkillable:
             process.exit_later(fault.arg, 0.0)
 
+    def _wipe(self, fault: InjectedFault) -> None:
+        """Kill all processes that have a copy of the state. The agents survive."""
+        for _, process in self._cluster.living():
+            if process.generation >= 0 and not process.unkillable:
+                process.exit_later(-9, self._cluster.rng.uniform(0.0, 0.02))
+
     def _hang(self, fault: InjectedFault) -> None:
         process = self._process(fault)
         if process is not None:

@@ -62,7 +62,7 @@ KINDS = (*WORKER_KINDS, *NODE_KINDS, *NETWORK_KINDS, *START_KINDS, "health")
 ENDING_KINDS = ("drain", "bug")
 """These faults end the job. A run rarely has one of them, and never more than one."""
 
-_TRIGGERED = ("crash", "hang", "power", "panic", "pause", "leader", "cutoff", "answers", "outage")
+_TRIGGERED = ("crash", "hang", "power", "panic", "pause", "leader", "cutoff", "answers", "outage", "wipe")
 """The kinds of faults that may wait for a phase."""
 
 
@@ -81,6 +81,13 @@ def draw(seed: int, num_nodes: int) -> tuple[InjectedFault, ...]:
         kind = rng.choice(ENDING_KINDS)
         faults.append(_one(rng, kind, rng.uniform(20.0, HURT_S), num_nodes, triggered))
     return tuple(sorted(faults, key=lambda fault: (fault.at_s, fault.kind)))
+
+
+def draw_wipes(seed: int, num_nodes: int) -> tuple[InjectedFault, ...]:
+    """Return the additional faults of a job with memory checkpoints, in which all ranks die."""
+    rng = Random(f"{seed}/wipes")
+    times_s = [rng.uniform(10.0, HURT_S) for _ in range(rng.choice([2, 5, 12]))]
+    return tuple(_one(rng, "wipe", at_s, num_nodes, 0.3) for at_s in times_s)
 
 
 def _one(rng: Random, kind: str, at_s: float, num_nodes: int, triggered: float) -> InjectedFault:
@@ -143,6 +150,7 @@ class Settings:
         sloppy: workers sometimes take long to leave the generation.
         checkpoint_steps: number of steps between two checkpoints; 0: no checkpoints.
         group_timeout_s: a collective fails after this time if a rank cannot be reached; 0: never.
+        memory_steps: number of steps between two memory checkpoints; 0: there are none.
     """
 
     config: Config
@@ -156,6 +164,7 @@ class Settings:
     checkpoint_steps: int
     hang_timeout_s: float
     group_timeout_s: float
+    memory_steps: int = 0
     ttl_s: float = 10.0
     renew_s: float = 2.0
     request_timeout_s: float = 1.0
@@ -199,4 +208,5 @@ def settings(seed: int, num_nodes: int) -> Settings:
         hang_timeout_s=rng.choice([10.0, 20.0]),
         group_timeout_s=rng.choice([0.0, 15.0, 60.0]),
         renew_s=rng.choice([1.0, 2.0, 3.0]),
+        memory_steps=rng.choice([0, 0, 0, 1, 4, 10]),
     )

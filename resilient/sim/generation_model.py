@@ -127,7 +127,7 @@ class GenerationModel:
         elif resume_point.kind is ResumeKind.DISK:
             self._given[rank] = self.cluster.read_disk(resume_point.step)
         elif rank in resume_point.source_ranks:
-            held = process.copy_at(resume_point.step)
+            held = process.copy_at(resume_point.step, or_memory=True)
             if held is None:
                 self.cluster.checks.fail(
                     "source_ranks",

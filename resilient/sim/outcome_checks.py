@@ -181,6 +181,13 @@ class OutcomeChecks:
                 continue
             if self.checks.valid_copies(process, base):
                 return False
+        for name, lease in self.cluster.store.leases.items():
+            host = self.cluster.host_of(name)
+            if host is None or host.agent is None or not host.agent.runs:
+                continue
+            slots = {(name, rank) for rank in range(lease.num_slots)} - self.cluster.excluded
+            if slots and self.checks.continued(host.agent.reported_memory, base):
+                return False
         return self.checks.disk_at_end is None
 
     def _too_few_slots(self) -> bool:

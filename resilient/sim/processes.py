@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from resilient.sim.generation_model import GenerationModel
 
 COLLECTIVE_ERROR = ErrorInfo("builtins.RuntimeError", "train.py:9 in step")
+_LEAVING = (ev.WorkerExited, ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
 
 Copy = tuple[int, int]
 """(state, generation that restored or committed this state)."""
@@ -63,6 +64,7 @@ class Process:
         self.progress_s = self.cluster.timeline.now_s
         self._next_plan: Plan | None = None
         self._stepped = -1
+        self._copying: Copy | None = None  # the memory checkpoint that is being written
 
     # ------------------------------------------------------------ life
 
@@ -99,6 +101,8 @@ class Process:
         reported = getattr(event, "persisted_step", None)
         if reported is not None and self.agent.runs:
             self.reported_persisted = reported
+        if isinstance(event, _LEAVING):
+            self.agent.report_memory()
         self.agent.see(event)
 
     def start(self, delay_s: float) -> None:
@@ -149,7 +153,7 @@ class Process:
             self._enter(plan)
 
     def _enter(self, plan: Plan) -> None:
-        self._next_plan = None
+        self._next_plan = self._copying = None
         self.stage, self.generation, self.leaving = "entered", plan.generation, False
         self.progress()
         self.model = self.cluster.model(plan)
@@ -169,6 +173,7 @@ class Process:
 
     def begin_step(self) -> None:
         """Note that the optimizer begins to change the parameters."""
+        self._complete_memory_checkpoint(self._copying)  # the optimizer waits for the copy
         if self.cluster.settings.keeps_rollback:
             self.rollback = self.live
         self.dirty = True
@@ -181,6 +186,7 @@ class Process:
         self.step += 1
         self.progress()
         self.model.persisted(self)
+        self._begin_memory_checkpoint(self.model)
         if self._stepped != self.generation:
             self._stepped = self.generation
             self.say(ev.WorkerStepped(self.worker, self.generation, self.step))
@@ -214,9 +220,14 @@ class Process:
         live = [self.live] if self.live is not None and not self.dirty else []
         return live + ([self.rollback] if self.rollback is not None else [])
 
-    def copy_at(self, step: int) -> int | None:
-        """Return its copy of this step, or None."""
-        for content, _ in self.copies():
+    def copy_at(self, step: int, *, or_memory: bool = False) -> int | None:
+        """Return its copy of this step, or None.
+
+        Args:
+            or_memory: also look at the memory checkpoints. A real worker knows only their steps, and
+                not whether the job has given them up.
+        """
+        for content, _ in self.copies() + (self.agent.memory if or_memory else []):
             if self.cluster.lineage.steps[content] == step:
                 return content
         return None
@@ -284,6 +295,24 @@ class Process:
         if self._next_plan is not None:
             plan = self._next_plan
             self.later(0.001, lambda: self._take(plan))
+
+    # ------------------------------------------------------------ the memory of the node
+
+    def _begin_memory_checkpoint(self, model: GenerationModel) -> None:
+        """Let the first rank of the node overwrite the older of two checkpoints, if it is time."""
+        every = self.cluster.settings.memory_steps
+        if not every or self.step % every:
+            return
+        if model.rank_of(self) == min(model.plan.ranks_on(self.worker.node)):
+            del self.agent.memory[1:]
+            copy = self._copying = self.live
+            delay_s = self.cluster.rng.uniform(0.0, self.cluster.settings.step_s)
+            self.later(delay_s, lambda: self._complete_memory_checkpoint(copy))
+
+    def _complete_memory_checkpoint(self, copy: Copy | None) -> None:
+        if copy is not None and copy == self._copying:
+            self._copying = None
+            self.agent.memory.insert(0, copy)
 
     # ------------------------------------------------------------ the disk
 

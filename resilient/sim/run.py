@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from resilient.core.model import Outcome
 from resilient.sim.checkers import CheckFailed
 from resilient.sim.cluster import Cluster
-from resilient.sim.faults import InjectedFault, Settings, draw, settings
+from resilient.sim.faults import InjectedFault, Settings, draw, draw_wipes, settings
 
 
 @dataclass(frozen=True)
@@ -69,8 +69,12 @@ def run(
             seed.
         chosen: use this cluster and job instead of those of the seed.
     """
-    injected = tuple(faults) if faults is not None else draw(seed, num_nodes)
-    cluster = Cluster(seed, chosen or settings(seed, num_nodes), injected)
+    chosen = chosen or settings(seed, num_nodes)
+    if faults is None:
+        wipes = draw_wipes(seed, num_nodes) if chosen.memory_steps else ()
+        faults = sorted((*draw(seed, num_nodes), *wipes), key=lambda fault: fault.at_s)
+    injected = tuple(faults)
+    cluster = Cluster(seed, chosen, injected)
     violation = None
     collects = gc.isenabled()
     # Nearly all objects live until the end, so searching for garbage would only cost a tenth of the

@@ -77,11 +77,13 @@ def settings_lines(chosen: Settings) -> list[str]:
     config = chosen.config
     slots = chosen.slots[:1] if len(set(chosen.slots)) == 1 else chosen.slots
     on_disk = f"every {chosen.checkpoint_steps} steps" if config.persists else "none"
+    in_memory = f"every {chosen.memory_steps} steps" if chosen.memory_steps else "none"
     return [
         f"nodes {len(chosen.slots)}, slots of each {','.join(map(str, slots))}, "
         f"with ranks {config.min_nodes} to {config.max_nodes} nodes, "
         f"ranks at least {config.min_world_size}, spares of each {config.num_spares}, "
         f"replace {'yes' if config.replace else 'no'}, checkpoints {on_disk}, "
+        f"memory checkpoints {in_memory}, "
         f"undo {'yes' if chosen.keeps_rollback else 'no'}, "
         f"steps {chosen.length or 'until some after the heal'}, of {chosen.step_s:g} s",
         f"lease {chosen.ttl_s:g} s, renewed every {chosen.renew_s:g} s; timeouts in s: "

@@ -50,7 +50,8 @@ from resilient.core.model import (
 )
 from resilient.core.policy import FaultVerdict
 from resilient.core.ranks import Ranks, iterate
-from resilient.sim.run import run
+from resilient.sim.faults import settings
+from resilient.sim.run import Violation, run
 
 MAX_SEEDS = 500
 NUM_NODES = (1, 2, 3, 2, 4, 3, 2, 8)
@@ -74,6 +75,7 @@ class Mutant:
         seed: the first one that finds it, when that was last looked up: it is tried first.
         nodes: of the seeds in turn.
         slow: it takes many seeds to find it, should that one not do so any more.
+        memory_steps: the number of steps between two memory checkpoints in all of its runs.
     """
 
     name: str
@@ -82,9 +84,12 @@ class Mutant:
     seed: int
     nodes: tuple[int, ...]
     slow: bool
+    memory_steps: int
 
-    def num_nodes(self, seed: int) -> int:
-        return self.nodes[seed % len(self.nodes)]
+    def violation(self, seed: int) -> Violation | None:
+        num_nodes = self.nodes[seed % len(self.nodes)]
+        chosen = replace(settings(seed, num_nodes), memory_steps=self.memory_steps)
+        return run(seed, num_nodes=num_nodes, chosen=chosen).violation
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -101,14 +106,14 @@ MUTANTS: dict[str, Mutant] = {}
 
 
 def mistake(
-    *places: Place, seed: int, nodes: tuple[int, ...] = NUM_NODES, slow: bool = False
+    *places: Place, seed: int, nodes: tuple[int, ...] = NUM_NODES, slow: bool = False, memory_steps: int = 0
 ) -> Callable[[Callable[..., Any]], Mutant]:
     def registered(broken: Callable[..., Any]) -> Mutant:
         patches = tuple((where, key, _stands_in(broken, where, key)) for where, key in places)
         name = broken.__name__.replace("_", " ")
         assert broken.__doc__ is not None
         told = " ".join(broken.__doc__.split())
-        mutant = MUTANTS[name] = Mutant(name, told, patches, seed, nodes, slow)
+        mutant = MUTANTS[name] = Mutant(name, told, patches, seed, nodes, slow, memory_steps)
         return mutant
 
     return registered
@@ -142,8 +147,8 @@ def find(name: str, max_seeds: int = MAX_SEEDS, *, is_quick: bool = True) -> Fou
     began_s, mutant = time.process_time(), MUTANTS[name]
     for seed in [*[mutant.seed] * is_quick, *range(max_seeds)]:
         with mutant.applied():
-            seen = run(seed, num_nodes=mutant.num_nodes(seed)).violation
-        if seen is None or run(seed, num_nodes=mutant.num_nodes(seed)).violation is not None:
+            seen = mutant.violation(seed)
+        if seen is None or mutant.violation(seed) is not None:
             continue
         last_frame = seen.text.rpartition('  File "')[2].partition('"')[0]
         assert last_frame != __file__, f"the stand-in is wrong, not the core:\n{seen.text}"
@@ -599,6 +604,35 @@ def is_done_when_the_first_one_is(right: Callable[..., None], draft: DecisionDra
         transitions.close(draft, Outcome.DONE, "every rank has finished")
     else:
         right(draft)
+
+
+# ---------------------------------------------------------------- memory checkpoints
+
+_InMemory = Callable[[State, Membership], list[Group]]
+
+
+@mistake((transitions, "memory_checkpoints_for"), seed=0, memory_steps=4)
+def uses_the_older_memory_checkpoint(right: _InMemory, state: State, chosen: Membership) -> Any:
+    """The job continues from the older of the two memory checkpoints of a node."""
+    return [(ranks, held[-1:]) for ranks, held in right(state, chosen)]
+
+
+@mistake((transitions, "memory_checkpoints_for"), seed=0, memory_steps=4)
+def forgets_the_memory_checkpoints(right: _InMemory, state: State, chosen: Membership) -> Any:
+    """The job ignores memory checkpoints."""
+    return []
+
+
+@mistake((transitions, "memory_checkpoints_for"), seed=0, memory_steps=4)
+def reads_the_memory_of_another_node(right: _InMemory, state: State, chosen: Membership) -> Any:
+    """Rank 0 is asked to read a memory checkpoint that only another node has."""
+    return [(1, held) for _, held in right(state, chosen)]
+
+
+@mistake((transitions, "memory_checkpoints_for"), seed=0, memory_steps=4, slow=True)
+def uses_an_abandoned_memory_checkpoint(right: _InMemory, state: State, chosen: Membership) -> Any:
+    """The job uses a memory checkpoint, although a later generation began before its step."""
+    return right(replace(state, resume_steps=()), chosen)
 
 
 def main(names: Sequence[str]) -> None:
