@@ -40,7 +40,7 @@ from resilient.health import doctor
 from resilient.rendezvous import failover_record
 from resilient.report import cli as report_cli
 from resilient.report import verify
-from resilient.report.journal import Journal, Record, find_journal, read_journal
+from resilient.report.journal import IN_BUCKET, Journal, Record, find_journal, read_journal
 from resilient.sim import cli as sim_cli
 from resilient.sim.replay import Recorded, Replayed, difference_text, fields_of_one, replay
 from resilient.state.checkpoint_files import (
@@ -302,7 +302,7 @@ def read_records(journal: Journal) -> tuple[list[Recorded], Counter[str], list[s
             )
         elif record.unread:
             unread.append(record)
-        else:
+        elif record.event_json.get("type") != IN_BUCKET:
             num_unknown += 1
     notes = []
     if num_unknown:

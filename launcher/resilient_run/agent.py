@@ -29,6 +29,7 @@ from resilient.core.model import Fault, FaultKind, Outcome, Phase, Plan, State
 from resilient.core.slow_ranks import SlowRanks
 from resilient.errors import ConfigError, RendezvousError
 from resilient.rendezvous.handshake import job_key
+from resilient.report.copies import setbacks
 from resilient.report.text import fault_text, place_text
 from resilient_run import backends, init_reaper, names, peers, scratch
 from resilient_run.checkpoint_copy import CheckpointCopies
@@ -95,6 +96,7 @@ class Agent:
             options.checkpoint_keep,
             newest=lambda: self.pool.newest_checkpoint,
             say=self.console.say,
+            stored=lambda step: self.journal.add_bucket_step(time.monotonic(), step),
         )
         self.leading: Leading | None = None
         self.slow_ranks = SlowRanks(replaces=options.slow_ranks == "replace")
@@ -596,6 +598,10 @@ class Agent:
         phase = self._phase()
         if phase == Phase.FORMING.value and "training" in pool["states"].values():
             phase = Phase.RUNNING.value  # an unmodified script stays in the phase FORMING
+        if copies := self.pool.newest_copies():
+            copies["bucket"] = self.copies.stored_step
+            step = max(pool["steps"].values(), default=0)
+            pool.update(copies=copies, setbacks=setbacks(step, copies, pool["world_size"]))
         return {
             "phase": phase,
             "leads": self.leading is not None,

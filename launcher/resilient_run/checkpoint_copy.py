@@ -44,6 +44,7 @@ MANIFEST = "manifest.json"
 _ON_DISK = re.compile(r"step-(\d{8,})")
 _COPY = re.compile(r"step-(\d{8,})-(\d{19,})")
 _DONE, _FAILED = "done", "failed: "  # the beginnings of the last line of a transfer process
+_STORED = "stored: "  # the beginning of a line with the newest complete step in the storage
 
 
 # ---------------------------------------------------------------- in the agent
@@ -58,6 +59,10 @@ class CheckpointCopies:
         keep: the number of checkpoints that stay in the storage.
         newest: returns the newest step on disk, or None if another node has to upload it.
         say: prints one line for the user.
+        stored: is called with each new value of `stored_step`.
+
+    Attributes:
+        stored_step: the newest complete step in the storage after the last transfer, or None.
     """
 
     def __init__(
@@ -67,9 +72,11 @@ class CheckpointCopies:
         keep: int,
         newest: Callable[[], int | None],
         say: Callable[[str], None],
+        stored: Callable[[int], None],
     ) -> None:
         self._directory, self._url, self._keep = os.path.abspath(directory), url, keep
-        self._newest, self._say = newest, say
+        self._newest, self._say, self._stored = newest, say, stored
+        self.stored_step: int | None = None
         self._uploads: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -141,6 +148,9 @@ class CheckpointCopies:
                 line = data.decode(errors="replace").rstrip("\n")
                 if line.startswith((_DONE, _FAILED)):
                     result = line
+                elif line.startswith(_STORED):
+                    self.stored_step = int(line.removeprefix(_STORED))
+                    self._stored(self.stored_step)
                 else:
                     self._say(line)
         finally:
@@ -324,6 +334,9 @@ def main(arguments: Sequence[str]) -> None:
             storage.download(Path(directory))
         else:
             storage.upload(Path(directory))
+        step = next((step for step, copy in storage.copies() if storage.manifest(copy)), None)
+        if step is not None:
+            print(f"{_STORED}{step}")
         print(_DONE)
     except ImportError as error:
         extra = " (pip install 'resilient-run[s3]')" if "s3fs" in str(error) else ""

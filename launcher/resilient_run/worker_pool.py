@@ -108,6 +108,7 @@ class WorkerPool:
         self.rank_pages = RankPages()
         self._memory = NodeMemory.create()
         self._reported_checkpoints: tuple[StateCopy, ...] = ()
+        self._persisted_by_ended = 0  # the newest step on disk that an ended worker has known of
         self.work = WorkSummary()
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
         self._see, self._say, self._resume = see, say, resume
@@ -487,6 +488,7 @@ class WorkerPool:
             self.loop.remove_reader(process.pidfd)
         note = "\n".join(filter(None, (note, self._diagnose(process, status))))
         event = _exited(process, status, note)
+        self._persisted_by_ended = max(self._persisted_by_ended, event.persisted_step or 0)
         self._report_memory_checkpoints()
         self.rank_pages.on_exit(worker, process.page)
         process.close()
@@ -657,6 +659,24 @@ class WorkerPool:
         if self.plan is None or 0 not in self.plan.ranks_on(self.options.node):
             return None
         return max((p.page.read().persisted_step or 0 for p in self.processes.values()), default=0)
+
+    def newest_copies(self) -> dict[str, int | None]:
+        """Return the newest steps in the memory of this node and on disk.
+
+        The result is empty unless this node has rank 0, which knows what is on disk.
+        """
+        plan, on_disk = self.plan, self.newest_checkpoint
+        if plan is None or on_disk is None or self._is_closed or not self.managed:
+            return {}
+        in_memory = [
+            checkpoint.step
+            for checkpoint in self._memory.checkpoints()
+            if checkpoint.generation == plan.generation or checkpoint.step <= plan.resume_point.step
+        ]
+        return {
+            "memory": max(in_memory, default=None),
+            "disk": max(on_disk, self._persisted_by_ended) or None,
+        }
 
     def pids(self) -> list[int]:
         """Return the pids of all workers of this node. Can be called from any thread."""

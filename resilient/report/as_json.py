@@ -37,6 +37,7 @@ def summary_to_json(summary: Summary) -> dict[str, Any]:
             for generation in summary.generations
         ],
         "recoveries": [_recovery_to_json(stop, summary.began_s) for stop in summary.recoveries],
+        "copies": {"disk": summary.persisted_step, "bucket": summary.bucket_step},
         "health": list(summary.health),
         "scale_ups": [
             _scale_up_to_json(scale_up, summary.began_s) for scale_up in summary.scale_ups

@@ -31,7 +31,7 @@ from resilient.report.journal import (
 from resilient.report.live import page, page_data
 from resilient.report.metrics import curve_of, thinned_curve
 from resilient.report.plot import plot
-from resilient.report.summary import summarize
+from resilient.report.summary import Summary, summarize
 from resilient.report.text import counted, summary_text
 from resilient.stderr import printable
 
@@ -89,7 +89,8 @@ def _report(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print(json.dumps(summary_to_json(summary), indent=2))
         return 0
-    print(summary_text(summary))
+    now = None if summary.outcome else _ask(os.path.join(os.path.dirname(path), STATUS_SOCKET))
+    print(_summary_with_copies(summary, now))
     if path != arguments.logdir:  # the newest journal in this directory
         print(f"journal: {path}")
     return 0
@@ -109,7 +110,7 @@ def _status(arguments: argparse.Namespace) -> int:
         # The journal has only the steps after which something has happened.
         num_steps = max([summary.num_steps, *now["steps"].values()])
         summary = replace(summary, num_steps=num_steps)
-    print(summary_text(summary))
+    print(_summary_with_copies(summary, now))
     if path != arguments.logdir:
         print(f"journal: {path}")
     return 0
@@ -126,6 +127,20 @@ def _now_text(now: dict[str, Any]) -> str:
     for rank, step in sorted(now["steps"].items()):
         lines.append(f"  rank {rank}: {counted(step, 'step')}, pid {now['pids'].get(str(rank), '?')}")
     return "\n".join(lines)
+
+
+def _summary_with_copies(summary: Summary, now: dict[str, Any] | None) -> str:
+    """Return the report. For a running job, add its copies and what each fault would cost."""
+    if now is None or summary.outcome or not now["copies"]:
+        return summary_text(summary)
+    copies = [f"{place} {step}" for place, step in now["copies"].items() if step is not None]
+    lines = [
+        # The agent knows newer steps than the journal.
+        summary_text(replace(summary, persisted_step=None, bucket_step=None)),
+        f"copies of the state: {', '.join(copies) or 'none'}",
+        *(f"  if {fault}: {text}" for fault, text in now["setbacks"].items()),
+    ]
+    return printable("\n".join(lines))
 
 
 def _newest_default_journal() -> str:
@@ -182,6 +197,8 @@ def _ask(path: str) -> dict[str, Any] | None:
             "phase": str(now.get("phase", "?")).replace("forming", "starting"),
             "steps": {int(rank): int(step) for rank, step in now.get("steps", {}).items()},
             "pids": dict(now.get("pids", {})),
+            "copies": dict(now.get("copies", {})),
+            "setbacks": dict(now.get("setbacks", {})),
             "since_s": float(now.get("since_s", 0.0)),
         }
     except (OSError, *UNREADABLE):

@@ -19,6 +19,8 @@ from resilient.errors import ConfigError
 
 FILE_NAME = "journal.jsonl"
 VERSION = 2
+IN_BUCKET = "InBucket"
+"""The type of a record without a decision, which has the newest step in the object storage."""
 MAX_LINE_BYTES = 64 * 2**20
 """No file in a log directory has a longer line, unless it is damaged."""
 UNREADABLE = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)

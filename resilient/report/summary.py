@@ -40,7 +40,7 @@ from resilient.core import hangs
 from resilient.core.mesh import in_words
 from resilient.core.model import NEEDS_RANK, Fault, FaultKind, Outcome, RankStack, Worker
 from resilient.core.policy import root_cause
-from resilient.report.journal import Journal, Record
+from resilient.report.journal import IN_BUCKET, Journal, Record
 
 TOOK_OVER = "TookOver"
 """The type of the first record of a leader that continues the work of another one."""
@@ -171,6 +171,7 @@ class Summary:
         health: the findings of the health checks, without repetitions.
         num_steps: newest committed step in the journal. A running job is usually further. For an
             unmodified script, the optimizer steps of its last attempt, which are known at its end.
+        bucket_step: the newest step in the object storage, if this node has seen one there.
         startup_s: time from the start of the agent to the first call of the train function.
         training_s: time from this call to the end of training, or until now.
         lost_s: the part of training_s that recoveries and scale-ups have taken.
@@ -195,6 +196,7 @@ class Summary:
     num_excluded: int = 0
     drained_by: int | None = None
     persisted_step: int | None = None
+    bucket_step: int | None = None
     health: tuple[str, ...] = ()
     startup_s: float | None = None
     training_s: float | None = None
@@ -297,6 +299,7 @@ class Summarizer:
         self.excluded: set[tuple[Any, ...]] = set()
         self.drained_by: int | None = None
         self.persisted_step: int | None = None
+        self.bucket_step: int | None = None
         self.health: dict[str, None] = {}  # in order, each once
         self.outcome: Outcome | None = None
         self.reason = ""
@@ -304,6 +307,10 @@ class Summarizer:
 
     def read(self, record: Record) -> None:
         """Take in the next record."""
+        if record.event_json.get("type") == IN_BUCKET:
+            step = record.event_json.get("step")
+            self.bucket_step = step if isinstance(step, int) else None
+            return
         self.first_s = record.now_s if self.first_s is None else self.first_s
         self.last_s, self.phase = record.now_s, record.phase
         if record.event_json.get("type") == TOOK_OVER:
@@ -634,6 +641,7 @@ class Summarizer:
             num_excluded=len(reader.excluded),
             drained_by=reader.drained_by,
             persisted_step=reader.persisted_step,
+            bucket_step=reader.bucket_step,
             health=tuple(reader.health),
             startup_s=startup_s,
             training_s=training_s,

@@ -297,6 +297,9 @@ def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
         path = os.path.join(checkpoint_dir, checkpoint_name(summary.persisted_step))
         known = f"newest checkpoint: {path}"
         lines.append(known if checkpoint_dir else f"newest step on disk: {summary.persisted_step}")
+    # The agent names the directory. It writes its report before the last upload has ended.
+    if summary.bucket_step is not None and not checkpoint_dir:
+        lines.append(f"newest step in the bucket: {summary.bucket_step}")
     if summary.num_excluded:
         lines.append(f"slots excluded: {summary.num_excluded}")
     if summary.num_spare_deaths:

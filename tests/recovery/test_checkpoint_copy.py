@@ -18,10 +18,11 @@ import fsspec
 import pytest
 import torch
 
+from resilient import cli
 from resilient.state import checkpoint_writer
 from resilient.state.snapshot import StateSnapshot
 from resilient_run.checkpoint_copy import MANIFEST, Storage
-from tests.recovery.harness import Launch, assert_same_state
+from tests.recovery.harness import Launch, assert_same_state, at_gate, open_gate
 
 NUM_KILLS = 25
 
@@ -173,3 +174,34 @@ def test_a_storage_that_cannot_be_used(launch: Callable[..., Launch], tmp_path: 
     run = launch(*options, num_ranks=1).wait()
     assert run.code == 2, run.text()
     assert "error: --checkpoint-copy-to file:///proc/x: [Errno 2] No such file" in run.stderr
+
+
+@pytest.mark.slow
+def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
+    launch: Callable[..., Launch], unbroken, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    options = [f"--checkpoint-dir={tmp_path}/disk", f"--checkpoint-copy-to=file://{tmp_path}/bucket"]
+    job = at_gate(launch, *options, "--checkpoint-every=7", "--memory-checkpoint-every=3")
+
+    def show(*command: str) -> str:
+        assert cli.main([*command, str(job.out / "logs")]) == 0
+        return capsys.readouterr().out
+
+    copies = {"memory": 9, "disk": 7, "bucket": 7}
+    job.wait_until(lambda: job.process.ask_status()["copies"] == copies, "all copies are complete")
+    expected = (
+        "copies of the state: memory 9, disk 7, bucket 7\n"
+        "  if a rank with a replica dies: no step is lost\n"
+        "  if all ranks die: 1 step back (memory)\n"
+        "  if all nodes are lost: 3 steps back (disk)\n"
+        "  if the disk is lost, too: 3 steps back (bucket)\n"
+    )
+    assert expected in show("status") and expected in show("report")
+    for pid in job.process.pids().values():
+        os.kill(pid, signal.SIGKILL)
+    job.wait_until(lambda: job.process.ask_status()["generation"] > 0, "the recovery")
+    assert job.process.ask_status()["copies"] == copies
+    assert_same_state(open_gate(job), unbroken())
+    assert "1 step repeated, from step 9 on" in show("report")
+    assert "newest step on disk: 20\nnewest step in the bucket: 20\n" in show("report")
+    assert "note:" not in show("sim", "replay")

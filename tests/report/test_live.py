@@ -11,6 +11,7 @@ import pytest
 
 from resilient.cli import main
 from resilient.report import metrics
+from resilient.report.copies import setbacks
 from resilient.report.journal import read_journal
 from resilient.report.live import Follower, page_data
 from resilient.report.metrics import Curve, thinned_curve
@@ -88,3 +89,11 @@ def test_a_text_of_the_job_cannot_become_a_part_of_the_page(job: Job, tmp_path: 
     (inside,) = re.findall('id="data">(.*?)</script>', text)
     data = page_data(summarize(read_journal(str(job.path))), thinned_curve(str(tmp_path), "loss"))
     assert json.loads(inside) == {"past": data} and hostile in json.dumps(data)
+
+
+def test_a_fault_sets_the_job_back_to_the_newest_copy_that_survives_it() -> None:
+    assert setbacks(815, {"memory": 790, "disk": 800, "bucket": None}, 1) == {
+        "all ranks die": "15 steps back (disk)",
+        "all nodes are lost": "15 steps back (disk)",
+        "the disk is lost, too": "all steps are lost",
+    }

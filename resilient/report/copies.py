@@ -1,0 +1,32 @@
+"""Says how far each kind of fault would set a running job back, given its copies of the state."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from resilient.report.text import counted
+
+_SURVIVORS = {
+    "all ranks die": ("memory", "disk", "bucket"),
+    "all nodes are lost": ("disk", "bucket"),
+    "the disk is lost, too": ("bucket",),
+}
+"""The places whose copies survive each fault. The place that is fastest to read comes first."""
+
+
+def setbacks(step: int, copies: Mapping[str, int | None], world_size: int) -> dict[str, str]:
+    """Return for each kind of fault a text that says how many steps would be lost.
+
+    Args:
+        step: the number of committed steps.
+        copies: the newest step in each place, or None if the place has no copy.
+    """
+    texts = {"a rank with a replica dies": "no step is lost"} if world_size > 1 else {}
+    for fault, places in _SURVIVORS.items():
+        left = {place: held for place in places if (held := copies.get(place)) is not None}
+        if not left:
+            texts[fault] = "all steps are lost"
+            break  # the same holds for the worse faults
+        place = max(left, key=left.__getitem__)
+        texts[fault] = f"{counted(max(step - left[place], 0), 'step')} back ({place})"
+    return texts
