@@ -130,6 +130,12 @@ class DrainRequest(Message, frozen=True):
     signum: int
 
 
+class CollectiveFound(Message, frozen=True):
+    """The answer to `FindCollective`. name: such as "all_reduce"; "" if none is known."""
+
+    name: str
+
+
 class Imported(Message, frozen=True):
     """The modules that the script has imported, and the environment variables that it has set."""
 
@@ -219,6 +225,10 @@ class FindCheckpoint(Message, frozen=True):
     """Answer with `CheckpointOnDisk`, after a search for the newest complete checkpoint."""
 
 
+class FindCollective(Message, frozen=True):
+    """Say which collective of this generation has begun but not ended, because the job hangs."""
+
+
 class MayPersist(Message, frozen=True):
     """Allow or forbid checkpoints. They are forbidden while the lease of the node may have
     ended."""
@@ -254,6 +264,7 @@ FromWorker = Union[
     CheckpointOnDisk,
     DrainRequest,
     Imported,
+    CollectiveFound,
 ]
 FromAgent = Union[
     Start,
@@ -262,6 +273,7 @@ FromAgent = Union[
     LeaveRandom,
     WriteCheckpoint,
     FindCheckpoint,
+    FindCollective,
     MayPersist,
     ReturnFromMain,
     EndScript,

@@ -3,6 +3,9 @@
 A signal handler in C writes the stacks, so it does not matter which thread holds the GIL. Most of a
 stack is code of torch and of this package. People want to know the innermost line of their script,
 and whether the rank waits for other ranks there.
+
+A stack does not show every wait. With NCCL, a rank waits at the first line that needs a result of
+the GPU. So ranks that do not seem to wait are also asked what the flight recorder of torch knows.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from dataclasses import replace
 
 import torch
 
-from resilient import imports
+from resilient import imports, wire
 from resilient.core.model import Plan, RankStack
 from resilient_run import diagnostics
 from resilient_run.bootstrap import STACKS_SIGNAL
@@ -67,6 +70,7 @@ async def read(workers: Iterable[WorkerProcess], plan: Plan) -> tuple[RankStack,
         process.kill(STACKS_SIGNAL)
     await _wait_written({p.logs.stacks: sizes[p.logs.stacks] for p in answering})
     found = []
+    unclear = {}
     for process, stall_s in zip(asked, stalls_s, strict=True):
         rank = plan.rank_of(process.worker)
         if rank is None:
@@ -77,8 +81,25 @@ async def read(workers: Iterable[WorkerProcess], plan: Plan) -> tuple[RankStack,
             stack = RankStack(rank, state=state)
         if stack.function == _DATA_LOADER:
             stack = await _in_data_process(process, rank) or stack
+        elif process.ready and not stack.waits and not stack.state:
+            unclear[rank] = process
         found.append(replace(stack, stall_s=round(stall_s, 3)))
-    return tuple(found)
+    names = await _unfinished_collectives(unclear)
+    return tuple(
+        replace(stack, function=names[stack.rank], waits=True) if stack.rank in names else stack
+        for stack in found
+    )
+
+
+async def _unfinished_collectives(processes: dict[int, WorkerProcess]) -> dict[int, str]:
+    """Return by rank the collective that has begun but not ended, where there is one."""
+    for process in processes.values():
+        process.collective = None
+        process.send(wire.FindCollective())
+    deadline_s = time.monotonic() + DUMP_TIMEOUT_S
+    while time.monotonic() < deadline_s and any(p.collective is None for p in processes.values()):
+        await asyncio.sleep(0.01)
+    return {rank: process.collective for rank, process in processes.items() if process.collective}
 
 
 async def _in_data_process(process: WorkerProcess, rank: int) -> RankStack | None:

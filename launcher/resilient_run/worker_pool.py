@@ -553,6 +553,8 @@ class WorkerPool:
             self._see(ev.WorkerStepped(worker, message.generation, message.step))
         elif isinstance(message, wire.CheckpointOnDisk):
             self._see(ev.Persisted(worker, message.step, message.note))
+        elif isinstance(message, wire.CollectiveFound):
+            process.collective = message.name
         elif isinstance(message, wire.DrainRequest):
             # If all workers of an unmodified script are restarted, one of them may just have
             # reached a train function. It then takes the SIGTERM of this agent for a request to

@@ -38,6 +38,7 @@ class WorkerProcess:
             does not.
         is_silent: its end of the socket is closed, so no message can come any more.
         left: its report when it last left the train function.
+        collective: its answer to the last `wire.FindCollective`; None until it has answered.
     """
 
     worker: Worker
@@ -51,6 +52,7 @@ class WorkerProcess:
     observed: bool = True
     is_silent: bool = False
     left: wire.LeftAfterAbort | wire.Failed | wire.Finished | None = None
+    collective: str | None = None
 
     def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:
         """Send a message. Return False if the worker has ended, or if its socket is full because it

@@ -163,7 +163,11 @@ def num_oom_kills(pid: str = "self") -> int | None:
 
 
 def _load() -> dict[str, Any]:
-    return {"load": os.getloadavg()[0], "num_cpus": os.cpu_count(), "is_single_threaded": os.environ.get("OMP_NUM_THREADS") == "1"}
+    return {
+        "load": os.getloadavg()[0],
+        "num_cpus": os.cpu_count(),
+        "is_single_threaded": os.environ.get("OMP_NUM_THREADS") == "1",
+    }
 
 
 def _shm() -> dict[str, Any]:

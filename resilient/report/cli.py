@@ -125,7 +125,9 @@ def _now_text(now: dict[str, Any]) -> str:
     if now.get("mesh"):
         lines[0] += f"; {now['mesh']}"
     for rank, step in sorted(now["steps"].items()):
-        lines.append(f"  rank {rank}: {counted(step, 'step')}, pid {now['pids'].get(str(rank), '?')}")
+        lines.append(
+            f"  rank {rank}: {counted(step, 'step')}, pid {now['pids'].get(str(rank), '?')}"
+        )
     return "\n".join(lines)
 
 

@@ -133,12 +133,16 @@ def _lines(logdir: str) -> Iterator[tuple[int, int, dict[str, float]]]:
                         yield logged
 
 
-def parse_logged(line: bytes, *, keeps_nan: bool = False) -> tuple[int, int, dict[str, float]] | None:
+def parse_logged(
+    line: bytes, *, keeps_nan: bool = False
+) -> tuple[int, int, dict[str, float]] | None:
     """Return the step, the generation and the values of a line; None if a kill has torn it."""
     try:
         as_json = json.loads(line)
         values = {
-            str(k): math.nan if value is None else float(value) for k, value in as_json["values"].items() if keeps_nan or value is not None
+            str(k): math.nan if value is None else float(value)
+            for k, value in as_json["values"].items()
+            if keeps_nan or value is not None
         }
         return int(as_json["step"]), int(as_json["generation"]), values
     except UNREADABLE:

@@ -62,7 +62,18 @@ KINDS = (*WORKER_KINDS, *NODE_KINDS, *NETWORK_KINDS, *START_KINDS, "health")
 ENDING_KINDS = ("drain", "bug")
 """These faults end the job. A run rarely has one of them, and never more than one."""
 
-_TRIGGERED = ("crash", "hang", "power", "panic", "pause", "leader", "cutoff", "answers", "outage", "wipe")
+_TRIGGERED = (
+    "crash",
+    "hang",
+    "power",
+    "panic",
+    "pause",
+    "leader",
+    "cutoff",
+    "answers",
+    "outage",
+    "wipe",
+)
 """The kinds of faults that may wait for a phase."""
 
 

@@ -21,6 +21,8 @@ import select
 import signal
 import socket
 import threading
+import time
+from contextlib import suppress
 from types import FrameType
 from typing import Any
 
@@ -28,7 +30,7 @@ from resilient import wire
 from resilient.errors import Interrupted
 from resilient.page import Page
 from resilient.stderr import say
-from resilient.torch_private import gloo
+from resilient.torch_private import flight_recorder, gloo
 from resilient.torch_private.process_groups import is_making_group
 from resilient.worker import nccl
 
@@ -86,6 +88,7 @@ class AgentClient:
         self._orders: queue.SimpleQueue[tuple[Order, Page | None]] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._inside: int | None = None  # the generation of the training thread
+        self._entered_unix_ns = 0
         self._store_host = ""
         self._store_port = 0
         self._world_size = 1
@@ -156,6 +159,7 @@ class AgentClient:
         """
         with self._lock:
             self._inside = generation
+            self._entered_unix_ns = time.time_ns()
             self._store_host, self._store_port = store
             self._world_size = world_size
             self._aborting = self._aborted >= generation
@@ -298,11 +302,21 @@ class AgentClient:
         if isinstance(message, wire.MayPersist):
             self.may_persist = message.allowed
             return
+        if isinstance(message, wire.FindCollective):
+            # The flight recorder may block, and this thread must stay free for the abort.
+            with suppress(RuntimeError):  # no thread can be started
+                threading.Thread(target=self._find_collective, daemon=True).start()
+            return
         page = None
         for fd in fds:
             os.set_inheritable(fd, False)
             page = Page(fd)
         self._orders.put((message, page))
+
+    def _find_collective(self) -> None:
+        with suppress(OSError, RuntimeError):  # without an answer, the agent uses only the stack
+            name = flight_recorder.unfinished_collective(self._entered_unix_ns)
+            self.send(wire.CollectiveFound(name))
 
     def _on_abort(self, abort: wire.Abort) -> None:
         with self._lock:

@@ -196,7 +196,9 @@ def test_a_silent_server_does_not_block_the_agent(
 @pytest.mark.skipif(not shutil.which("prometheus"), reason="needs the program prometheus")
 def test_prometheus_answers_every_query_of_the_dashboard(launch: Launcher, tmp_path: Path) -> None:
     launch.script(SCRIPT)
-    run = launch("--nproc-per-node=2", "--metrics=0", "--inject=kill:rank=1,step=5", "script.py", 999)
+    run = launch(
+        "--nproc-per-node=2", "--metrics=0", "--inject=kill:rank=1,step=5", "script.py", 999
+    )
     (target,) = wait_until(lambda: re.findall(r"http://(\S+)/metrics", run.stderr), "the address")
     config = (ROOT / "examples/prometheus.yml").read_text()
     (tmp_path / "prometheus.yml").write_text(

@@ -168,3 +168,18 @@ def test_the_traceback_of_an_error_that_the_job_survives(launch: Launcher) -> No
     assert run.wait() == 0, run.stderr
     assert run.stderr.count("\n  ValueError: no log\n") == 1, run.stderr
     assert run.stderr.count("Traceback") == 1, run.stderr
+
+
+@pytest.mark.slow
+def test_the_flight_recorder_shows_a_wait_that_no_stack_shows(launch: Launcher) -> None:
+    """Both ranks are at the same line of the script, and neither has a frame of torch."""
+    line = (
+        "time.sleep(99 * ((job.step, job.rank, job.generation) == (3, 1, 0))); "
+        "torch.distributed.all_reduce(torch.ones(1), async_op=True).wait()"
+    )
+    text = MANAGED.replace("if job.step == 3 and job.rank == 1: STEP", line)
+    launch.script("import time" + text.replace("AFTER", "pass"))
+    run = launch("--nproc-per-node=2", "--hang-timeout=2", "--interrupt-timeout=1", "script.py")
+    assert run.wait() == 0, run.stderr
+    assert "rank 1 has been in main (script.py:13)" in run.stderr, run.stderr
+    assert "rank 0 waits for it in all_reduce (script.py:13)" in run.stderr, run.stderr

@@ -55,7 +55,7 @@ ETCD = "--nnodes 2:4 --rdzv-backend etcd3 --rdzv-id a --rdzv-endpoint 127.0.0.1"
         (f"{ETCD} --min-world-size 5", "more than the 4 ranks"),
         (f"{ETCD} --local-addr 203.0.113.7", "is not an address of this machine"),
         (f"{ETCD} --port-range 9-1", "must be LOW-HIGH"),
-        (f"{ETCD} --inject kill:rank=4", "there are only 4 ranks"),
+        (f"{ETCD} --inject kill:rank=4", "the highest rank is 3"),
         (f"{C10D} --rdzv-conf is_host=maybe", "is_host"),
         (f"{C10D} --rdzv-conf secret_file=none", "secret_file=none: cannot be read"),
         (

@@ -180,7 +180,10 @@ def test_a_storage_that_cannot_be_used(launch: Callable[..., Launch], tmp_path: 
 def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
     launch: Callable[..., Launch], unbroken, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    options = [f"--checkpoint-dir={tmp_path}/disk", f"--checkpoint-copy-to=file://{tmp_path}/bucket"]
+    options = [
+        f"--checkpoint-dir={tmp_path}/disk",
+        f"--checkpoint-copy-to=file://{tmp_path}/bucket",
+    ]
     job = at_gate(launch, *options, "--checkpoint-every=7", "--memory-checkpoint-every=3")
 
     def show(*command: str) -> str:

@@ -106,7 +106,11 @@ MUTANTS: dict[str, Mutant] = {}
 
 
 def mistake(
-    *places: Place, seed: int, nodes: tuple[int, ...] = NUM_NODES, slow: bool = False, memory_steps: int = 0
+    *places: Place,
+    seed: int,
+    nodes: tuple[int, ...] = NUM_NODES,
+    slow: bool = False,
+    memory_steps: int = 0,
 ) -> Callable[[Callable[..., Any]], Mutant]:
     def registered(broken: Callable[..., Any]) -> Mutant:
         patches = tuple((where, key, _stands_in(broken, where, key)) for where, key in places)

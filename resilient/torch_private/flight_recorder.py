@@ -1,0 +1,57 @@
+"""Reads the flight recorder, in which torch notes the newest collectives of this process.
+
+The recorder of NCCL asks the CUDA driver for the state of each collective, and the driver may hang.
+A thread that hung with the GIL would keep a healthy rank from leaving its generation. So this module
+does not call the recorder from Python. It starts the debug server of torch for a moment, whose
+threads need no GIL, and asks it through a Unix socket in a private directory.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import socket
+import tempfile
+from contextlib import ExitStack, closing
+from typing import Any
+
+import torch
+
+_HANDLERS = ("dump_nccl_trace_json", "fr_trace_json")  # the second one has the records of gloo
+
+
+def unfinished_collective(since_unix_ns: int) -> str:
+    """Return the name of the oldest collective that has not ended, such as "all_reduce", or "".
+
+    The call may block for ever.
+
+    Args:
+        since_unix_ns: ignore older collectives, because an aborted one may never end.
+    """
+    c10d: Any = torch._C._distributed_c10d
+    with ExitStack() as stack:
+        fd = os.open(stack.enter_context(tempfile.TemporaryDirectory()), os.O_PATH)
+        stack.callback(os.close, fd)
+        path = f"/proc/self/fd/{fd}/socket"  # the path of a socket has at most 107 bytes
+        stack.callback(c10d._WorkerServer(path).shutdown)
+        unfinished = [
+            (entry["time_created_ns"], entry["profiling_name"])
+            for handler in _HANDLERS
+            for entry in _entries(path, handler)
+            if not entry["retired"] and entry["state"] != "completed"
+        ]
+    _, name = min((pair for pair in unfinished if pair[0] >= since_unix_ns), default=(0, ""))
+    return str(name).partition(":")[2].lstrip("_")
+
+
+def _entries(path: str, handler: str) -> Any:
+    """Return the records of one recorder. A torch without NCCL lacks one of the handlers."""
+    with closing(http.client.HTTPConnection("localhost")) as client:
+        client.sock = socket.socket(socket.AF_UNIX)
+        client.sock.settimeout(None)  # after a timeout, `shutdown` would wait with the GIL
+        client.sock.connect(path)
+        client.request("POST", f"/handler/{handler}", headers={"Connection": "close"})
+        with client.getresponse() as answer:
+            body = answer.read()
+    return json.loads(body).get("entries", []) if answer.status == http.HTTPStatus.OK else []
