@@ -7,8 +7,8 @@ The row sums of A·B are A times the row sums of B, and the same holds for the c
 can be checked with far less work than it takes to compute it (Huang and Abraham, "Algorithm-Based
 Fault Tolerance for Matrix Operations", 1984).
 
-All elements are whole numbers. They are so small that the data type can represent every partial sum,
-in any order of the additions. So a healthy device never rounds, and the check needs no tolerance.
+All elements are whole numbers. They are so small that the data type can represent every partial
+sum, in any order of the additions. So a healthy device never rounds, and the check is exact.
 """
 
 from __future__ import annotations

@@ -45,6 +45,7 @@ FROM_WORKER: list[wire.Message] = [
     wire.CheckpointOnDisk(40),
     wire.CheckpointOnDisk(None, "disk full"),
     wire.DrainRequest(15),
+    wire.CollectiveFound("all_reduce"),
     wire.Imported(("transformers", "transformers.models")),
 ]
 FROM_AGENT: list[wire.Message] = [
@@ -57,6 +58,7 @@ FROM_AGENT: list[wire.Message] = [
     wire.LeaveRandom(40, 2),
     wire.WriteCheckpoint(40),
     wire.FindCheckpoint(),
+    wire.FindCollective(),
     wire.MayPersist(False),
     wire.Import(("transformers",)),
     wire.ReturnFromMain(),

@@ -16,6 +16,7 @@ import pytest
 from resilient import wire
 from tests.gpu.conftest import Figure, num_gpus
 from tests.gpu.world import FIRST_WAIT_S, Place
+from tests.waiting import wait_until
 from tests.warm import WarmServer
 from tests.worker.harness import Agent
 
@@ -112,6 +113,9 @@ def test_abort_destroy_and_make_again(
             blocked = tmp_path / f"blocked-{generation}"
             agent.wait(joined, "a communicator", FIRST_WAIT_S)
             agent.wait(blocked.exists, "a rank that is blocked")
+            if num_ranks > 1 and generation == NUM_GENERATIONS - 1:
+                wait_until(lambda: _unfinished(agent, ranks[0]) == "all_reduce", "the record")
+                assert _unfinished(agent, ranks[1]) == ""
             made_s.append(ranks[0].time_of(wire.Joined, generation))
             told_s = agent.abort(generation)
             agent.wait_all(wire.LeftAfterAbort, generation, ranks)
@@ -133,6 +137,14 @@ def test_abort_destroy_and_make_again(
     figure("abort to out of the blocked collective, median of 20", _ms(left_s), "ms")
     between = [later - earlier for earlier, later in itertools.pairwise(made_s)]
     figure("one communicator to the next, median of 19", _ms(between), "ms")
+
+
+def _unfinished(agent: Agent, worker: Any) -> str:
+    """Return the collective that has not ended, according to the flight recorder of the worker."""
+    num_answers = len(worker.of(wire.CollectiveFound))
+    agent.tell(wire.FindCollective(), worker)
+    agent.wait(lambda: len(worker.of(wire.CollectiveFound)) > num_answers, "an answer")
+    return worker.of(wire.CollectiveFound)[-1].name
 
 
 def _ms(values_s: list[float]) -> float:

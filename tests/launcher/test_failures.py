@@ -175,7 +175,7 @@ def test_the_flight_recorder_shows_a_wait_that_no_stack_shows(launch: Launcher) 
     """Both ranks are at the same line of the script, and neither has a frame of torch."""
     line = (
         "time.sleep(99 * ((job.step, job.rank, job.generation) == (3, 1, 0))); "
-        "torch.distributed.all_reduce(torch.ones(1), async_op=True).wait()"
+        "torch.distributed.all_reduce(torch.ones(1), async_op=True).get_future().wait()"
     )
     text = MANAGED.replace("if job.step == 3 and job.rank == 1: STEP", line)
     launch.script("import time" + text.replace("AFTER", "pass"))
