@@ -54,7 +54,6 @@ from resilient.state.checkpoint_files import (
 )
 from resilient.state.checkpoint_reader import (
     METADATA_KEY,
-    Place,
     complete_steps,
     is_superseded,
     load,
@@ -66,7 +65,7 @@ from resilient.state.checkpoint_reader import (
 )
 from resilient.state.encoding import encode
 from resilient.state.snapshot import SECTIONS, StateSnapshot, Tensors
-from resilient.torch_private.tensors import offset_in_file
+from resilient.torch_private.tensors import compression_arguments, offset_in_file
 
 # The worker imports this module only if the job has a checkpoint directory, and reads through it.
 __all__ = ["is_superseded", "load", "load_placement", "newest_complete", "rng_of"]
@@ -129,7 +128,12 @@ def forget_rng(directory: str | os.PathLike[str], rank: int, after_step: int) ->
 
 
 def leave_shard(
-    directory: str | os.PathLike[str], snapshot: StateSnapshot, shard: int, attempt: str
+    directory: str | os.PathLike[str],
+    snapshot: StateSnapshot,
+    shard: int,
+    attempt: str,
+    *,
+    compress: bool = False,
 ) -> None:
     """Write the snapshot of a shard to a hidden directory for the publishing rank.
 
@@ -141,7 +145,7 @@ def leave_shard(
     unfinished = target.with_name(f"{target.name}-{secrets.token_hex(4)}")
     unfinished.mkdir(parents=True)
     try:
-        _write_snapshot(unfinished, snapshot)
+        _write_snapshot(unfinished, snapshot, compress)
         _sync(unfinished)
         shutil.rmtree(target, ignore_errors=True)
         os.rename(unfinished, target)
@@ -219,6 +223,7 @@ def save(
     num_shards: int = 1,
     attempt: str = "",
     replace: bool = False,
+    compress: bool = False,
 ) -> None:
     """Write the checkpoint of a step, and publish it when the files of all ranks are there.
 
@@ -230,6 +235,7 @@ def save(
             of some ranks.
         attempt: see `leave_shard`.
         replace: see `_publish`.
+        compress: compress each tensor with the zstd extension of DCP.
 
     Raises:
         CheckpointMissing: the file of a rank did not come in time. Nothing is published.
@@ -241,7 +247,7 @@ def save(
     try:
         own = shard_dir(pending, 0, num_shards)
         own.mkdir(exist_ok=True)
-        _write_snapshot(own, snapshot)
+        _write_snapshot(own, snapshot, compress)
         for shard in range(1, num_shards):
             left = _left_shard(directory, step, shard, attempt)
             target = shard_dir(pending, shard, num_shards)
@@ -270,7 +276,7 @@ def _files(path: Path) -> list[str]:
     return sorted(str(file.relative_to(path)) for file in path.rglob("*") if file.is_file())
 
 
-def _write_snapshot(pending: Path, snapshot: StateSnapshot) -> None:
+def _write_snapshot(pending: Path, snapshot: StateSnapshot, compress: bool) -> None:
     tensors: Tensors = {}
     sections: dict[str, str] = {}
     for section in SECTIONS:
@@ -279,7 +285,7 @@ def _write_snapshot(pending: Path, snapshot: StateSnapshot) -> None:
             sections[key] = section
     metadata = bytearray(encode([snapshot.step, snapshot.tree, sections]))
     tensors[METADATA_KEY] = torch.frombuffer(metadata, dtype=torch.uint8)
-    writer = _Writer(pending, sync_files=True)
+    writer = _Writer(pending, sync_files=True, **compression_arguments(compress))
     try:
         dcp.save(tensors, storage_writer=writer, no_dist=True)
     except CheckpointException as error:  # a BaseException, which no caller would catch
@@ -293,15 +299,13 @@ def _write_index(pending: Path, tensors: Tensors, results: list[WriteResult]) ->
 
     DCP stores each tensor as an archive of `torch.save`, and only knows the offset of the archive.
     """
-    index: dict[str, Place] = {}
+    index = {}  # with the fields of `checkpoint_reader.Place`
     reader = dcp.FileSystemReader(pending)
     with open(pending / DATA, "rb") as file:
         for result in results:
             key, archive = result.index.fqn, result.storage_data
             dtype = str(tensors[key].dtype).removeprefix("torch.")
-            index[key] = Place(
-                dtype, tuple(tensors[key].shape), offset_in_file(reader, file, archive)
-            )
+            index[key] = (dtype, tuple(tensors[key].shape), *offset_in_file(reader, file, archive))
     _write_durably(pending / INDEX, msgspec.json.encode(index))
 
 
