@@ -50,11 +50,17 @@ _NEXT_ORDER = "next_order"  # of worker/agent_client.py: the train function has 
 _WRAPPERS = ("wrapper", "inner", "decorate_context", "<lambda>")
 
 
-async def read(workers: Iterable[WorkerProcess], plan: Plan) -> tuple[RankStack, ...]:
+async def read(
+    workers: Iterable[WorkerProcess], plan: Plan, recorder_timeout_s: float
+) -> tuple[RankStack, ...]:
     """Have the workers write their stacks, and return where each rank of the plan is.
 
     It takes some milliseconds. A process that does not answer takes DUMP_TIMEOUT_S, and so does
     each of its data workers. The stacks stay in the log directory.
+
+    Args:
+        recorder_timeout_s: how long to wait for the flight recorders. A rank that hangs with the
+            GIL never answers.
     """
     asked = [process for process in workers if process.observed]
     now_s = time.monotonic()
@@ -84,19 +90,21 @@ async def read(workers: Iterable[WorkerProcess], plan: Plan) -> tuple[RankStack,
         elif process.ready and not stack.waits and not stack.state:
             unclear[rank] = process
         found.append(replace(stack, stall_s=round(stall_s, 3)))
-    names = await _unfinished_collectives(unclear)
+    names = await _unfinished_collectives(unclear, recorder_timeout_s)
     return tuple(
         replace(stack, function=names[stack.rank], waits=True) if stack.rank in names else stack
         for stack in found
     )
 
 
-async def _unfinished_collectives(processes: dict[int, WorkerProcess]) -> dict[int, str]:
+async def _unfinished_collectives(
+    processes: dict[int, WorkerProcess], timeout_s: float
+) -> dict[int, str]:
     """Return by rank the collective that has begun but not ended, where there is one."""
     for process in processes.values():
         process.collective = None
         process.send(wire.FindCollective())
-    deadline_s = time.monotonic() + DUMP_TIMEOUT_S
+    deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s and any(p.collective is None for p in processes.values()):
         await asyncio.sleep(0.01)
     return {rank: process.collective for rank, process in processes.items() if process.collective}

@@ -425,7 +425,8 @@ class WorkerPool:
             self.loop.create_task(self._read_stacks(workers, self.plan))
 
     async def _read_stacks(self, workers: list[WorkerProcess], plan: Plan) -> None:
-        found = await stacks.read(workers, plan)
+        # The abort waits for this, while the time in which the ranks must leave is already running.
+        found = await stacks.read(workers, plan, self.options.config.interrupt_timeout_s / 10)
         self.is_holding = False
         self._see(ev.StacksRead(plan.generation, found))
         self._resume()

@@ -72,6 +72,9 @@ def run(start: wire.Start, fds: list[int]) -> None:
                 time.sleep(0.01)
         if select.select([channel], [], [], 0.02)[0]:
             message = wire.decode_from_agent(channel.recv(200_000))
+            if isinstance(message, wire.FindCollective):
+                tell(wire.CollectiveFound(""))
+                continue
             show(told=type(message).__name__, rank=start.rank)
             if isinstance(message, wire.Abort):
                 report(wire.LeftAfterAbort, start.generation, step)

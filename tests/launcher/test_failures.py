@@ -179,7 +179,7 @@ def test_the_flight_recorder_shows_a_wait_that_no_stack_shows(launch: Launcher) 
     )
     text = MANAGED.replace("if job.step == 3 and job.rank == 1: STEP", line)
     launch.script("import time" + text.replace("AFTER", "pass"))
-    run = launch("--nproc-per-node=2", "--hang-timeout=2", "--interrupt-timeout=1", "script.py")
+    run = launch("--nproc-per-node=2", "--hang-timeout=2", "script.py")
     assert run.wait() == 0, run.stderr
     assert "rank 1 has been in main (script.py:13)" in run.stderr, run.stderr
     assert "rank 0 waits for it in all_reduce (script.py:13)" in run.stderr, run.stderr
