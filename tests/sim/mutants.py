@@ -615,25 +615,25 @@ def is_done_when_the_first_one_is(right: Callable[..., None], draft: DecisionDra
 _InMemory = Callable[[State, Membership], list[Group]]
 
 
-@mistake((transitions, "memory_checkpoints_for"), seed=0, memory_steps=4)
+@mistake((transitions, "memory_checkpoints_for"), seed=2, memory_steps=4)
 def uses_the_older_memory_checkpoint(right: _InMemory, state: State, chosen: Membership) -> Any:
     """The job continues from the older of the two memory checkpoints of a node."""
     return [(ranks, held[-1:]) for ranks, held in right(state, chosen)]
 
 
-@mistake((transitions, "memory_checkpoints_for"), seed=0, memory_steps=4)
+@mistake((transitions, "memory_checkpoints_for"), seed=2, memory_steps=4)
 def forgets_the_memory_checkpoints(right: _InMemory, state: State, chosen: Membership) -> Any:
     """The job ignores memory checkpoints."""
     return []
 
 
-@mistake((transitions, "memory_checkpoints_for"), seed=0, memory_steps=4)
+@mistake((transitions, "memory_checkpoints_for"), seed=4, memory_steps=4)
 def reads_the_memory_of_another_node(right: _InMemory, state: State, chosen: Membership) -> Any:
     """Rank 0 is asked to read a memory checkpoint that only another node has."""
     return [(1, held) for _, held in right(state, chosen)]
 
 
-@mistake((transitions, "memory_checkpoints_for"), seed=0, memory_steps=4, slow=True)
+@mistake((transitions, "memory_checkpoints_for"), seed=222, memory_steps=4, slow=True)
 def uses_an_abandoned_memory_checkpoint(right: _InMemory, state: State, chosen: Membership) -> Any:
     """The job uses a memory checkpoint, although a later generation began before its step."""
     return right(replace(state, resume_steps=()), chosen)
