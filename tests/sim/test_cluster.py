@@ -103,7 +103,8 @@ def test_no_promise_breaks_in_thousands(num_nodes: int, first: int, num_seeds: i
     ],
 )
 def test_a_seed_that_has_failed_once(seed: int, num_nodes: int) -> None:
-    result = run(seed, num_nodes=num_nodes)
+    chosen = dataclasses.replace(fl.settings(seed, num_nodes), memory_steps=0)  # as it failed
+    result = run(seed, num_nodes=num_nodes, chosen=chosen)
     assert result.violation is None, describe(result, num_nodes)
 
 
@@ -146,7 +147,7 @@ def test_a_seed_tells_the_same_story_whatever_the_hash_seed() -> None:
 def test_faults_are_plain_data_and_may_be_left_out() -> None:
     seed = next(s for s in range(50) if len(fl.draw(s, 8)) > 6)
     whole = run(seed)
-    assert whole.faults == fl.draw(seed, 8)
+    assert tuple(fault for fault in whole.faults if fault.kind != "wipe") == fl.draw(seed, 8)
     assert run(seed, faults=whole.faults).trace_hash == whole.trace_hash
     fewer = run(seed, faults=whole.faults[::2])
     assert fewer.faults == whole.faults[::2]
