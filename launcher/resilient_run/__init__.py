@@ -12,5 +12,5 @@ The other modules are:
 * for several nodes: `rendezvous_session`, `leader_loop`, `peers`, and `stores` (a TCPStore for each
   generation)
 * for checkpoints: `writer`, `checkpoint_copy` and `checkpoint_lock`
-* for people: `journal`, `status`, `web`, `metrics` and `console`
+* for people: `journal`, `status`, `web`, `metrics`, `exporters` and `console`
 """

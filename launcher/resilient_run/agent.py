@@ -29,6 +29,7 @@ from resilient.core.model import Fault, FaultKind, Outcome, Phase, Plan, State
 from resilient.core.slow_ranks import SlowRanks
 from resilient.errors import ConfigError, RendezvousError
 from resilient.rendezvous.handshake import job_key
+from resilient.report.copies import setbacks
 from resilient.report.text import fault_text, place_text
 from resilient_run import backends, init_reaper, names, peers, scratch
 from resilient_run.checkpoint_copy import CheckpointCopies
@@ -36,6 +37,7 @@ from resilient_run.checkpoint_lock import claim
 from resilient_run.console import Console
 from resilient_run.diagnostics import write_error_file
 from resilient_run.exit_codes import exit_code
+from resilient_run.exporters import Exporters
 from resilient_run.health import Health
 from resilient_run.journal import JournalWriter
 from resilient_run.leader_loop import Leading
@@ -68,6 +70,7 @@ class Agent:
         self.journal = JournalWriter(self.logs.run_directory, self.console.say)
         self.status = StatusServer(self.logs.run_directory, self.describe)
         self.web = Web(options, self.journal.path, self.describe, self.console.say)
+        self.exporters = Exporters(self.console.say)
         self.pool = WorkerPool(
             options,
             zygote,
@@ -93,6 +96,7 @@ class Agent:
             options.checkpoint_keep,
             newest=lambda: self.pool.newest_checkpoint,
             say=self.console.say,
+            stored=lambda step: self.journal.add_bucket_step(time.monotonic(), step),
         )
         self.leading: Leading | None = None
         self.slow_ranks = SlowRanks(replaces=options.slow_ranks == "replace")
@@ -149,6 +153,7 @@ class Agent:
         for signum in (signal.SIGUSR1, signal.SIGUSR2):
             loop.add_signal_handler(signum, self.pool.forward, signum)
         init_reaper.reap_if_first(loop, self.zygote.pid)
+        self.exporters.start(self.options, self.logs.run_directory)
         await self.web.start()
         self.status.start(loop)  # first, so that each job with a journal answers `resilient status`
         options = self.options
@@ -185,6 +190,7 @@ class Agent:
             if self._wake is not None:
                 self._wake.cancel()
         await self.pool.writer.finish(has_failed=end.outcome not in SUCCESSFUL)
+        await self.exporters.end(is_done=end.outcome is Outcome.DONE)
         self.console.close()
         self.logs.close()
         self._tell_end(end, leads)
@@ -585,7 +591,9 @@ class Agent:
             return
         self.loop.call_later(SHOW_S, self._show)
         if self.pool.managed:
-            self.console.show(self.describe())
+            status = self.describe()
+            self.console.show(status)
+            self.exporters.show(status)
 
     def describe(self) -> dict[str, Any]:
         """Return what this node does now, for `resilient status`, the progress line and `Web`."""
@@ -593,6 +601,10 @@ class Agent:
         phase = self._phase()
         if phase == Phase.FORMING.value and "training" in pool["states"].values():
             phase = Phase.RUNNING.value  # an unmodified script stays in the phase FORMING
+        if copies := self.pool.newest_copies():
+            copies["bucket"] = self.copies.stored_step
+            step = max(pool["steps"].values(), default=0)
+            pool.update(copies=copies, setbacks=setbacks(step, copies, pool["world_size"]))
         return {
             "phase": phase,
             "leads": self.leading is not None,

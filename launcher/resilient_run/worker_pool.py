@@ -110,6 +110,7 @@ class WorkerPool:
         self._memory = NodeMemory.create()
         self.writer = WriterProcess(zygote, self._memory, say)
         self._reported_checkpoints: tuple[StateCopy, ...] = ()
+        self._persisted_by_ended = 0  # the newest step on disk that an ended worker has known of
         self.work = WorkSummary()
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
         self._see, self._say, self._resume = see, say, resume
@@ -425,7 +426,8 @@ class WorkerPool:
             self.loop.create_task(self._read_stacks(workers, self.plan))
 
     async def _read_stacks(self, workers: list[WorkerProcess], plan: Plan) -> None:
-        found = await stacks.read(workers, plan)
+        # The abort waits for this, while the time in which the ranks must leave is already running.
+        found = await stacks.read(workers, plan, self.options.config.interrupt_timeout_s / 10)
         self.is_holding = False
         self._see(ev.StacksRead(plan.generation, found))
         self._resume()
@@ -489,6 +491,7 @@ class WorkerPool:
         note = "\n".join(filter(None, (note, self._diagnose(process, status))))
         event = _exited(process, status, note)
         event = replace(event, persisted_step=self._newest_on_disk(event.persisted_step))
+        self._persisted_by_ended = max(self._persisted_by_ended, event.persisted_step or 0)
         self._report_memory_checkpoints()
         self.rank_pages.on_exit(worker, process.page)
         process.close()
@@ -555,6 +558,8 @@ class WorkerPool:
             self._see(ev.WorkerStepped(worker, message.generation, message.step))
         elif isinstance(message, wire.CheckpointOnDisk):
             self._see(ev.Persisted(worker, message.step, message.note))
+        elif isinstance(message, wire.CollectiveFound):
+            process.collective = message.name
         elif isinstance(message, wire.DrainRequest):
             # If all workers of an unmodified script are restarted, one of them may just have
             # reached a train function. It then takes the SIGTERM of this agent for a request to
@@ -687,6 +692,25 @@ class WorkerPool:
             return None
         steps = (process.page.read().persisted_step or 0 for process in self.processes.values())
         return max([self._memory.persisted_step, *steps])
+
+    def newest_copies(self) -> dict[str, int | None]:
+        """Return the newest steps in the memory of this node and on disk.
+
+        The result is empty unless this node has rank 0, which knows what is on disk.
+        """
+        plan, on_disk = self.plan, self.newest_checkpoint
+        if plan is None or on_disk is None or self._is_closed or not self.managed:
+            return {}
+        in_memory = [
+            checkpoint.step
+            for checkpoint in self._memory.checkpoints()
+            if checkpoint.num_shards == 1  # other nodes may lack their shards of this step
+            if checkpoint.generation == plan.generation or checkpoint.step <= plan.resume_point.step
+        ]
+        return {
+            "memory": max(in_memory, default=None),
+            "disk": max(on_disk, self._persisted_by_ended) or None,
+        }
 
     def pids(self) -> list[int]:
         """Return the pids of all workers of this node. Can be called from any thread."""

@@ -209,13 +209,13 @@ def _head(summary: Summary) -> str:
         state += f" ({_signal_name(summary.drained_by)})"
     parts = []
     if summary.training_s is not None:
-        steps = f"{summary.num_steps} {_plural('step', summary.num_steps)}"
+        steps = counted(summary.num_steps, "step")
         parts.append(f"{steps} in {summary.training_s:.1f} s")
         parts.append(f"start-up {summary.startup_s or 0.0:.1f} s")
     elif summary.num_steps:
         parts.append(_optimizer_steps(summary))
     if summary.world_size:
-        parts.append(f"{summary.world_size} {_plural('rank', summary.world_size)}")
+        parts.append(counted(summary.world_size, "rank"))
     if summary.num_generations > 1:
         parts.append(f"{summary.num_generations} generations")
     line = f"{state}: {', '.join(parts) or 'nothing has begun'}"
@@ -236,10 +236,10 @@ def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
         lines.append(_phases_line(recovery.phases.items()))
     notes = []
     if recovery.resume_step is not None and recovery.num_redone:
-        steps = f"{recovery.num_redone} {_plural('step', recovery.num_redone)}"
+        steps = counted(recovery.num_redone, "step")
         notes.append(f"{steps} repeated, from step {recovery.resume_step} on")
     if recovery.shrunk and recovery.world_size is not None:
-        ranks = f"{recovery.world_size} {_plural('rank', recovery.world_size)}"
+        ranks = counted(recovery.world_size, "rank")
         notes.append(f"the job continued with {ranks}")
     if recovery.collateral:
         notes.append(f"errors that this fault caused: {_folded(recovery.collateral)}")
@@ -297,6 +297,9 @@ def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
         path = os.path.join(checkpoint_dir, checkpoint_name(summary.persisted_step))
         known = f"newest checkpoint: {path}"
         lines.append(known if checkpoint_dir else f"newest step on disk: {summary.persisted_step}")
+    # The agent names the directory. It writes its report before the last upload has ended.
+    if summary.bucket_step is not None and not checkpoint_dir:
+        lines.append(f"newest step in the bucket: {summary.bucket_step}")
     if summary.num_excluded:
         lines.append(f"slots excluded: {summary.num_excluded}")
     if summary.num_spare_deaths:
@@ -364,6 +367,11 @@ def _error_text(error: ErrorInfo) -> str:
 
 def _type_name(error: ErrorInfo) -> str:
     return error.type_name.removeprefix("builtins.").removeprefix("__main__.")
+
+
+def counted(count: int, word: str) -> str:
+    """Return a text like "1 step" or "2 steps"."""
+    return f"{count} {_plural(word, count)}"
 
 
 def _plural(word: str, number: int) -> str:
