@@ -325,7 +325,7 @@ def _check_verify_every(args: argparse.Namespace) -> None:
         raise ConfigError("--verify-every must not be negative")
     if args.checkpoint_every % args.verify_every:
         raise ConfigError("--checkpoint-every must be a multiple of --verify-every")
-    if args.memory_checkpoint_every:
+    if args.memory_checkpoint_every is not None:
         raise ConfigError(
             "--verify-every also sets the steps of the memory checkpoints: remove "
             "--memory-checkpoint-every"

@@ -876,7 +876,7 @@ class Job:
             self._check_ranks_agree()
             self._check_forgotten()
             self._warn_of_early_batches()
-        self._sections.do_due()
+        self._run_tasks()
         self._between_steps()
 
     def skip(self) -> None:
@@ -1002,7 +1002,7 @@ class Job:
             self._check_ranks_agree()
             self._check_forgotten()
             self._warn_of_restarting_iterator()
-        self._sections.do_due()
+        self._run_tasks()
         self._check()
         self._between_steps(ends_epoch=hooks.is_last_step)
 
@@ -1032,23 +1032,29 @@ class Job:
             self._rebalance()
         self._reached("batch")
 
-    def _verify(self, verifier: Verifier) -> None:
-        """Compare the state of all ranks. If they agree, make the checkpoints of this step.
+    def _run_tasks(self) -> None:
+        """Run the due tasks of `every`. They may save the model, so verify the state first."""
+        if self._verifier is not None and any(self._sections.recurring.due(self._context.step)):
+            self._compare_ranks(self._verifier)
+        self._sections.do_due()
 
-        Raises:
-            Interrupted: the states differ, or the generation was aborted.
-        """
-        step, protected = self._context.step, self._context.protected
-        is_first = not verifier.has_compared
-        mismatch = verifier.compare(step, protected.live_tensors())
+    def _compare_ranks(self, verifier: Verifier) -> None:
+        """Raise Interrupted if the states of the ranks differ."""
+        mismatch = verifier.compare(self._context.step, self._context.protected.live_tensors())
         if self.device.type != "cpu":
             self._check()  # an aborted collective ends without an error, and with wrong checksums
         self._mismatch = mismatch
         self._check()
+
+    def _verify(self, verifier: Verifier) -> None:
+        """Compare the state of all ranks. If they agree, make the checkpoints of this step."""
+        step, is_first = self._context.step, verifier.last_due_step is None
+        verifier.last_due_step = step
+        self._compare_ranks(verifier)
         if self._committed:
             self._checkpoint_on_disk()
         if is_first or step % verifier.every == 0:  # the first call only reserves the memory
-            protected.checkpoint_in_memory()
+            self._context.protected.checkpoint_in_memory()
 
     def _warn_of_changed_modules(self) -> None:
         """Name modules that the script changes in each step, but has not protected.
@@ -1450,6 +1456,8 @@ class Job:
         self._sections.epochs.close()
         if self.device.type != "cpu":
             torch.accelerator.synchronize(self.device)
+        if self._verifier is not None and self.rank == 0:
+            self._verifier.warn_if_unverified(self._context.step)
         self._context.protected.end_function()
         self._check()
 

@@ -32,39 +32,43 @@ MAX_SUSPECTS = 64
 class Verifier:
     """The comparisons of one generation. All ranks call its methods at the same steps.
 
-    Args:
+    Attributes:
         every: number of steps between two comparisons.
+        last_due_step: the last step that the caller has compared because `is_due` said so.
     """
 
     def __init__(self, every: int, resume_point: ResumePoint) -> None:
         self.every = every
+        self.last_due_step: int | None = None
+        self._has_one_source = len(resume_point.source_ranks) == 1
         self._earlier = resume_point.mismatch
         self._first_step = resume_point.step
         self._compared_step: int | None = None
         self._verified: tuple[int, int] | None = None  # the step and checksum of a checkpoint
-
-    @property
-    def has_compared(self) -> bool:
-        return self._compared_step is not None
 
     def is_due(self, step: int, *, ends_epoch: bool) -> bool:
         """Return whether the ranks must compare this step.
 
         They also compare the last step of an epoch, because scripts save the model after it.
         """
-        if step == self._compared_step:
+        if step == self.last_due_step:
             return False
         earlier = self._earlier
         is_repeated = earlier is not None and not earlier.wrong_ranks and step <= earlier.step
-        return not self.has_compared or step % self.every == 0 or ends_epoch or is_repeated
+        return self.last_due_step is None or step % self.every == 0 or ends_epoch or is_repeated
 
     def compare(self, step: int, tensors: Tensors) -> Mismatch | None:
         """Compare the tensors with those of the other ranks. Return None if no rank is wrong."""
-        is_first, self._compared_step = not self.has_compared, step
+        is_first, self._compared_step = self._compared_step is None, step
         if not dist.is_initialized() or dist.get_world_size() == 1:
             if is_first:
                 say("--verify-every cannot find anything while the job has only one rank")
             return None
+        if is_first and self._has_one_source and self._earlier is None and dist.get_rank() == 0:
+            say(
+                f"all ranks got the state of step {step} from one rank, so --verify-every cannot "
+                "check the steps since its last comparison"
+            )
         sums = encode(sorted(checksums_of(tensors).items()))
         digest = hashlib.blake2b(sums, digest_size=8).digest()
         own = int.from_bytes(digest, "little", signed=True)
@@ -86,6 +90,15 @@ class Verifier:
         if step % self.every == 0:
             self._verified = step, own
         return None
+
+    def warn_if_unverified(self, last_step: int) -> None:
+        """Tell the user if the training has ended between two comparisons."""
+        step = self._first_step if self._compared_step is None else self._compared_step
+        if last_step > step:
+            say(
+                f"the final state is not verified: the ranks last compared step {step}, and the "
+                f"training ended at step {last_step}"
+            )
 
     def _mismatch(
         self, step: int, tensor: str, wrong_ranks: tuple[int, ...], checksums: tuple[int, ...] = ()

@@ -104,3 +104,34 @@ def test_a_wrong_rank_on_one_of_two_nodes(launcher, etcd, exact_unbroken, tmp_pa
     assert [agent.wait() for agent in nodes.agents] == [0, 0], nodes.seen()
     assert "3 ranks go on from step 10 (from a memory checkpoint" in nodes.seen()
     assert_same_state(Run(0, "", "", nodes.out, [], 0), exact_unbroken())
+
+
+SAVES_AND_ENDS_EARLY = """
+import torch, resilient
+
+@resilient.train
+def main(job):
+    torch.manual_seed(0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.every(6, lambda: print(f"saved {model.module.weight.tolist()}\\n", end=""))
+    job.protect(model=model, optimizer=optimizer)
+    while job.step < 9:
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        job.commit()
+
+main()
+"""
+
+
+def test_a_task_saves_no_wrong_model_and_an_unverified_end_is_named(launch, tmp_path):
+    script = tmp_path / "saves.py"
+    script.write_text(SAVES_AND_ENDS_EARLY)
+    unbroken = launch(script=script, num_ranks=2).wait()
+    flip = "--inject=flip-bit:rank=0,step=4"
+    run = launch("--verify-every=4", flip, script=script, num_ranks=2).wait()
+    assert run.code == 0 and run.generations > 1, run.text()
+    assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines()) != set(), run.text()
+    assert "last compared step 8, and the training ended at step 9" in run.stderr, run.text()
