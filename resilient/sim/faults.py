@@ -219,5 +219,4 @@ def settings(seed: int, num_nodes: int) -> Settings:
         hang_timeout_s=rng.choice([10.0, 20.0]),
         group_timeout_s=rng.choice([0.0, 15.0, 60.0]),
         renew_s=rng.choice([1.0, 2.0, 3.0]),
-        memory_steps=rng.choice([0, 0, 0, 1, 4, 10]),
     )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from resilient.core import events as ev
 from resilient.core import log as ch
-from resilient.core.model import Outcome, Slot, Worker
+from resilient.core.model import Outcome, Worker
 
 if TYPE_CHECKING:
     from resilient.sim.checkers import Checks
@@ -71,15 +71,12 @@ class OutcomeChecks:
         """Return whether the generation has made a new step that a living process knows of.
 
         A generation that continues from an older checkpoint first repeats steps. Those are not new.
-        A node that joins again does not repeat its reports about processes that have ended.
 
         Args:
             newest_step: the newest step of the earlier generations.
         """
         return model is not None and any(
-            process.agent.runs
-            and process.exit_incarnation in (None, process.agent.incarnation)
-            and process.step > max(model.plan.resume_point.step, newest_step)
+            process.agent.runs and process.step > max(model.plan.resume_point.step, newest_step)
             for process in model.ranks.values()
         )
 
@@ -184,11 +181,12 @@ class OutcomeChecks:
                 continue
             if self.checks.valid_copies(process, base):
                 return False
-            # Only a node that has ranks and a ready worker can offer its memory checkpoints.
-            slots = {m.slot for m in plans[max(plans)].members if m.slot.node == worker.node}
-            can_read = process.stage == "ready" and worker.node in self.cluster.store.leases
-            in_memory = self.checks.continued(process.agent.reported_memory, base)
-            if in_memory and can_read and slots - self.cluster.excluded:
+        for name, lease in self.cluster.store.leases.items():
+            host = self.cluster.host_of(name)
+            if host is None or host.agent is None or not host.agent.runs:
+                continue
+            slots = {(name, rank) for rank in range(lease.num_slots)} - self.cluster.excluded
+            if slots and self.checks.continued(host.agent.reported_memory, base):
                 return False
         return self.checks.disk_at_end is None
 
@@ -197,12 +195,6 @@ class OutcomeChecks:
         with a process that cannot be killed."""
         barred = set(self.cluster.excluded)
         barred.update(p.slot for _, p in self.cluster.living() if p.unkillable and p.slot)
-        if self.checks.plans:
-            # A slot that the last plan has left out gets no worker while its node is in this plan.
-            plan = self.checks.plans[max(self.checks.plans)]
-            hosts = [host for host in self.cluster.hosts if host.name in plan.nodes]
-            slots = {Slot(host.name, rank) for host in hosts for rank in range(host.num_slots)}
-            barred |= slots - {member.slot for member in plan.members}
         left = [
             sum((host.name, rank) not in barred for rank in range(host.num_slots))
             for host in self.cluster.hosts

@@ -36,7 +36,6 @@ class Process:
         stopped: the kernel has stopped the process.
         doomed: the process is about to end.
         requested_generation: the newest generation that the agent has told it to enter.
-        exit_incarnation: the incarnation of the node that has reported the end of the process.
         progress_s: time of the last progress, on the timeline.
     """
 
@@ -60,7 +59,6 @@ class Process:
         self.doomed = False
         self.error: ErrorInfo | None = None
         self.step = 0
-        self.exit_incarnation: int | None = None
         self.persisted: int | None = None
         self.reported_persisted: int | None = None
         self.progress_s = self.cluster.timeline.now_s
@@ -120,7 +118,6 @@ class Process:
         if self.stage == "gone":
             return
         self.stage = "gone"
-        self.exit_incarnation = self.agent.incarnation
         if self.model is not None:
             self.model.lose(self, silent=False)
         self.say(ev.WorkerExited(self.worker, status, self.step, self.persisted))
@@ -227,8 +224,8 @@ class Process:
         """Return its copy of this step, or None.
 
         Args:
-            or_memory: also look at the memory checkpoints. A real worker knows only their steps,
-                and not whether the job has given them up.
+            or_memory: also look at the memory checkpoints. A real worker knows only their steps, and
+                not whether the job has given them up.
         """
         for content, _ in self.copies() + (self.agent.memory if or_memory else []):
             if self.cluster.lineage.steps[content] == step:
