@@ -32,7 +32,7 @@ class HealthOptions:
 
 
 class KubeflowOptions(NamedTuple):
-    """Where Kubeflow Trainer takes the status of a job, and the files that the request needs."""
+    """The address of the Kubeflow status server, and the files that a request needs."""
 
     url: str
     ca_file: str

@@ -34,7 +34,7 @@ class SimulatedAgent:
         self.host = host
         self.name = host.name
         self.processes: dict[Worker, Process] = {}
-        # The complete memory checkpoints of this node, newest first, and those that it has reported.
+        # The complete memory checkpoints of this node, newest first, and the reported ones.
         self.memory: list[Copy] = []
         self.reported_memory: list[Copy] = []
         self.has_ended = False

@@ -224,8 +224,8 @@ class Process:
         """Return its copy of this step, or None.
 
         Args:
-            or_memory: also look at the memory checkpoints. A real worker knows only their steps, and
-                not whether the job has given them up.
+            or_memory: also look at the memory checkpoints. A real worker knows only their steps,
+                and not whether the job has given them up.
         """
         for content, _ in self.copies() + (self.agent.memory if or_memory else []):
             if self.cluster.lineage.steps[content] == step:

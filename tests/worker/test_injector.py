@@ -29,7 +29,7 @@ def test_texts_that_are_injections() -> None:
     assert parse("slow:seconds=0.5,generation=1").seconds == 0.5
     assert parse("stop") == Injection("stop")
     for kind in KINDS:
-        for at in POINTS:
+        for at in ("batch", "optimizer", "after-step") if kind == "flip-bit" else POINTS:
             if kind not in RAISING or at not in ("joining", "stopping", "waiting"):
                 assert parse(f"{kind}:at={at}").at == at
 
@@ -44,6 +44,7 @@ def test_texts_that_are_injections() -> None:
         "kill:rank=1,rank=2",
         "kill:colour=red",
         "kill:at=home",
+        "flip-bit:at=joining",
         "kill:times=0",
         "kill:seconds=inf",
         "kill:seconds=nan",

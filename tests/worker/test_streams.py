@@ -562,7 +562,7 @@ def give(*microbatches: Any) -> Callable[..., Any]:
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda shard, num_shards, epoch: 7, "a int for shard 0"),
+        (lambda shard, num_shards, epoch: 7, "gave int for shard 0"),
         (give(), "no shard gave a microbatch in epoch 0"),
         (give({"x": 3}), "pass num_samples="),
         (give(torch.tensor(3.0)), "pass num_samples="),
