@@ -136,7 +136,7 @@ Kill rank 2 at step 40, to see whether the script survives it:
 
 def make_parser() -> argparse.ArgumentParser:
     """Return the parser of torchrun with our group of options. Its errors have one line."""
-    from torch.distributed.argparse_util import env
+    from torch.distributed.argparse_util import check_env, env
     from torch.distributed.run import get_args_parser
 
     from resilient.core.injections import KINDS
@@ -166,7 +166,7 @@ def make_parser() -> argparse.ArgumentParser:
     def add(name: str, **details: Any) -> None:
         aliases = sorted({f"--{name}", f"--{name.replace('-', '_')}"})
         if not known.intersection(aliases):
-            group.add_argument(*aliases, action=env, **details)
+            group.add_argument(*aliases, **{"action": env, **details})
 
     def seconds(name: str, default: float, text: str) -> None:
         text = f"{text} (default: {default:g})"
@@ -196,6 +196,8 @@ def make_parser() -> argparse.ArgumentParser:
         "and remove older ones (default: 2)")  # fmt: skip
     add("checkpoint-keep-every", type=int, default=0, metavar="STEPS", help="also keep each "
         "checkpoint whose step is divisible by this number (default: none)")  # fmt: skip
+    add("checkpoint-compress", action=check_env, help="compress the checkpoints with zstd, for "
+        "slow storage")  # fmt: skip
     add("checkpoint-copy-to", default="", metavar="URL", help="also copy the checkpoints to object "
         "storage, such as s3://bucket/run, and continue from there if the directory has no newer "
         "one")  # fmt: skip
@@ -380,6 +382,10 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
     every = args.checkpoint_every
     if args.checkpoint_keep_every and (not every or args.checkpoint_keep_every % every):
         raise ConfigError("--checkpoint-keep-every must be a multiple of --checkpoint-every")
+    if args.checkpoint_compress and not args.checkpoint_dir:
+        raise ConfigError("--checkpoint-compress needs --checkpoint-dir")
+    if args.checkpoint_compress and importlib.util.find_spec("zstandard") is None:
+        raise ConfigError("--checkpoint-compress needs a further package: pip install zstandard")
     if args.checkpoint_copy_to and not args.checkpoint_dir:
         raise ConfigError("--checkpoint-copy-to needs --checkpoint-dir")
     if re.search("//[^/]*:[^/]*@", args.checkpoint_copy_to):
@@ -431,6 +437,7 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
         checkpoint_every=args.checkpoint_every,
         checkpoint_keep=args.checkpoint_keep,
         checkpoint_keep_every=args.checkpoint_keep_every,
+        checkpoint_compress=args.checkpoint_compress,
         checkpoint_copy_to=args.checkpoint_copy_to,
         fingerprint_every=args.fingerprint_every,
         memory_checkpoint_every=args.memory_checkpoint_every,

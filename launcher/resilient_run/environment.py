@@ -87,7 +87,7 @@ def of_process(
         directory = os.path.abspath(options.checkpoint_dir)
         environment["RESILIENT_CHECKPOINT"] = (
             f"{directory},{options.checkpoint_every},{options.checkpoint_keep},"
-            f"{options.checkpoint_keep_every}"
+            f"{options.checkpoint_keep_every},{options.checkpoint_compress:d}"
         )
     if options.slow_ranks == "rebalance":
         environment["RESILIENT_REBALANCE"] = "1"

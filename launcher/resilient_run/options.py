@@ -94,6 +94,7 @@ class Options:
     checkpoint_every: int = 0
     checkpoint_keep: int = 2
     checkpoint_keep_every: int = 0
+    checkpoint_compress: bool = False
     checkpoint_copy_to: str = ""
     verify_every: int = 0
     fingerprint_every: int = 0

@@ -325,6 +325,8 @@ class HuggingFaceAdapter(TrainerCallback):
             job.commit()
         grad_norm, learning_rate = self._state.last
         control, is_epoch_end = trainer.control, self._epochs.is_in_code_after
+        if control.should_save or control.should_training_stop:
+            job._verify()
         if control.should_log or control.should_evaluate or control.should_save:
             section = self._section = job._sections.begin(
                 "logging, evaluation and saving",

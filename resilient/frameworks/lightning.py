@@ -310,11 +310,13 @@ class LightningAdapter:
     def validate(self) -> Any:
         """Replaces `run` of the validation loop."""
         if self._loader is not None:
+            self._job._verify()  # a callback may save the model after the validation
             self._section = self._job._sections.begin("validation", TIMEOUT_S)
         return self._validate()
 
     def end_epoch(self) -> None:
         """Replaces `on_advance_end` of the loop over the epochs."""
+        self._job._verify()
         self._epochs.end_of_data()
         self._end_epoch()
         self._means.end_epoch()

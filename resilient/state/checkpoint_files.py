@@ -66,6 +66,7 @@ class DiskRequest(NamedTuple):
         shard, num_shards: the shard. Whoever writes shard 0 also publishes the checkpoint.
         attempt: see `checkpoint_writer.leave_shard`.
         keep, keep_every: see `checkpoint_writer.prune`.
+        compress: see `checkpoint_writer.save`.
     """
 
     directory: str
@@ -75,6 +76,7 @@ class DiskRequest(NamedTuple):
     attempt: str = ""
     keep: int = 2
     keep_every: int = 0
+    compress: bool = False
 
 
 @dataclass(frozen=True)

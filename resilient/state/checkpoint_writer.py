@@ -444,7 +444,9 @@ def write(
     directory = request.directory
     try:
         if request.shard > 0:
-            leave_shard(directory, snapshot, request.shard, request.attempt)
+            leave_shard(
+                directory, snapshot, request.shard, request.attempt, compress=request.compress
+            )
             return
         save(
             directory,
@@ -456,6 +458,7 @@ def write(
             num_shards=request.num_shards,
             attempt=request.attempt,
             replace=replace,
+            compress=request.compress,
         )
     except (OSError, CheckpointError):
         if replace or not is_superseded(directory, snapshot.step):

@@ -1135,6 +1135,7 @@ class Protected:
         *,
         keep: int = 2,
         keep_every: int = 0,
+        compress: bool = False,
     ) -> None:
         """Write a step to disk, if this process has its state.
 
@@ -1151,7 +1152,7 @@ class Protected:
             sharding_id: identifies the sharding metadata of the state; see `StateCopy`. Only with
                 wait=True.
             shards: the shards that this process must write. Only with wait=True.
-            keep, keep_every: which checkpoints stay, see `checkpoint_writer.prune`.
+            keep, keep_every, compress: see `DiskRequest`.
 
         Raises:
             CheckpointMissing: this process does not have the step.
@@ -1167,6 +1168,7 @@ class Protected:
             attempt="end" if wait else str(self._generation),
             keep=keep,
             keep_every=keep_every,
+            compress=compress,
         )
         if wait:
             self.wait_for_writer()

@@ -7,10 +7,11 @@ for an evaluation, and commit nothing.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from resilient.errors import ConfigError
+from resilient.errors import ConfigError, Interrupted
 from resilient.worker.loop_variables import count_on
 
 if TYPE_CHECKING:
@@ -77,7 +78,17 @@ class BatchHooks:
             self._job._commit()
         else:
             self._job._context.protected.end_section()
+        # Python ignores exceptions while it closes the generator of the loader. The next call of
+        # the job raises the mismatch or the abort.
+        with suppress(Interrupted, ConfigError, RuntimeError):
+            self.verify()
         self.end_loop()
+
+    def verify(self) -> None:
+        """Compare the ranks at the end of the batches, because scripts save the model there."""
+        if self.protected:
+            self._job._check()
+            self._job._verify()
 
     def check_accumulating(self) -> None:
         """Check the order of the calls when the loop requests a further batch for the same step.

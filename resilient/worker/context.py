@@ -67,12 +67,14 @@ class CheckpointOptions:
     Attributes:
         every: number of steps between two checkpoints. 0: only at the request of the agent.
         keep, keep_every: which checkpoints stay, see `checkpoint_writer.prune`.
+        compress: 1 with `--checkpoint-compress`, and otherwise 0.
     """
 
     directory: str
     every: int
     keep: int = 2
     keep_every: int = 0
+    compress: int = 0
 
 
 @dataclass(frozen=True)

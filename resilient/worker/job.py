@@ -146,7 +146,7 @@ class Job:
         self._shard = WHOLE
         self._vote: CommitBarrier | None = None  # if a shard has no replica
         self._verifier: Verifier | None = None
-        self._mismatch: Mismatch | None = None  # that the verifier has found
+        self._mismatch: Mismatch | ConfigError | None = None  # the verifier has found it
         self._loaders: list[JobLoader] = []
         self._variables = LoopVariables(
             context.changes_in_modules, f"{self.rank}/{self.world_size}"
@@ -895,6 +895,9 @@ class Job:
             raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
         self._commit()
         self._check()
+        if not any(hooks.protected for hooks in self._batch_hooks):  # `commit` may not follow
+            self._run_tasks()
+            self._between_steps()
 
     def log(self, **values: Any) -> None:
         """Record numbers for the step in progress, such as `loss=0.7`.
@@ -1025,8 +1028,8 @@ class Job:
             self._warn_of_changed_modules()
         if self._verifier is None:
             self._context.protected.checkpoint_in_memory()
-        elif self._verifier.is_due(self._context.step, ends_epoch=ends_epoch):
-            self._verify(self._verifier)
+        elif ends_epoch or self._verifier.is_due(self._context.step):
+            self._verify()
         is_rebalanced = self._context.protected.rebalances
         if is_rebalanced and self._context.step >= self._rebalance_due:
             self._rebalance()
@@ -1043,13 +1046,19 @@ class Job:
         mismatch = verifier.compare(self._context.step, self._context.protected.live_tensors())
         if self.device.type != "cpu":
             self._check()  # an aborted collective ends without an error, and with wrong checksums
-        self._mismatch = mismatch
+        self._mismatch = mismatch and (verifier.mistake_behind(mismatch) or mismatch)
         self._check()
 
-    def _verify(self, verifier: Verifier) -> None:
-        """Compare the state of all ranks. If they agree, make the checkpoints of this step."""
-        step, is_first = self._context.step, verifier.last_due_step is None
-        verifier.last_due_step = step
+    def _verify(self) -> None:
+        """Compare the state of all ranks. If they agree, make the checkpoints of this step.
+
+        All ranks also call this method before code that may save the model. It does nothing without
+        `--verify-every`, or if this step is already verified.
+        """
+        verifier, step = self._verifier, self._context.step
+        if verifier is None or verifier.last_due_step == step:
+            return
+        is_first, verifier.last_due_step = verifier.last_due_step is None, step
         self._compare_ranks(verifier)
         if self._committed:
             self._checkpoint_on_disk()
@@ -1226,6 +1235,7 @@ class Job:
                 checkpoints.directory,
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,
+                compress=bool(checkpoints.compress),
             )
 
     def _save_interrupted_step(self) -> bool:
@@ -1504,6 +1514,7 @@ class Job:
         Raises:
             Interrupted: it was aborted.
             StaleGeneration: it has ended, and the script still uses its `Job`.
+            ConfigError: the verifier has found that the script makes the ranks differ.
         """
         if self._has_ended:
             raise StaleGeneration(
@@ -1512,6 +1523,8 @@ class Job:
                 generation=self.generation,
                 rank=self.rank,
             )
+        if isinstance(self._mismatch, ConfigError):
+            raise self._mismatch
         if self._mismatch is not None or self._context.client.is_aborted(self.generation):
             raise Interrupted(f"generation {self.generation} has ended")
 

@@ -120,6 +120,7 @@ class Stream(MicrobatchSource):
             self._end_epoch()
         assert self._shards is not None
         self._shards.close_all()
+        getattr(self._hooks, "verify", _nothing)()
         raise StopIteration
 
     # ------------------------------------------------------------ state

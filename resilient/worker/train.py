@@ -28,7 +28,7 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
 from resilient import wire
 from resilient.core.layout import MeshLayout, choose
-from resilient.core.model import INTERRUPTED, ErrorInfo, Harm, ResumeKind, ResumePoint
+from resilient.core.model import INTERRUPTED, ErrorInfo, Harm, Mismatch, ResumeKind, ResumePoint
 from resilient.core.parallel import Parallel
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
 from resilient.imports import import_all
@@ -664,7 +664,7 @@ class _Worker:
             state_copies = (replace(state_copies[0], source=INTERRUPTED), *state_copies[1:])
         context.injector.reached("stopping", context.step)
         report: wire.Message
-        if job is not None and job._mismatch is not None:
+        if job is not None and isinstance(job._mismatch, Mismatch):
             info = ErrorInfo("", "", mismatch=job._mismatch)
             report = wire.Failed(
                 start.generation, context.step, info, False, (), self._persisted_step()
@@ -816,6 +816,7 @@ class _Worker:
                 order.shards,
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,
+                compress=bool(checkpoints.compress),
             )
         except Exception as error:
             client.send(wire.CheckpointOnDisk(None, f"{type(error).__name__}: {error}"))
@@ -827,7 +828,7 @@ class _Worker:
 
 def _checkpoints() -> CheckpointOptions | None:
     """Return the options that the agent has put into the environment."""
-    directory, *numbers = os.environ.get(CHECKPOINT_VARIABLE, "").rsplit(",", 3)
+    directory, *numbers = os.environ.get(CHECKPOINT_VARIABLE, "").rsplit(",", 4)
     return CheckpointOptions(directory, *map(int, numbers)) if directory else None
 
 

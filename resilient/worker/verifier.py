@@ -4,29 +4,30 @@ All ranks apply the same averaged gradients, so their parameters and optimizer s
 bits. If one rank differs, its memory or its arithmetic is faulty. This rank has already sent wrong
 gradients to the others, so no rank may keep its state. The coordinator replaces all processes, and
 the job returns to a checkpoint. Checkpoints are only made at steps where the ranks have agreed.
-
-The majority of the ranks decides which rank is wrong. Without a majority, the new processes repeat
-the steps and compare after each of them. A fault that occurs again is then found in the step that
-it has damaged. The ranks compute this step once more, and the result shows which rank was wrong.
+core/corruption.py decides which rank is wrong.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections import Counter
+from array import array
+from dataclasses import replace
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from resilient.core.corruption import find_mismatch, is_caused_by_script
 from resilient.core.model import Mismatch, ResumePoint
+from resilient.errors import ConfigError
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather_distinct, gather_words
 from resilient.state.snapshot import Tensors, local_of
 from resilient.stderr import say
 
-MAX_SUSPECTS = 64
-"""If more ranks than this differ, the cause is the script or the type of the devices."""
+NUM_SUMS = 251
+"""The number of sums in the checksum of a tensor. It is a prime, because faults of the memory often
+repeat at a distance that is a power of two."""
 
 
 class Verifier:
@@ -34,7 +35,7 @@ class Verifier:
 
     Attributes:
         every: number of steps between two comparisons.
-        last_due_step: the last step that the caller has compared because `is_due` said so.
+        last_due_step: the last step that the caller has compared in order to make checkpoints.
     """
 
     def __init__(self, every: int, resume_point: ResumePoint) -> None:
@@ -46,16 +47,11 @@ class Verifier:
         self._compared_step: int | None = None
         self._verified: tuple[int, int] | None = None  # the step and checksum of a checkpoint
 
-    def is_due(self, step: int, *, ends_epoch: bool) -> bool:
-        """Return whether the ranks must compare this step.
-
-        They also compare the last step of an epoch, because scripts save the model after it.
-        """
-        if step == self.last_due_step:
-            return False
+    def is_due(self, step: int) -> bool:
+        """Return whether the ranks must compare this step."""
         earlier = self._earlier
         is_repeated = earlier is not None and not earlier.wrong_ranks and step <= earlier.step
-        return self.last_due_step is None or step % self.every == 0 or ends_epoch or is_repeated
+        return self.last_due_step is None or step % self.every == 0 or is_repeated
 
     def compare(self, step: int, tensors: Tensors) -> Mismatch | None:
         """Compare the tensors with those of the other ranks. Return None if no rank is wrong."""
@@ -70,21 +66,16 @@ class Verifier:
                 "check the steps since its last comparison"
             )
         sums = encode(sorted(checksums_of(tensors).items()))
-        digest = hashlib.blake2b(sums, digest_size=8).digest()
-        own = int.from_bytes(digest, "little", signed=True)
+        own, earlier = _digest(sums), self._earlier
         checksums = tuple(checksum for (checksum,) in gather_words([own], None))
-        usual, num_usual = Counter(checksums).most_common(1)[0]
-        if num_usual < len(checksums):
-            # In a recovery, the wrong rank may have sent its state to other ranks. So a majority
-            # proves nothing at the first comparison of a generation.
-            has_majority = 2 * num_usual > len(checksums) and not is_first
-            wrong_ranks = _ranks_without(usual, checksums) if has_majority else ()
-            is_useful = not (wrong_ranks or is_first) and len(checksums) <= MAX_SUSPECTS
-            tensor = _first_difference(sums)
-            return self._mismatch(step, tensor, wrong_ranks, checksums if is_useful else ())
-        earlier = self._earlier
-        if earlier is not None and earlier.step == step and own in earlier.checksums:
-            return self._mismatch(step, earlier.tensor, _ranks_without(own, earlier.checksums))
+        if mismatch := find_mismatch(step, checksums, earlier, is_first=is_first):
+            verified_step, checksum = self._verified or (max(step - 1, 0), None)
+            return replace(
+                mismatch,
+                tensor=mismatch.tensor or _first_difference(sums),
+                verified_step=verified_step - verified_step % self.every,
+                verified_checksum=checksum,
+            )
         if earlier is not None and dist.get_rank() == 0:
             self._tell_result(earlier, step, own)
         if step % self.every == 0:
@@ -97,15 +88,18 @@ class Verifier:
         if last_step > step:
             say(
                 f"the final state is not verified: the ranks last compared step {step}, and the "
-                f"training ended at step {last_step}"
+                f"training ended at step {last_step}. Choose a value for --verify-every that "
+                "divides the number of steps"
             )
 
-    def _mismatch(
-        self, step: int, tensor: str, wrong_ranks: tuple[int, ...], checksums: tuple[int, ...] = ()
-    ) -> Mismatch:
-        verified_step, checksum = self._verified or (max(step - 1, 0), None)
-        verified_step -= verified_step % self.every
-        return Mismatch(step, tensor, wrong_ranks, checksums, verified_step, checksum)
+    def mistake_behind(self, mismatch: Mismatch) -> ConfigError | None:
+        """Return an error if the script has caused the mismatch, and not a device."""
+        if not is_caused_by_script(mismatch, self._earlier):
+            return None
+        return ConfigError(
+            f"{mismatch} at step {mismatch.step} on two different devices, so the cause is in the "
+            "script. Change this tensor in the same way on all ranks, or remove --verify-every"
+        )
 
     def _tell_result(self, earlier: Mismatch, step: int, checksum: int) -> None:
         """Tell the user what the repeated steps show about the earlier mismatch."""
@@ -124,7 +118,11 @@ class Verifier:
 
 
 def checksums_of(tensors: Tensors) -> dict[str, int]:
-    """Return the sum of the 64-bit words of each tensor. The device of the tensor computes it."""
+    """Return a checksum of each tensor. The device of the tensor does most of the work.
+
+    The 64-bit words of a tensor are read as a matrix, and each column is added up. So two changes
+    can cancel each other only if they are in the same column.
+    """
     by_device: dict[torch.device, dict[str, Tensor]] = {}
     for name, tensor in tensors.items():
         data = local_of(tensor).to_dense().contiguous().view(-1)
@@ -132,17 +130,20 @@ def checksums_of(tensors: Tensors) -> dict[str, int]:
         data = data.as_strided(data.shape, (1,)).view(torch.uint8)
         if data.numel() % 8 or data.storage_offset() % 8:
             data = torch.cat([data, data.new_zeros(-data.numel() % 8)])
-        by_device.setdefault(data.device, {})[name] = data.view(torch.int64).sum()
+        words = data.view(torch.int64)
+        num_rows, num_left = divmod(len(words), NUM_SUMS)
+        sums = words[num_left:].view(num_rows, NUM_SUMS).sum(0)
+        sums[:num_left] += words[:num_left]
+        by_device.setdefault(data.device, {})[name] = sums
     found: dict[str, int] = {}
-    for sums in by_device.values():  # wait for each device only once
-        found.update(zip(sums, torch.stack(list(sums.values())).tolist(), strict=True))
+    for by_name in by_device.values():  # wait for each device only once
+        for name, row in zip(by_name, torch.stack(list(by_name.values())).tolist(), strict=True):
+            found[name] = _digest(array("q", row).tobytes())
     return found
 
 
-def _ranks_without(right: int, checksums: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the ranks that have another checksum than the right one, unless there are too many."""
-    ranks = tuple(rank for rank, checksum in enumerate(checksums) if checksum != right)
-    return ranks if len(ranks) <= MAX_SUSPECTS else ()
+def _digest(data: bytes) -> int:
+    return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little", signed=True)
 
 
 def _first_difference(sums: bytes) -> str:

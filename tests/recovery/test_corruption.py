@@ -35,6 +35,14 @@ def test_a_checksum_depends_on_every_bit_but_not_on_the_layout(dtype):
         assert checksums_of({"x": flipped}) != {"x": expected}, bit
 
 
+def test_a_checksum_notices_two_flipped_signs_and_exchanged_rows():
+    tensor = torch.arange(4096.0).view(8, 512)
+    flipped = tensor.clone()
+    flipped[2:4, 1] *= -1
+    variants = {"original": tensor, "flipped": flipped, "exchanged": tensor.flip(0)}
+    assert len(set(checksums_of(variants).values())) == 3
+
+
 def test_the_majority_names_the_wrong_rank(launch, exact_unbroken):
     """Rank 0 writes the checkpoints. The second flip comes after the last regular comparison."""
     flips = ("--inject=flip-bit:rank=0,step=14", "--inject=flip-bit:rank=2,step=37")
@@ -135,3 +143,67 @@ def test_a_task_saves_no_wrong_model_and_an_unverified_end_is_named(launch, tmp_
     assert run.code == 0 and run.generations > 1, run.text()
     assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines()) != set(), run.text()
     assert "last compared step 8, and the training ended at step 9" in run.stderr, run.text()
+
+
+LOOPS = """
+import sys, torch, resilient
+
+@resilient.train
+def main(job):
+    torch.manual_seed(0)
+    loop, data = sys.argv[1], torch.randn(200, 2)
+    model = job.data_parallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+    def step(microbatches):
+        for x in microbatches:
+            model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    if loop == "stream":
+        stream = job.stream(lambda shard, num_shards, epoch: data[shard::num_shards].split(10))
+        job.protect(model=model, optimizer=optimizer, stream=stream)
+        for batch in stream:
+            step(batch)
+    elif loop == "skip":
+        job.protect(model=model, optimizer=optimizer)
+        while job.step < 12:
+            if job.step == 11:
+                job.skip()
+                continue
+            step([data])
+            job.commit()
+    else:
+        loader = job.loader(data, batch_size=4)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for epoch in job.epochs(1):
+            for x in loader:
+                step([x])
+                if job.step == 9:
+                    if loop == "one rank" and job.rank == 0:
+                        model.bias.data += 1
+                    break
+    if job.rank == 0:
+        print(model.weight.tolist(), flush=True)
+
+main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loop", ["break", "stream", "skip"])
+def test_the_last_step_of_each_kind_of_loop_is_verified(launch, launcher, loop):
+    common = {"script": launcher.script(LOOPS), "arguments": (loop,), "num_ranks": 2}
+    unbroken = launch(**common).wait()
+    run = launch("--verify-every=6", "--inject=flip-bit:rank=0,step=8", **common).wait()
+    assert run.code == 0 and generations(run) == [(6, [0, 1])], run.text()
+    assert run.stdout.splitlines()[-1:] == unbroken.stdout.splitlines(), run.text()
+    assert "not verified" not in run.stderr and "Traceback" not in run.stderr, run.text()
+
+
+@pytest.mark.slow
+def test_a_script_that_changes_one_rank_does_not_use_up_the_devices(launch, launcher):
+    run = launch("--verify-every=6", script=launcher.script(LOOPS), arguments=("one rank",)).wait()
+    assert run.code == 2 and generations(run) == [(6, [1, 2, 3])], run.text()
+    assert "bias at step 10 on two different devices" in run.stderr, run.text()

@@ -41,6 +41,15 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, arguments):
     assert logged(run) == logged(unbroken)
 
 
+def test_a_flipped_bit_is_found_before_the_validation(launch):
+    unbroken = launch(script=SCRIPT, num_ranks=2).wait()
+    flip = "--inject=flip-bit:rank=0,step=17"
+    run = launch("--verify-every=16", flip, script=SCRIPT, num_ranks=2).wait()
+    assert run.code == 0 and "have repeated step 19," in run.stderr, run.text()
+    assert "not verified" not in run.stderr, run.text()
+    assert_same_state(run, unbroken)
+
+
 def test_fewer_ranks_train_on_the_same_batches(launch):
     unbroken = launch(script=SCRIPT, arguments=("--no-dropout",), num_ranks=3).wait()
     faults = ("--replace=no", "--inject=kill:rank=0,step=7")

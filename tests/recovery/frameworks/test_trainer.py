@@ -66,6 +66,15 @@ def test_fewer_ranks_train_on_the_same_batches(launch, size, accumulate):
     assert without_second[0] == pytest.approx(without_second[1], rel=1e-4)
 
 
+def test_a_flipped_bit_is_found_before_the_trainer_saves(launch):
+    unbroken = launch(script=SCRIPT, num_ranks=2).wait()
+    flip = "--inject=flip-bit:rank=0,step=18"
+    run = launch("--verify-every=16", flip, script=SCRIPT, num_ranks=2).wait()
+    assert run.code == 0 and "have repeated step 20," in run.stderr, run.text()
+    assert "not verified" not in run.stderr, run.text()
+    assert_same_state(run, unbroken)
+
+
 def test_a_slow_rank_gets_fewer_samples(launch):
     arguments = ("--no-dropout", *options(optim="sgd", learning_rate=0.5))
     unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=3).wait()

@@ -1,0 +1,56 @@
+"""Decides from the checksums of all ranks which ranks have a wrong state (`--verify-every`).
+
+The majority of the ranks decides. Without a majority, the job repeats the steps and compares after
+each of them. A fault that occurs again is then found in the step that it has damaged. The ranks
+compute this step once more, and the result shows which rank was wrong.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from resilient.core.model import Mismatch
+
+MAX_SUSPECTS = 64
+"""If more ranks than this differ, the cause is the script or the type of the devices."""
+
+
+def find_mismatch(
+    step: int, checksums: tuple[int, ...], earlier: Mismatch | None, *, is_first: bool
+) -> Mismatch | None:
+    """Return which ranks are wrong, or None if the job may continue.
+
+    If the checksums differ, the caller must still find the name of the tensor.
+
+    Args:
+        checksums: the checksum of each rank after this step.
+        earlier: the mismatch because of which the job has returned to a checkpoint.
+        is_first: this is the first comparison of the generation.
+    """
+    usual, num_usual = Counter(checksums).most_common(1)[0]
+    if num_usual == len(checksums):
+        if earlier is not None and earlier.step == step and usual in earlier.checksums:
+            return Mismatch(step, earlier.tensor, _ranks_without(usual, earlier.checksums))
+        return None
+    if is_first:
+        # In the recovery, the wrong rank may have sent its state to other ranks. So a majority
+        # proves nothing.
+        return Mismatch(step, "")
+    if 2 * num_usual > len(checksums):
+        return Mismatch(step, "", _ranks_without(usual, checksums))
+    return Mismatch(step, "", checksums=checksums if len(checksums) <= MAX_SUSPECTS else ())
+
+
+def is_caused_by_script(mismatch: Mismatch, earlier: Mismatch | None) -> bool:
+    """Return whether the same rank is wrong in the same way, although it has another device now."""
+    return (
+        earlier is not None
+        and (mismatch.step, mismatch.tensor) == (earlier.step, earlier.tensor)
+        and mismatch.wrong_ranks == earlier.wrong_ranks != ()
+    )
+
+
+def _ranks_without(right: int, checksums: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the ranks that have another checksum than the right one, unless there are too many."""
+    ranks = tuple(rank for rank, checksum in enumerate(checksums) if checksum != right)
+    return ranks if len(ranks) <= MAX_SUSPECTS else ()
