@@ -9,6 +9,9 @@ A rank *submits* a slot to have it written to disk. The writer process of the no
 and then *releases* it. No rank changes the slot in between. The submission is one word in this
 memory, so it survives the death of the rank and of the writer process.
 
+A sharded state has three more slots for each shard; see `ShardSlots`. A rank can ask the writer
+process to send a checkpoint to the next node. This request is one word, too.
+
 The agent only reads the records and never maps the slots. Otherwise the kernel would count the
 checkpoints as memory of the agent when it looks for a process to kill.
 """
@@ -19,21 +22,47 @@ import mmap
 import os
 import time
 import zlib
+from collections.abc import Collection
+from contextlib import suppress
 from typing import NamedTuple
 
-MAX_SLOTS = 512
+MAX_SHARDS = 128
+SLOTS_PER_SHARD = 5
+MAX_SLOTS = MAX_SHARDS * SLOTS_PER_SHARD
 WRITER_SILENCE_S = 10.0
 """No worker waits for a writer process that has shown no sign of life for this long."""
 
-_HEADER_BYTES = 1 << 16
+_HEADER_BYTES = 1 << 17
 _SLOT_BYTES = 1 << 40  # from slot to slot. The file is sparse: only written parts take memory.
 _RECORD_WORDS = 8  # the fields of a `MemoryCheckpoint`, with a checksum in place of the slot
 
-# Indexes of the words in the header. Three single words are followed by three arrays, which have
-# one entry for each slot.
-_PERSISTED, _STALE_NS, _HEARTBEAT_NS, _SUBMITTED = range(4)
-_RESERVED = _SUBMITTED + MAX_SLOTS
-_RECORDS = _RESERVED + MAX_SLOTS
+# Indexes of the words in the header. Single words are followed by arrays, which have one entry for
+# each slot. _TO_SEND and _SENT contain numbers of checkpoints.
+_PERSISTED, _STALE_NS, _HEARTBEAT_NS, _GENERATION, _WHOLE, _WHOLE_ON_PEERS, _ARRAYS = range(7)
+_SUBMITTED, _RESERVED, _TO_SEND, _SENT, _SEND_US, _RECORDS = (
+    _ARRAYS + index * MAX_SLOTS for index in range(6)
+)
+
+
+class ShardSlots(NamedTuple):
+    """The slots for the first, second or a further shard of a node.
+
+    Attributes:
+        own: the pair to which a rank of this node copies.
+        received: the pair for the shard with the same position on the previous node.
+        disk: one slot for checkpoints on disk, if the state is sharded. The pairs of all nodes
+            must keep the same step, however long each node needs for its files.
+    """
+
+    own: range
+    received: range
+    disk: range
+
+
+def slots_of(index: int) -> ShardSlots:
+    """Return the slots for the shard with this position among the shards of its node."""
+    slots = range(index * SLOTS_PER_SHARD, (index + 1) * SLOTS_PER_SHARD)
+    return ShardSlots(slots[:2], slots[2:4], slots[4:])
 
 
 class MemoryCheckpoint(NamedTuple):
@@ -56,6 +85,11 @@ class MemoryCheckpoint(NamedTuple):
     num_shards: int
     sharding_id: int
     slot: int
+
+    @property
+    def version(self) -> tuple[int, int]:
+        """The generation and the step, which all shards of a checkpoint have in common."""
+        return self.generation, self.step
 
 
 class NodeMemory:
@@ -115,6 +149,28 @@ class NodeMemory:
         start = _HEADER_BYTES + slot * _SLOT_BYTES
         return mmap.mmap(self.fd, num_bytes, access=mmap.ACCESS_COPY, offset=start)
 
+    def read_bytes(self, slot: int, start: int, num_bytes: int) -> bytes:
+        return os.pread(self.fd, num_bytes, _HEADER_BYTES + slot * _SLOT_BYTES + start)
+
+    def write_bytes(self, slot: int, start: int, data: bytes) -> None:
+        """Write to a slot, which grows if necessary. Raise OSError if there is no memory."""
+        end = start + len(data)
+        offset = _HEADER_BYTES + slot * _SLOT_BYTES + start
+        if end > _SLOT_BYTES or os.pwrite(self.fd, data, offset) != len(data):
+            raise OSError("the slot cannot grow")
+        self._words[_RESERVED + slot] = max(end, self.num_reserved_bytes(slot))
+
+    def free_except(self, used: Collection[int]) -> None:
+        """Return the memory of all other slots to the kernel, unless they are submitted."""
+        for slot in set(self._slots()).difference(used, self.submitted()):
+            if num_bytes := self.num_reserved_bytes(slot):
+                self.erase(slot)
+                start = _HEADER_BYTES + slot * _SLOT_BYTES
+                # Some sandboxes do not support this call.
+                with suppress(OSError), mmap.mmap(self.fd, num_bytes, offset=start) as data:
+                    data.madvise(mmap.MADV_REMOVE)
+                    self._words[_RESERVED + slot] = 0
+
     def erase(self, slot: int) -> None:
         """Forget the checkpoint in this slot, before another one is written to it."""
         self._words[_RECORDS + _RECORD_WORDS * slot] = 0
@@ -125,6 +181,55 @@ class NodeMemory:
         for index, value in enumerate((*checkpoint[1:-1], _checksum(checkpoint)), start + 1):
             self._words[index] = value
         self._words[start] = checkpoint.number
+
+    # ------------------------------------------------------------ other nodes
+
+    @property
+    def generation(self) -> int:
+        """The only generation whose checkpoints are sent and received."""
+        return self._words[_GENERATION]
+
+    def enter(self, generation: int) -> None:
+        """Begin a generation. The agent calls this before any rank enters it."""
+        self._words[_GENERATION] = generation
+        self.set_whole(-1, is_on_peers=False)
+
+    def request_sending(self, checkpoint: MemoryCheckpoint) -> None:
+        """Have the writer process send a checkpoint to the next node, once it is complete."""
+        self._words[_TO_SEND + checkpoint.slot] = checkpoint.number
+
+    def unsent(self) -> list[MemoryCheckpoint]:
+        """Return the checkpoints that the writer process still has to send."""
+        words = self._words
+        if all(words[_TO_SEND + slot] == words[_SENT + slot] for slot in self._slots()):
+            return []
+        return [
+            its
+            for its in self.checkpoints()
+            if words[_TO_SEND + its.slot] == its.number != words[_SENT + its.slot]
+            if its.generation == self.generation
+        ]
+
+    def end_sending(self, checkpoint: MemoryCheckpoint, cost_s: float | None) -> None:
+        """Record the processor time of a transfer, or None if the transfer was given up."""
+        self._words[_SEND_US + checkpoint.slot] = -1 if cost_s is None else int(1e6 * cost_s)
+        self._words[_SENT + checkpoint.slot] = checkpoint.number
+
+    def sending_cost_s(self, checkpoint: MemoryCheckpoint) -> float | None:
+        """Return the processor time of a transfer, or None if the checkpoint has not arrived."""
+        has_ended = self._words[_SENT + checkpoint.slot] == checkpoint.number
+        cost_us = self._words[_SEND_US + checkpoint.slot]
+        return cost_us / 1e6 if has_ended and cost_us >= 0 else None
+
+    def set_whole(self, step: int, *, is_on_peers: bool) -> None:
+        """Record that the nodes together have all shards of a step."""
+        self._words[_WHOLE] = step + 1
+        self._words[_WHOLE_ON_PEERS] = step + 1 if is_on_peers else 0
+
+    def whole_steps(self) -> dict[str, int]:
+        """Return the step of `set_whole` for each place that has it."""
+        words = {"memory": self._words[_WHOLE], "peer": self._words[_WHOLE_ON_PEERS]}
+        return {place: word - 1 for place, word in words.items() if word}
 
     # ------------------------------------------------------------ the writer process
 

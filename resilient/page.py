@@ -42,7 +42,7 @@ HEADER_BYTES = 4096
 NUM_AREAS = 4
 AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
 NUM_RECORDS = 4  # The record that is being written refers to no area, so one area is always free.
-NUM_PINS = 3  # further records, each with an area of its own
+NUM_PINS = 4  # further records, each with an area of its own
 MAX_STATE_BYTES = AREA_BYTES
 PAGE_BYTES = HEADER_BYTES + (NUM_AREAS + NUM_PINS) * AREA_BYTES
 _NAME_OFFSET, _NAME_BYTES = 1024, 128
@@ -267,6 +267,9 @@ class Page:
         for index, value in enumerate((step, area, length, checksum), record + 1):
             self._words[index] = value
         self._words[record] = number
+        for other in records:
+            if other != record and self._words[other + 1] == step:
+                self._words[other] = 0  # one step must not take the places of the others
 
     # ------------------------------------------------------------ reader (agent, next worker)
 

@@ -79,6 +79,7 @@ class Agent:
             say=self.console.say,
             resume=self._advance,
             lost=self._lose_zygote,
+            connect=self._connect_to_next_node,
             fail=self._end_with,
         )
         self.health = Health(
@@ -102,7 +103,9 @@ class Agent:
         self.slow_ranks = SlowRanks(replaces=options.slow_ranks == "replace")
         meeting = options.rendezvous
         self.key = job_key(meeting.secret, meeting.run_id, peers.PURPOSE)
-        self.listener = peers.Listener(self._hello, self.key, self.console.say)
+        self.listener = peers.Listener(
+            self._hello, self.key, self.console.say, self.pool.writer.receive
+        )
         self.peers = peers.Peers(
             self._hello,
             self.key,
@@ -483,6 +486,19 @@ class Agent:
 
     def _hello(self) -> peers.AgentHello:
         return peers.AgentHello(self.options.node, self.state.incarnation)
+
+    async def _connect_to_next_node(self) -> peers.Connection | None:
+        """Open a connection for a peer checkpoint, to the node with the next GROUP_RANK."""
+        plan, own = self.pool.plan, self.options.node
+        if plan is None or self.meeting is None or own not in plan.nodes:
+            return None
+        nodes = sorted(plan.nodes, key=lambda name: plan.ranks_on(name)[0])
+        other = self.meeting.addresses.get(nodes[(nodes.index(own) + 1) % len(nodes)])
+        if other is None:
+            return None
+        hello = peers.AgentHello(own, self.state.incarnation, sends_checkpoint=True)
+        answer = await peers.dial(other.node, other.address, hello, self.key, peers.DIAL_TIMEOUT_S)
+        return answer if isinstance(answer, peers.Connection) else None
 
     def _watch_peers(self) -> None:
         """Connect to the agents that this one has to watch.

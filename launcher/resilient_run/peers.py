@@ -9,6 +9,9 @@ lease it is reported as well.
 The leader keeps a connection to every other agent. Every other agent keeps one to the leader. Each
 connection begins with the handshake of resilient/rendezvous/handshake.py, because an agent tells
 nothing about itself or the job to a program that is not part of the job.
+
+A connection for a peer checkpoint begins in the same way. Then both agents pass it to their writer
+processes.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import resource
 import socket
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import cast
 
 import msgspec
 
@@ -52,10 +56,12 @@ class AgentHello(msgspec.Struct, frozen=True, tag="resilient-agent"):
     """The first message of each agent after the handshake.
 
     incarnation: the newest one that the agent knows of itself. None: it is not registered yet.
+    sends_checkpoint: a peer checkpoint follows instead of pings.
     """
 
     node: str
     incarnation: int | None = None
+    sends_checkpoint: bool = False
 
 
 def _key_for(key: bytes, node: str) -> bytes:
@@ -104,6 +110,7 @@ class Listener:
         me: returns the hello of this agent.
         key: the key of the job, for the handshake.
         say: prints one line for the user.
+        receive: takes the file descriptor of a connection for a peer checkpoint, and duplicates it.
     """
 
     def __init__(
@@ -111,7 +118,9 @@ class Listener:
         me: Callable[[], AgentHello],
         key: bytes,
         say: Callable[[str], None] = lambda text: None,
+        receive: Callable[[int], None] = lambda fd: None,
     ) -> None:
+        self._receive = receive
         self._me, self._key = me, key
         self._limiter = ConnectionLimiter(say)
         self._server: asyncio.Server | None = None
@@ -148,12 +157,16 @@ class Listener:
     async def _shake_hands(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> bool:
-        """Return whether the other end belongs to the job. If it does, exchange hellos."""
+        """Exchange hellos if the other end belongs to the job. Return whether pings follow."""
         if not await accept_from_job(reader, writer, _key_for(self._key, self._me().node)):
             return False
-        await _receive(reader)
+        hello = await _receive(reader)
+        if hello.sends_checkpoint:
+            # The other end waits for the hello, so this process has read no byte of the checkpoint.
+            cast(asyncio.Transport, writer.transport).pause_reading()
+            self._receive(writer.get_extra_info("socket").fileno())
         await _send(writer, self._me())
-        return True
+        return not hello.sends_checkpoint
 
     def close(self) -> None:
         if self._server is not None:

@@ -19,7 +19,7 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -39,6 +39,7 @@ from resilient_run import zygote as zg
 from resilient_run.exit_codes import exit_code
 from resilient_run.logs import Logs, WorkerLogs
 from resilient_run.options import Options
+from resilient_run.peers import Connection
 from resilient_run.rank_pages import RankPages
 from resilient_run.workers import WorkerProcess, ZygoteChannel
 from resilient_run.writer import WriterProcess
@@ -67,6 +68,7 @@ class WorkerPool:
         say: prints one line for the user.
         resume: is called when `is_holding` has become False.
         lost: is called when the zygote has ended or does not answer.
+        connect: see `WriterProcess`.
         fail: is called with the error if the job cannot begin.
 
     Attributes:
@@ -91,6 +93,7 @@ class WorkerPool:
         say: Callable[[str], None],
         resume: Callable[[], None],
         lost: Callable[[], None],
+        connect: Callable[[], Awaitable[Connection | None]],
         fail: Callable[[Exception], None],
     ) -> None:
         self.options = options
@@ -108,7 +111,7 @@ class WorkerPool:
         self.detector = Detector(options.limits)
         self.rank_pages = RankPages()
         self._memory = NodeMemory.create()
-        self.writer = WriterProcess(zygote, self._memory, say)
+        self.writer = WriterProcess(zygote, self._memory, say, connect)
         self._reported_checkpoints: tuple[StateCopy, ...] = ()
         self._persisted_by_ended = 0  # the newest step on disk that an ended worker has known of
         self.work = WorkSummary()
@@ -247,9 +250,9 @@ class WorkerPool:
             self.logs.run_directory,
         )
         every = self.options.memory_checkpoint_every
-        if every != 0 or self.options.checkpoint_every:
-            path = f"/proc/{os.getpid()}/fd/{self._memory.fd}"
-            values = {**values, "RESILIENT_MEMORY": f"{path},{'' if every is None else every}"}
+        path = f"/proc/{os.getpid()}/fd/{self._memory.fd}"
+        memory = f"{path},{'' if every is None else every},{self.options.checkpoint_every}"
+        values = {**values, "RESILIENT_MEMORY": memory}
         attach = self.options.launch.kind != "command"
         process = self.zygote.fork(worker, slot, values, logs, attach=attach)
         self.processes[worker] = process
@@ -318,6 +321,7 @@ class WorkerPool:
     def enter(self, plan: Plan) -> None:
         """Tell this node's members of the plan to enter the generation."""
         self.plan = plan
+        self._memory.enter(plan.generation)
         members = self._local_members(plan)
         pages = [process.page for process in self.processes.values()]
         injections = self.rank_pages.injections_left(self.options.injections, pages)
@@ -544,7 +548,8 @@ class WorkerPool:
             if not self.managed:
                 self.managed = True
                 self.zygote.always_kill_groups()
-                if self.options.checkpoint_every:
+                may_send = message.parallel is not None and self.options.rendezvous.has_peers
+                if self.options.checkpoint_every or may_send:
                     self.writer.start()
             self._see(ev.WorkerReady(worker, message.persisted_step, message.parallel))
             if self._imports and not self._is_member(worker):
@@ -598,8 +603,8 @@ class WorkerPool:
         if self._is_closed:
             return
         found = self._memory.checkpoints()
-        if self.options.memory_checkpoint_every == 0:  # use only what is on its way to the disk
-            found = [its for its in found if its.step > self._memory.persisted_step]
+        if self.options.memory_checkpoint_every == 0:  # use only what the disk does not have
+            found = [its for its in found if its.step > (self._memory.persisted_step or -1)]
         state_copies = tuple(
             StateCopy(
                 its.step,
@@ -694,7 +699,7 @@ class WorkerPool:
         return max([self._memory.persisted_step, *steps])
 
     def newest_copies(self) -> dict[str, int | None]:
-        """Return the newest steps in the memory of this node and on disk.
+        """Return the newest steps in the memory of the nodes and on disk.
 
         The result is empty unless this node has rank 0, which knows what is on disk.
         """
@@ -704,11 +709,12 @@ class WorkerPool:
         in_memory = [
             checkpoint.step
             for checkpoint in self._memory.checkpoints()
-            if checkpoint.num_shards == 1  # other nodes may lack their shards of this step
+            if checkpoint.num_shards == 1  # for shards, only the ranks know what other nodes have
             if checkpoint.generation == plan.generation or checkpoint.step <= plan.resume_point.step
         ]
         return {
             "memory": max(in_memory, default=None),
+            **self._memory.whole_steps(),
             "disk": max(on_disk, self._persisted_by_ended) or None,
         }
 

@@ -2,6 +2,7 @@
 
 The writer process writes checkpoints from the memory of the node to disk; see
 resilient/state/writer_process.py. The ranks give it work through this memory, without the agent.
+For checkpoints that go to another node, the agent passes authenticated connections to the process.
 """
 
 from __future__ import annotations
@@ -9,11 +10,12 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from resilient.core.transitions import LAST_STEP_TIMEOUT_S
 from resilient.node_memory import NodeMemory
+from resilient_run.peers import Connection
 from resilient_run.workers import ZygoteChannel
 
 MAX_ATTEMPTS = 3
@@ -28,14 +30,21 @@ class WriterProcess:
 
     Args:
         say: prints one line for the user.
+        connect: opens a connection to the next node, or returns None.
     """
 
     def __init__(
-        self, zygote: ZygoteChannel, memory: NodeMemory, say: Callable[[str], None]
+        self,
+        zygote: ZygoteChannel,
+        memory: NodeMemory,
+        say: Callable[[str], None],
+        connect: Callable[[], Awaitable[Connection | None]],
     ) -> None:
         self._zygote, self._memory, self._say = zygote, memory, say
         self._channel: socket.socket | None = None  # while the process lives
-        self._unwritten: list[int] = []  # the submitted steps at the last death
+        self._connect = connect
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._unwritten: list[int] = []  # the submitted or unsent steps at the last death
         self._num_attempts = 0  # to write these steps
         self._is_cancelled = False
 
@@ -44,13 +53,34 @@ class WriterProcess:
         if self._channel is None:
             with suppress(OSError):
                 self._channel = self._zygote.fork_writer(self._memory.fd)
+                self._channel.setblocking(False)
                 self._memory.heartbeat()
                 asyncio.get_running_loop().add_reader(self._channel, self._on_readable)
 
     def poll(self) -> None:
         """Replace a process that has died, if there is work for it."""
-        if self._channel is None and self._memory.submitted():
+        if self._channel is not None:
+            return
+        if self._memory.submitted() or self._memory.unsent():
             self.start()
+        else:
+            self._memory.heartbeat()  # the ranks can count on a new process when they need one
+
+    def receive(self, fd: int) -> None:
+        """Pass on a connection on which another node sends a checkpoint."""
+        self.start()
+        if self._channel is not None:
+            with suppress(OSError):  # the other node tries again
+                socket.send_fds(self._channel, [b"."], [fd])
+
+    async def _answer(self, request: socket.socket) -> None:
+        """Give the process a connection to the next node."""
+        with request:
+            if connection := await self._connect():
+                with suppress(OSError):
+                    fd = connection.writer.get_extra_info("socket").fileno()
+                    socket.send_fds(request, [b"."], [fd])
+                connection.close()
 
     async def finish(self, *, has_failed: bool) -> None:
         """Wait until the submitted checkpoints are on disk, after all workers have ended.
@@ -61,6 +91,7 @@ class WriterProcess:
         """
         memory, began_s, has_said = self._memory, time.monotonic(), False
         memory.mark_stale()
+        memory.enter(-1)  # nothing is sent to other nodes any more
         self.poll()
         while self._channel is not None and (memory.submitted() or memory.persisted_step):
             waited_s = time.monotonic() - began_s
@@ -88,13 +119,23 @@ class WriterProcess:
             self._channel = None
 
     def _on_readable(self) -> None:
-        """Print a line of the process, or handle its end."""
+        """Print a line of the process, or handle its request or its end."""
         assert self._channel is not None
-        if line := self._channel.recv(4096):
+        try:
+            line, fds, *_ = socket.recv_fds(self._channel, 4096, 1)
+        except ConnectionError:  # the process has died before it has taken a connection
+            line, fds = b"", []
+        if fds:
+            task = asyncio.ensure_future(self._answer(socket.socket(fileno=fds[0])))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+            return
+        if line:
             self._say(line.decode(errors="replace"))
             return
         self._close()
-        slots = self._memory.submitted()
+        unsent = self._memory.unsent()
+        slots = self._memory.submitted().keys() or {its.slot for its in unsent}
         if not slots:
             return
         self._memory.mark_stale()  # the process may have taken shards that nobody writes again
@@ -110,3 +151,5 @@ class WriterProcess:
         )
         for slot in slots:
             self._memory.release(slot)
+        for checkpoint in unsent:
+            self._memory.end_sending(checkpoint, None)

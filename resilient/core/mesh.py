@@ -84,7 +84,7 @@ def why_no_mesh(state: State, chosen: Membership, coming: Iterable[Slot] = ()) -
 
 def without_waiting(state: State, chosen: Membership) -> Membership:
     """Return the membership without the ranks that the job waits for, if the ready workers make an
-    equally fast mesh. Otherwise return it unchanged."""
+    equally fast mesh and have an equally new step. Otherwise return it unchanged."""
     parallel = allowed(state)
     if not chosen.waiting or not isinstance(parallel, Parallel):
         return chosen
@@ -93,6 +93,9 @@ def without_waiting(state: State, chosen: Membership) -> Membership:
     if isinstance(now, Refusal):
         return chosen
     if is_faster(fastest(parallel, _counts([*ready, *_waited_for(state, chosen)])), now):
+        return chosen
+    awaited = [in_memory_of(state, node) for node in _counts(_waited_for(state, chosen))]
+    if any(awaited) and is_newer_with(held_by_all(state, chosen), awaited):
         return chosen
     return replace(
         chosen, waiting=0, to_start=(), dropped=chosen.dropped | chosen.waiting, moves={}
@@ -116,11 +119,18 @@ def lay_out(state: State, chosen: Membership) -> PlacedMesh | Refusal:
         same = member is not None and member.rank == rank and member.slot == slot
         members.append(member if member and same else Member(rank, slot, worker))
     held, others = _held_by(state, chosen, workers, layout)
-    if any(state.in_memory.values()) and newest_whole(held_by_all(state, chosen)) is None:
-        # Each rank can read the memory checkpoints of its node.
+    in_memory = {node: in_memory_of(state, node) for node in _counts(workers)}
+    if is_newer_with(_held_by_workers(state, chosen), in_memory.values()):
+        # Each worker can read the memory checkpoints of its node.
+        ranks_on: dict[str, int] = {}
         for rank, slot in enumerate(layout.slots):
-            in_memory = tuple(filter(state.is_continued, state.in_memory.get(slot.node, ())))
-            held += [(bit(rank), in_memory)] if in_memory else []
+            ranks_on[slot.node] = ranks_on.get(slot.node, 0) | bit(rank)
+        held += [(ranks, in_memory[node]) for node, ranks in ranks_on.items() if in_memory[node]]
+        giving = dict(others)
+        for node, worker in {worker.node: worker for worker in sorted(workers.values())}.items():
+            if node not in ranks_on and in_memory[node]:
+                giving[worker] = giving.get(worker, ()) + in_memory[node]
+        others = sorted(giving.items())
     idle = _idle_slots(state, chosen, layout)
     return PlacedMesh(layout, tuple(members), idle, held, tuple(others))
 
@@ -167,7 +177,39 @@ def resume_point_with_donors(
     return replace(resume_point, source_ranks=source_ranks), tuple(donors)
 
 
+def in_memory_of(state: State, node: str) -> tuple[StateCopy, ...]:
+    """Return the memory checkpoints of a node from which a job with a mesh can continue."""
+    known = state.in_memory.get(node, ())
+    return tuple(its for its in known if its.sharding_id and state.is_continued(its))
+
+
+def is_newer_with(held: list[Group], in_memory: Iterable[tuple[StateCopy, ...]]) -> bool:
+    """Return whether these memory checkpoints complete a newer step than the workers have.
+
+    At the same step, the state of the workers is better: it includes all sections after the step.
+    """
+    more = [(bit(0), what) for what in in_memory if what]
+    together = newest_whole(held + more) if more else None
+    if together is None:
+        return False
+    alone = newest_whole(held)
+    return alone is None or alone.step < together.step
+
+
 def held_by_all(state: State, chosen: Membership) -> list[Group]:
+    """Return the copies of all ready workers, and the shards in the memory of their nodes.
+
+    The result says which steps exist. Only `lay_out` knows which ranks will have them.
+    """
+    groups = _held_by_workers(state, chosen)
+    if any(state.in_memory.values()):
+        for node in _counts(slot for slot, _ in _ready(state, chosen)):
+            shards = tuple(its for its in in_memory_of(state, node) if its.num_shards > 1)
+            groups += [(bit(0), shards)] if shards else []
+    return groups
+
+
+def _held_by_workers(state: State, chosen: Membership) -> list[Group]:
     """Return the copies that all ready workers have, before the mesh is chosen. The ranks are those
     of the last plan. Workers without a rank get numbers beyond them."""
     assert state.plan is not None

@@ -368,8 +368,8 @@ class StateCopy:
     Attributes:
         step: number of committed steps in the copy.
         source: "live" (the parameters as they are now), "rollback" (the rollback copy from before a
-            step), "copy" (a peer checkpoint in host memory, of the worker's own shard or of another
-            rank's), "memory" (a checkpoint in the memory of the node) or INTERRUPTED.
+            step), "copy" (a part that an idle worker has given), "memory" (a checkpoint
+            in the memory of the node) or INTERRUPTED.
         generation: the generation that restored or committed this state. A copy is useless if a
             later generation continued from an older step. -1 means the generation of the report
             that contains this copy.

@@ -25,6 +25,8 @@ from resilient.core.membership import (
 from resilient.core.mesh import (
     PlacedMesh,
     held_by_all,
+    in_memory_of,
+    is_newer_with,
     lay_out,
     place_of,
     resume_point_with_donors,
@@ -958,6 +960,16 @@ def _newest_held(draft: DecisionDraft) -> tuple[Whole | None, list[Worker]]:
     ]
     held = draft.held()
     held += [(bit(len(members) + i), state_copies) for i, (_, state_copies) in enumerate(outside)]
+    if draft.state.parallel is not None:  # a lost shard may be in the memory of a node
+        waiting = draft.workers(draft.state.roster.waiting & ~draft.state.roster.killed)
+        readers = {worker.node: worker for worker in (*dict(outside), *waiting)}
+        in_memory = {worker: in_memory_of(draft.state, node) for node, worker in readers.items()}
+        if is_newer_with(held, in_memory.values()):
+            held += [
+                (bit(i), its)
+                for i, its in enumerate(in_memory.values(), len(members) + len(outside))
+            ]
+            outside += in_memory.items()
     newest = newest_whole(held, may_replay=False)
     if newest is None:
         return None, []

@@ -8,6 +8,7 @@ from resilient.report.text import counted
 
 _SURVIVORS = {
     "all ranks die": ("memory", "disk", "bucket"),
+    "a node is lost": ("peer", "disk", "bucket"),
     "all nodes are lost": ("disk", "bucket"),
     "the disk is lost, too": ("bucket",),
 }
@@ -23,6 +24,8 @@ def setbacks(step: int, copies: Mapping[str, int | None], world_size: int) -> di
     """
     texts = {"a rank with a replica dies": "no step is lost"} if world_size > 1 else {}
     for fault, places in _SURVIVORS.items():
+        if "peer" in places and "peer" not in copies:
+            continue
         left = {place: held for place in places if (held := copies.get(place)) is not None}
         if not left:
             texts[fault] = "all steps are lost"

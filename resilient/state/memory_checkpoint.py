@@ -9,6 +9,11 @@ All ranks agree on the steps of these checkpoints, because each rank must keep i
 generators and local variables of exactly these steps. For this, they exchange a few numbers at each
 checkpoint. The interval follows from these numbers, so that the checkpoints cost about 1 % of the
 time.
+
+A checkpoint of a sharded state is useful only if it is *whole*: all nodes have their shards of the
+same step. The writer process also sends each shard that only one node has to the next node (see
+peer_checkpoint.py). So the ranks also tell each other how far the last checkpoint is. They erase
+the checkpoint before it only when all shards have arrived, and begin no other one until then.
 """
 
 from __future__ import annotations
@@ -18,19 +23,26 @@ import mmap
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
+from resilient.core.copy_interval import interval
 from resilient.core.model import StateCopy
-from resilient.core.peer_placement import interval
 from resilient.errors import CheckpointError
 from resilient.health.host import free_memory_bytes
-from resilient.node_memory import MAX_SLOTS, MemoryCheckpoint, NodeMemory
+from resilient.node_memory import (
+    MAX_SHARDS,
+    SLOTS_PER_SHARD,
+    MemoryCheckpoint,
+    NodeMemory,
+    slots_of,
+)
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node, decode, encode
-from resilient.state.peer_checkpoint import Spec, lay_out, views_of
 from resilient.state.sharding import dtype_of
 from resilient.state.snapshot import StateSnapshot, Tensors, ToHost, local_of, versions_of
 
@@ -51,6 +63,37 @@ _SMALL_BYTES = 64 << 20
 _SPARE_BYTES = 1 << 20  # for metadata that grows
 _ABORT_CHECK_S = 0.05
 _NOT_READY, _READY, _IMPOSSIBLE = range(3)
+_SENDING, _FAILED, _NOT_SENT, _DONE = range(4)  # the lowest value of all ranks counts
+_ALIGNMENT = 16
+
+
+class Spec(NamedTuple):
+    """The place of a tensor in a flat memory. `start` is the position of its first byte."""
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+    start: int
+
+
+def lay_out(tensors: Mapping[str, Tensor]) -> tuple[list[Spec], int]:
+    """Return where these tensors are in a flat memory, and the size of the memory in bytes."""
+    specs, end = [], 0
+    for name, t in tensors.items():
+        specs.append(Spec(name, str(t.dtype).removeprefix("torch."), tuple(t.shape), end))
+        end += -(-t.nbytes // _ALIGNMENT) * _ALIGNMENT
+    return specs, end
+
+
+def views_of(flat: Tensor, specs: Iterable[Spec]) -> Tensors:
+    """Return the tensors in a flat memory, by name."""
+    views = {}
+    for spec in specs:
+        dtype = dtype_of(spec.dtype)
+        num_bytes = dtype.itemsize * math.prod(spec.shape)
+        part = flat[spec.start : spec.start + num_bytes]
+        views[spec.name] = part.view(dtype).view(spec.shape)
+    return views
 
 
 class SlotContent(NamedTuple):
@@ -92,11 +135,72 @@ class Readiness(NamedTuple):
         status: whether it could write a checkpoint now.
         cost_us: what the last checkpoint has cost on this rank.
         step_us: the time of a step.
+        progress: how far its shard of the last checkpoint is.
     """
 
     status: int
     cost_us: int
     step_us: int
+    progress: int
+
+
+class CopyRole(NamedTuple):
+    """The part that a rank plays in the memory checkpoints of a generation.
+
+    Attributes:
+        pair: the position of its shard among those of its node. None: another rank copies it.
+        num_pairs: the number of shards on its node.
+        own, disk: the slots to which it copies; see `ShardSlots`.
+        used: all slots that its node uses.
+        is_needed: a single fault would lose a shard without these checkpoints.
+        has_peers: some node sends a shard to the next one.
+        sends: the shard of this rank is sent.
+    """
+
+    pair: int | None = None
+    num_pairs: int = 1
+    own: range = range(0)
+    disk: range = range(0)
+    used: frozenset[int] = frozenset()
+    is_sharded: bool = False
+    is_needed: bool = False
+    has_peers: bool = False
+    sends: bool = False
+
+
+def role_of(rank: int, places: Sequence[tuple[int, int]], *, has_copies: bool) -> CopyRole:
+    """Return the role of a rank, given the node and the shard of each rank.
+
+    Args:
+        has_copies: the user wants copies of shards that a single fault would lose.
+    """
+    node, shard = places[rank]
+    nodes = sorted({its_node for its_node, _ in places})
+    shards, previous = (
+        sorted({other for its_node, other in places if its_node == wanted})
+        for wanted in (node, nodes[nodes.index(node) - 1])
+    )
+    holders = Counter(other for _, other in (set(places) if len(nodes) > 1 else places))
+    is_sharded = len(holders) > 1
+    is_needed = is_sharded and has_copies and 1 in holders.values()
+    has_peers = is_needed and len(nodes) > 1
+    writing_node = {other: its_node for its_node, other in reversed(places)}
+    used: set[int] = set()
+    role = CopyRole(None, len(shards), is_sharded=is_sharded, is_needed=is_needed)
+    for index, other in enumerate(shards):
+        own, _, disk = slots_of(index)
+        if not is_sharded:
+            disk = own
+        elif writing_node[other] != node:
+            disk = range(0)
+        used.update(own, disk)
+        if other == shard and places.index((node, shard)) == rank:
+            role = role._replace(pair=index, own=own, disk=disk)
+    for index, other in enumerate(previous):
+        if has_peers and holders[other] == 1:
+            used.update(slots_of(index).received)
+    sends = has_peers and holders[shard] == 1
+    return role._replace(used=frozenset(used), has_peers=has_peers, sends=sends)
 
 
 class MemoryCheckpoints:
@@ -112,6 +216,7 @@ class MemoryCheckpoints:
         memory: memory of the node.
         note: is called with each line that the user should read.
         is_aborted: tells whether the generation is being aborted, so that the copy is worthless.
+        persists: the job writes checkpoints to disk while it trains.
     """
 
     def __init__(
@@ -120,7 +225,10 @@ class MemoryCheckpoints:
         every: int,
         note: Callable[[str], None],
         is_aborted: Callable[[], bool] = lambda: False,
+        *,
+        persists: bool = False,
     ) -> None:
+        self._persists = persists
         self.every = every
         self.training_thread_s = 0.0
         self.must_wait = False
@@ -128,43 +236,96 @@ class MemoryCheckpoints:
         self._note = note
         self.is_aborted = is_aborted
         self._status = _NOT_READY
-        self._pair: int | None = None  # the pair of slots to which this rank copies
-        self._num_pairs = 1  # that the ranks of this node use
-        self._is_sharded = False
+        self._role = CopyRole()
         self._slots: dict[int, _MappedSlot] = {}  # once their memory is reserved
         self._num_bytes = 0  # that a slot needs
         self._num_bytes_refused = 0  # size of the last checkpoint that was too large
         self._reserving: threading.Thread | None = None
         self._has_warned = False  # that checkpoints on disk stop the training
-        self._copy: _Copy | None = None
+        self._copies: dict[range, _Copy] = {}  # the last copy to the pair, and to the disk slot
         self._interval = MIN_INTERVAL
         self._is_automatic = True
         self._due = sys.maxsize  # until `enter`
-        self._agreed = (0, 0.0)  # step and time of the last agreement
+        self._next = 0  # the step of the next checkpoint
+        self._agreed = (0, 0.0)  # step and time when the last checkpoint was due
+        self._generation = -1
+        self._first_step = 0  # of the generation
+        self._pending: tuple[int, int] | None = None  # the version that is not known to be whole
+        self._whole: tuple[int, int] | None = None  # the version that must stay until then
+        self._is_strict = False  # the training waits if a checkpoint cannot begin in time
+        self._sending_s = 0.0  # the processor time for this
 
     # ------------------------------------------------------------ when
 
-    def enter(self, step: int, every: int, rank: int, places: Sequence[tuple[int, int]]) -> None:
+    def enter(
+        self,
+        step: int,
+        every: int,
+        rank: int,
+        places: Sequence[tuple[int, int]],
+        generation: int = -1,
+        copy_every: int = 0,
+    ) -> None:
         """Begin a generation that continues from this step.
 
         Args:
             every: the number on which the ranks have agreed; 0: there are no checkpoints.
             places: the node and the shard of each rank.
+            copy_every: the same as `every`, for shards that a single fault would lose.
         """
-        node, shard = places[rank]
-        shards = sorted({other for its_node, other in places if its_node == node})
-        pair = shards.index(shard) if places.index((node, shard)) == rank else None
-        if pair != self._pair:
+        # While this process was idle, another one may have freed its slots.
+        was_idle = generation > self._generation + 1
+        role = role_of(rank, places, has_copies=copy_every != 0)
+        if was_idle or (role.own, role.disk) != (self._role.own, self._role.disk):
             self._wait_reserved()
-            self._unmap()
-        self._pair, self._num_pairs = pair, len(shards)
-        self._is_sharded = any(other for _, other in places)
+            self._unmap(list(self._slots))
+        self._role = role
+        self._is_strict = role.is_needed and copy_every > 0
+        if self._role.is_needed:
+            every = min((number for number in (every, copy_every) if number > 0), default=AUTOMATIC)
         if self._status != _IMPOSSIBLE:
             self._status = _NOT_READY
         self._is_automatic = every == AUTOMATIC
         self._interval = MIN_INTERVAL if self._is_automatic else every
         self._agreed = (step, time.monotonic())
-        self._due = step + self._interval if every else sys.maxsize
+        self._generation, self._first_step = generation, step
+        self._pending = self._whole = None
+        self._sending_s, self._num_bytes_refused = 0.0, 0
+        self._next = step if self._role.is_needed else step + self._interval
+        self._due = self._next if every else sys.maxsize
+
+    def keep_best(
+        self, gather: Callable[[bytes], list[bytes]], needed: tuple[int, int] | None
+    ) -> None:
+        """Keep only one checkpoint of older generations, the same one on all nodes. Collective.
+
+        This is the newest one among those that survive the most faults.
+
+        Args:
+            gather: returns the bytes of all ranks.
+            needed: the step and the sharding id of a checkpoint that must stay.
+        """
+        found = self._memory.checkpoints() if self._role.pair == 0 else []
+        holders: dict[tuple[int, ...], Counter[int]] = {}
+        own = {(it.generation, it.step, it.sharding_id, it.num_shards, it.shard) for it in found}
+        for data in gather(encode(sorted(own))):
+            for *key, shard in decode(data):
+                holders.setdefault(tuple(key), Counter())[shard] += 1
+
+        def worth(key: tuple[int, ...]) -> tuple[int, ...]:
+            generation, step, sharding_id, num_shards = key
+            num_nodes = min(2, *(holders[key][shard] for shard in range(num_shards)))
+            return (step, sharding_id) == needed, bool(sharding_id), num_nodes, step, -generation
+
+        if holders and not self.is_aborted():
+            generation, step, *_ = max(holders, key=worth)
+            self._whole = generation, step
+            self._erase_up_to((self._generation, -1))
+
+    @property
+    def is_on(self) -> bool:
+        """Whether this generation makes memory checkpoints. It is the same on all ranks."""
+        return self._due != sys.maxsize
 
     def is_due(self, step: int) -> bool:
         """Return whether all ranks have to call `agree` at this step."""
@@ -181,41 +342,106 @@ class MemoryCheckpoints:
             self._prepare()
         last_step, last_s = self._agreed
         step_s = (time.monotonic() - last_s) / max(step - last_step, 1)
-        cost_s = self.training_thread_s + (0.0 if self._copy is None else self._copy.cost_s)
-        status = self._status
-        if status == _READY and self._is_sharded and self._memory.submitted():
-            # This node would replace its newest copy, and other nodes their oldest one. Then no
-            # step would have all of its shards until the copies are complete.
-            status = _NOT_READY
-        return Readiness(status, int(1e6 * cost_s), int(1e6 * step_s))
+        progress, copy = self._progress(), self._copies.get(self._role.own)
+        # Receiving a shard costs about as much as sending one.
+        cost_s = self.training_thread_s + (copy.cost_s if copy else 0.0) + 2 * self._sending_s
+        return Readiness(self._status, int(1e6 * cost_s), int(1e6 * step_s), progress)
+
+    def _progress(self) -> int:
+        """Return how far this rank's shard of the last checkpoint is."""
+        if self._pending is None or self._role.pair is None:
+            return _DONE
+        if self._role.is_sharded:
+            self._wait_copied(self._role.own)
+        memory = self._memory
+        newest = next((its for its in memory.checkpoints() if its.slot in self._role.own), None)
+        if newest is None or newest.version < self._pending:
+            return _FAILED
+        if not self._role.sends:
+            return _DONE
+        if newest in memory.unsent() and memory.is_writer_alive:
+            return _SENDING
+        cost_s = memory.sending_cost_s(newest)
+        self._sending_s = cost_s or 0.0
+        return _NOT_SENT if cost_s is None else _DONE
 
     def agree(self, step: int, reports: Sequence[Readiness]) -> bool:
         """Agree with the other ranks on whether to write a checkpoint now, and on the next one.
 
+        If the training has to wait, `is_due` stays True for this step.
+
         Args:
             reports: of all ranks, in their order.
         """
-        if self._pair is not None:
+        if self._role.pair is not None:
             self._prepare()
         else:
             self._status = _READY
-        if self._is_automatic:
+        statuses = {its.status for its in reports}
+        self._conclude(step, min(its.progress for its in reports))
+        begins = step >= self._next and statuses == {_READY} and self._pending is None
+        if begins:
+            self._pending = self._generation, step
+        if begins or (step >= self._next and not self._role.is_needed):
+            self._schedule(step, reports)
+        is_late, soon = step >= self._next, step + max(self._interval // 4, 1)
+        if _IMPOSSIBLE in statuses:
+            self._due = sys.maxsize  # in this generation, on all ranks
+        elif not self._role.is_sharded or not (is_late or self._pending):
+            self._due = self._next
+        elif step == self._first_step or (is_late and self._is_strict):
+            self._due = step
+        else:
+            self._due = soon if is_late else min(soon, self._next)
+        return begins
+
+    def _schedule(self, step: int, reports: Sequence[Readiness]) -> None:
+        """Choose the step of the next checkpoint."""
+        if self._is_automatic and step > self._first_step:
             cost_s = max(its.cost_us for its in reports) / 1e6
             step_s = max(min(its.step_us for its in reports), 1) / 1e6
             bounds = MIN_INTERVAL, 1000
             self._interval = interval(cost_s, step_s, last=self._interval, bounds=bounds)
         self._agreed = (step, time.monotonic())
-        self._due = step + self._interval
-        statuses = {its.status for its in reports}
-        if _IMPOSSIBLE in statuses:
-            self._due = sys.maxsize  # in this generation, on all ranks
-        return statuses == {_READY}
+        self._next = step + self._interval
+
+    def _conclude(self, step: int, progress: int) -> None:
+        """If the last checkpoint has ended on all nodes, remove what is not needed any more."""
+        version = self._pending
+        if version is None or progress == _SENDING:
+            return
+        self._pending = None
+        if progress != _FAILED:
+            self._whole = version
+            if self._role.pair == 0:
+                self._memory.free_except(self._role.used)
+            if self._role.pair == 0 and self._role.is_sharded:
+                is_on_peers = self._role.has_peers and progress == _DONE
+                self._memory.set_whole(version[1], is_on_peers=is_on_peers)
+        elif self._role.is_needed:
+            self._next = min(self._next, step + 1)
+        if self._role.is_sharded:
+            self._erase_up_to(version)
+
+    def _erase_up_to(self, version: tuple[int, int]) -> None:
+        """Erase this version and all older ones from the pairs, except for the whole one.
+
+        Only one rank erases each slot. A second one could be late, and erase the next checkpoint.
+        """
+        has_whole = False  # the pair of an unsharded state can have the same version twice
+        for its in self._memory.checkpoints():
+            is_own = its.slot in self._role.own
+            is_received = its.slot in slots_of(its.slot // SLOTS_PER_SHARD).received
+            if its.version == self._whole and not (is_own and has_whole):
+                has_whole |= is_own
+            elif its.version <= version and (is_own or (is_received and self._role.pair == 0)):
+                self._memory.erase(its.slot)
 
     def _prepare(self) -> None:
         """Begin to enlarge the slots if they are too small, and update the status."""
         if self._status == _IMPOSSIBLE or self._reserving is not None:
             return
-        has_room = len(self._slots) == 2 and self._fits(self._num_bytes)
+        has_room = len(self._fitting(self._role.own, self._num_bytes)) == 2
         self._status = _READY if has_room else _NOT_READY
         if has_room:
             return
@@ -230,24 +456,32 @@ class MemoryCheckpoints:
 
     # ------------------------------------------------------------ memory
 
-    def _fits(self, num_bytes: int) -> bool:
-        return any(slot.flat.numel() >= num_bytes for slot in self._slots.values())
+    def _fitting(self, slots: range, num_bytes: int) -> set[int]:
+        """Return those of the slots that are mapped and large enough."""
+        mapped = self._slots
+        return {its for its in slots if its in mapped and mapped[its].flat.numel() >= num_bytes}
 
     def _reserve_pair(self, num_bytes: int, device: int | None) -> None:
-        problem = self._reserve(2, num_bytes, MAX_SHARE_OF_MEMORY, device)
+        problem = self._reserve(self._role.own, num_bytes, MAX_SHARE_OF_MEMORY, device)
+        if not problem and self._role.is_sharded and self._persists and self._role.disk:
+            # If this fails, `_reserve_for_disk` tries again, and tells the user.
+            self._reserve(self._role.disk, num_bytes, MAX_SHARE_OF_MEMORY, device)
         self._status = _IMPOSSIBLE if problem else _READY
         if problem:
+            fault = "a shard is lost" if self._role.is_needed else "all ranks die"
             self._note(
                 f"memory checkpoints are off, because this node has no memory for them: {problem}. "
-                "If all ranks die, the job can only continue from a checkpoint on disk"
+                f"If {fault}, the job can only continue from a checkpoint on disk"
             )
         self._reserving = None
 
     def _reserve_for_disk(self, num_bytes: int) -> None:
         """Get one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
-        if self._status == _READY:
+        if self._status == _READY and not self._role.is_sharded:
             self._status = _NOT_READY
-        problem = self._reserve(1, num_bytes, MAX_SHARE_FOR_DISK, _current_device())
+        problem = self._reserve(
+            self._role.disk[:1], num_bytes, MAX_SHARE_FOR_DISK, _current_device()
+        )
         if problem and not self._has_warned:
             self._has_warned = True
             self._note(
@@ -255,28 +489,31 @@ class MemoryCheckpoints:
                 f"memory for copies of the state: {problem}"
             )
 
-    def _reserve(self, num_slots: int, num_bytes: int, share: float, device: int | None) -> str:
-        """Get the memory of one or both slots of the pair. Return why this has failed, or "".
+    def _reserve(self, slots: range, num_bytes: int, share: float, device: int | None) -> str:
+        """Get the memory of slots of this rank. Return why this has failed, or "".
 
         Args:
             share: the largest part of the free memory that the slots of all pairs may take. The
                 other ranks of the node reserve theirs at the same time.
             device: a GPU that must be able to write to the slots.
         """
-        assert self._pair is not None
-        if 2 * self._num_pairs > MAX_SLOTS:
-            return f"it has more than {MAX_SLOTS // 2} shards"
+        assert self._role.pair is not None
+        if self._role.num_pairs > MAX_SHARDS:
+            return f"it has more than {MAX_SHARDS} shards"
         num_bytes += _SPARE_BYTES
-        pairs = [range(2 * pair, 2 * pair + num_slots) for pair in range(self._num_pairs)]
+        end = SLOTS_PER_SHARD * self._role.num_pairs
+        of_node = [
+            its for slot in slots for its in range(slot % SLOTS_PER_SHARD, end, SLOTS_PER_SHARD)
+        ]
         try:
             free_bytes = free_memory_bytes()
-            reserved = [self._memory.num_reserved_bytes(slot) for pair in pairs for slot in pair]
+            reserved = [self._memory.num_reserved_bytes(slot) for slot in of_node]
             needed_bytes = sum(max(num_bytes - its_bytes, 0) for its_bytes in reserved)
             if needed_bytes > share * free_bytes:
                 needed_gib, free_gib = needed_bytes / 2**30, free_bytes / 2**30
                 return f"they need {needed_gib:.1f} GiB, and {free_gib:.1f} GiB are free"
-            self._unmap()
-            for slot in pairs[self._pair]:
+            self._unmap(slots)
+            for slot in slots:
                 self._slots[slot] = _MappedSlot(self._memory.reserve(slot, num_bytes), device)
         except (OSError, MemoryError, RuntimeError) as error:
             return str(error) or type(error).__name__
@@ -286,18 +523,18 @@ class MemoryCheckpoints:
         if thread := self._reserving:
             thread.join()
 
-    def _unmap(self) -> None:
+    def _unmap(self, slots: Iterable[int]) -> None:
         """Remove the slots from this process. Their content stays."""
         self._wait_copied()
-        while self._slots:
-            self._slots.popitem()[1].close()
+        for slot in self._slots.keys() & slots:
+            self._slots.pop(slot).close()
 
     # ------------------------------------------------------------ writing
 
     @property
     def can_write(self) -> bool:
         """Whether this rank makes memory checkpoints, and has the memory for them."""
-        return self._status == _READY and len(self._slots) == 2
+        return self._status == _READY and len(self._fitting(self._role.own, 0)) == 2
 
     def begin(
         self,
@@ -317,24 +554,32 @@ class MemoryCheckpoints:
             False if there is no memory for the state.
         """
         self._wait_reserved()
-        self._wait_copied()
+        slots = self._role.own if request is None else self._role.disk
+        self._wait_copied(slots)
         step = snapshot.step
         sources = {name: local_of(tensor) for name, tensor in snapshot.flatten().items()}
         specs, end = lay_out(sources)
         encoded = encode([step, snapshot.tree, specs, extra, request, time.monotonic_ns()])
         tail = encoded + len(encoded).to_bytes(_LENGTH_BYTES, "little")
         num_bytes = end + len(tail)
-        if request is not None and not self._fits(num_bytes):
+        if request is not None and not self._fitting(slots, num_bytes):
             self._reserve_for_disk(num_bytes)
-        if not self._fits(num_bytes):
+        if not self._fitting(slots, num_bytes):
             self._num_bytes_refused = num_bytes
             return False
         numbers = {its.slot: its.number for its in self._memory.checkpoints()}
-        free = self._slots.keys() - self._memory.submitted().keys()
+        free = self._fitting(slots, num_bytes) - self._memory.submitted().keys()
+        if self._role.is_sharded and request is None:
+            free -= numbers.keys()  # see `_conclude`
+        if not free:
+            return False
         slot = min(free, key=lambda slot: numbers.get(slot, 0))
         self._memory.erase(slot)
-        number = max(numbers.values(), default=0) + 1
-        shard = label.shard, label.num_shards, label.sharding_id
+        # A section may run between two copies of one step, so a recovery must not mix their shards.
+        # Without a sharding id, the copy for the disk is never used for a recovery.
+        is_double = self._role.is_sharded and request is not None and self.is_due(step)
+        shard = label.shard, label.num_shards, 0 if is_double else label.sharding_id
+        number = time.monotonic_ns()
         checkpoint = MemoryCheckpoint(number, step, label.generation, num_bytes, *shard, slot)
         mapped = self._slots[slot]
 
@@ -343,23 +588,27 @@ class MemoryCheckpoints:
                 mapped.data[end:num_bytes] = tail
                 if request is not None:
                     self._memory.submit(checkpoint)
+                elif self._role.sends:
+                    self._memory.request_sending(checkpoint)
                 self._memory.complete(checkpoint)
             elif request is not None:
                 self._note(f"checkpoint of step {step} was not written: {problem}")
 
-        self._copy = _Copy(mapped.views(specs), sources, done)
+        self._copies[slots] = _Copy(mapped.views(specs), sources, done)
         if self.must_wait:
             self.wait_for_copies()
         return True
 
-    def _wait_copied(self) -> None:
-        if self._copy is not None:
-            self._copy.join()
+    def _wait_copied(self, slots: range | None = None) -> None:
+        """Wait for the copy to these slots, or for all copies."""
+        for its_slots, copy in list(self._copies.items()):
+            if slots in (None, its_slots):
+                copy.join()
 
     def is_writing_to_disk(self) -> bool:
-        """Return whether the writer process still has a slot of this rank's pair."""
-        self._wait_copied()
-        return any(slot // 2 == self._pair for slot in self._memory.submitted())
+        """Return whether the writer process still has a slot of this rank."""
+        self._wait_copied(self._role.disk)
+        return any(slot // SLOTS_PER_SHARD == self._role.pair for slot in self._memory.submitted())
 
     def wait_for_writer(self, timeout_s: float = math.inf) -> None:
         """Wait until the writer process has written all checkpoints, or has given them up. Call
@@ -372,16 +621,16 @@ class MemoryCheckpoints:
 
     def wait_for_copies(self) -> None:
         """Wait until the state may change."""
-        if self._copy is not None:
-            self._copy.wait_for_copies(self.is_aborted)
-            self.must_wait |= self._copy.is_torn
+        for copy in self._copies.values():
+            copy.wait_for_copies(self.is_aborted)
+            self.must_wait |= copy.is_torn
 
     def stop(self) -> None:
         """End the copy in progress, because the state is about to be replaced. The writer
         process then waits only briefly for the files of other ranks."""
         self._memory.mark_stale()
-        if self._copy is not None:
-            self._copy.stop()
+        for copy in self._copies.values():
+            copy.stop()
 
     def erase_after(self, step: int) -> None:
         """Remove the steps that the job has given up, so that their slots are used first."""

@@ -50,6 +50,8 @@ from resilient.torch_private.tensors import local_tensor, scale_of, version_of
 WRITE_TIMEOUT_S = 1200.0
 """A rank that writes a checkpoint itself counts as hanging after this time."""
 
+_POLL_S = 0.002  # while the ranks wait for a memory checkpoint
+
 # Keys of further values that a rank sends to another one with the metadata.
 _COURSE = ".generators"
 _IS_SPLIT = ".is_split"
@@ -207,7 +209,11 @@ class Protected:
         for param in registry.parameters.values():
             param.grad = None
         self._agree_on_options(
-            resume_point.step, predecessor, shard.index, is_supported=shard.num_shards == 1
+            resume_point.step,
+            generation,
+            predecessor,
+            shard.index,
+            is_supported=shard.num_shards == 1,
         )
         wanted, transfers = self._agree(registry, resume_point, shard, shared, group)
         replay_source, course = transfers.rests.get(rank), []
@@ -373,9 +379,6 @@ class Protected:
         """A prefix that distinguishes the values of this shard from those of other shards. It is
         empty if the state is not sharded."""
         return f"shard {self._shard.index}: " if self._shard.num_shards > 1 else ""
-
-    def leave(self) -> None:
-        """Release the resources of a generation that has ended."""
 
     def release(self) -> None:
         """Release the user's objects at the end of a generation. The state of the last commit is
@@ -1023,7 +1026,14 @@ class Protected:
     # ------------------------------------------------------------ the memory of the node
 
     def _agree_on_options(
-        self, step: int, predecessor: Page | None, shard: int, *, is_supported: bool = True
+        self,
+        step: int,
+        generation: int,
+        predecessor: Page | None,
+        shard: int,
+        *,
+        is_supported: bool = True,
+        copy_every: int = 0,
     ) -> None:
         """Begin a generation with memory checkpoints if every rank has them. Collective.
 
@@ -1032,12 +1042,14 @@ class Protected:
         Args:
             shard: the shard of this rank.
             is_supported: False turns all these options off.
+            copy_every: see `MemoryCheckpoints.enter`.
         """
         checkpoints = self._memory_checkpoints
         every = checkpoints.every if checkpoints is not None and is_supported else 0
         node = int(os.environ.get("GROUP_RANK", "0"))
         options = [every, int(self._wants_to_rebalance), self.verify_every, node, shard]
-        intervals, rebalance, verify_every, nodes, shards = zip(
+        options.append(0 if checkpoints is None else copy_every)
+        intervals, rebalance, verify_every, nodes, shards, copy_intervals = zip(
             *_all_gather(options, self._group(), self._world_size), strict=True
         )
         self.rebalances = all(rebalance) and is_supported
@@ -1048,9 +1060,10 @@ class Protected:
         places = list(zip(nodes, shards, strict=True))
         if self.verify_every and 0 not in intervals:
             # Each call of `checkpoint_in_memory` makes one.
-            checkpoints.enter(step - 1, 1, self._rank, places)
+            checkpoints.enter(step - 1, 1, self._rank, places, generation)
         else:
-            checkpoints.enter(step, 0 if 0 in intervals else max(intervals), self._rank, places)
+            every, copy_every = (0 if 0 in its else max(its) for its in (intervals, copy_intervals))
+            checkpoints.enter(step, every, self._rank, places, generation, copy_every)
         self._pinned_step = -1
         if predecessor is not None and self.page is not None:
             for other in checkpoints.steps():
@@ -1060,16 +1073,26 @@ class Protected:
     def checkpoint_in_memory(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""
         checkpoints, live = self._memory_checkpoints, self._tensor_state.live
-        if checkpoints is None or live is None or not checkpoints.is_due(live.step):
-            return
-        began_s = time.thread_time()
+        while checkpoints is not None and live is not None and checkpoints.is_due(live.step):
+            began_s = time.thread_time()
+            words = checkpoints.report(live.step, self._num_bytes_to_copy(live))
+            reports = _all_gather(list(words), self._group(), self._world_size)
+            is_sharded = self._shard.num_shards > 1
+            if is_sharded and checkpoints.is_aborted():
+                return  # on a GPU, an aborted collective ends without an error
+            begins = checkpoints.agree(live.step, [Readiness(*report) for report in reports])
+            if begins:
+                self._copy_to_memory(live.step)
+            elif checkpoints.is_due(live.step):
+                self._progress()
+                time.sleep(_POLL_S)
+            if begins or not is_sharded:
+                checkpoints.training_thread_s = time.thread_time() - began_s
+
+    def _num_bytes_to_copy(self, live: TensorState) -> int:
         metadata = self._metadata[live.step]
         tensors = [*live.tensors, *metadata.buffers.values(), *metadata.others.values()]
-        words = checkpoints.report(live.step, sum(local_tensor(t).nbytes for t in tensors))
-        reports = _all_gather(list(words), self._group(), self._world_size)
-        if checkpoints.agree(live.step, [Readiness(*report) for report in reports]):
-            self._copy_to_memory(live.step)
-        checkpoints.training_thread_s = time.thread_time() - began_s
+        return sum(local_tensor(tensor).nbytes for tensor in tensors)
 
     def _copy_to_memory(self, step: int, request: DiskRequest | None = None) -> bool:
         """Write a step to the memory of the node. All ranks call this at the same step.
@@ -1086,7 +1109,7 @@ class Protected:
         checkpoints, tensor_state = self._memory_checkpoints, self._held(step)
         if checkpoints is None:
             return False
-        is_new = self._pinned_step != step
+        is_new = self._pinned_step != step or self._shard.num_shards > 1  # see `ShardSlots.disk`
         if is_new:
             self._pinned_step = step
             self._generators.pin(step, checkpoints.steps())
@@ -1181,15 +1204,18 @@ class Protected:
             self._note(
                 f"checkpoint of step {step} is skipped: the one before is still being written"
             )
-            if self._shard.num_shards == 1:  # for shards, see `MemoryCheckpoints.report`
+            if self._shard.num_shards == 1:  # for shards, see `ShardSlots.disk`
                 self._copy_to_memory(step)
             self._pinned_step = step
             return
         self._generators.leave_in_background(disk, directory, self._rank, step)
-        if not self._writes:
+        if self._writes:
+            if not self._copy_to_memory(step, request):
+                self._write_without_copy(request, step)
+        elif self._shard.num_shards == 1:
             self._copy_to_memory(step)
-        elif not self._copy_to_memory(step, request):
-            self._write_without_copy(request, step)
+        elif checkpoints is not None:
+            self._generators.pin(step, checkpoints.steps())
 
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""

@@ -17,11 +17,12 @@ that, a fault may leave some ranks without their new part, and then only the old
 A checkpoint on disk contains the parts of the ranks that have written it, and the sharding
 metadata. When a generation continues from disk, its ranks read these parts, and then give them to
 each other in the same way. A memory checkpoint has the same content, and each rank can read all
-parts that its node has.
+parts that its node has, including those that another node has sent.
 """
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -37,20 +38,13 @@ from resilient.page import Page
 from resilient.state import shard_checks as checks
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node, decode, encode, unpack
-from resilient.state.gather import gather, gather_distinct, gather_words
+from resilient.state.gather import gather, gather_distinct
+from resilient.state.memory_checkpoint import AUTOMATIC, lay_out
 from resilient.state.optimizers import groups_of
-from resilient.state.peer_checkpoint import (
-    Copy,
-    PeerCopies,
-    Stored,
-    encode_metadata,
-    receive_copy,
-    send_copy,
-)
 from resilient.state.protect import WHOLE, Protected, Shard, disk_module
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import Held, reshard
-from resilient.state.rollback import STEPS_WITH_ROLLBACK
+from resilient.state.rollback import STEPS_WITH_ROLLBACK, TensorState
 from resilient.state.shard_snapshot import part_of, read_placement, size_of, to_snapshot
 from resilient.state.sharding import (
     Layouts,
@@ -73,8 +67,8 @@ _VALUES = ".values"
 
 
 class _HeldPart(NamedTuple):
-    """A part of the state that is in this process. It may belong to another rank: then it is a peer
-    checkpoint, or was read from disk.
+    """A part of the state that is in this process. It may belong to another rank: then it comes
+    from a checkpoint or from an idle process.
 
     Attributes:
         placement: the sharding of the state, and the rank that the part belongs to.
@@ -114,12 +108,9 @@ class ShardedState(Protected):
         self._param_names: dict[str, list[str]] = {}  # for each optimizer, in its order
         self._aliases: dict[str, str] = {}  # see `ProtectedObjects`
         self._copied_bytes = -1  # size of the parameters in the last note about copies
-        self._copies: PeerCopies | None = None  # the peer checkpoints of this generation
-        # Peer checkpoints of older generations, until this one has complete ones.
-        self._kept: list[Copy] = []
-        self._copy_every: int | None = None
-        self._reads_memory = False  # the last restore from memory has needed a memory checkpoint
-        self._interval: int | None = None  # of the last generation, between peer checkpoints
+        self._kept: list[_HeldPart] = []  # from idle processes, until a commit
+        self._copy_every = AUTOMATIC
+        self._reads_memory = False  # the last restore has needed a memory checkpoint
 
     def enter(self, mesh: Mesh, node: int, copy_every: int | None = None) -> None:
         """Set the mesh of the next generation.
@@ -128,7 +119,8 @@ class ShardedState(Protected):
             node: the same number on all ranks of a node.
             copy_every: see `Parallel`.
         """
-        self._mesh, self._node, self._copy_every = mesh, node, copy_every
+        self._mesh, self._node = mesh, node
+        self._copy_every = AUTOMATIC if copy_every is None else copy_every
 
     # ------------------------------------------------------------ entering
 
@@ -163,7 +155,7 @@ class ShardedState(Protected):
         for param in registry.parameters.values():
             param.grad = None
         checks.check_protectable(registry)
-        older = None
+        older, self._reads_memory = None, False
         if resume_point.kind is ResumeKind.INITIAL:
             tables = self._begin_sharded(registry, group)
         elif resume_point.kind is ResumeKind.MEMORY:
@@ -183,8 +175,10 @@ class ShardedState(Protected):
         self._param_names = {e.name: registry.param_names(e) for e in registry.optimizers}
         self._aliases = dict(registry.aliases)
         self._adopt(registry, resume_point.step)
-        self._agree_on_options(resume_point.step, predecessor, placement.shard)
-        self._begin_copies(generation, group)
+        self._agree_on_options(
+            resume_point.step, generation, predecessor, placement.shard, copy_every=self._copy_every
+        )
+        self._begin_copies(resume_point, group)
         self._say_what_is_copied(registry)
         return resume_point.step
 
@@ -240,11 +234,17 @@ class ShardedState(Protected):
                 rngs.setdefault(self._rank, kept)
             own_rank, last = old_rank, self._placement
             if self._reads_memory:
-                # These parts have no generators. Each rank has kept its own ones in its page.
+                # A part has only the generators of the rank that has copied it. Each rank has also
+                # kept its own ones in its page.
                 is_same = last is not None and last.name == resume_point.sharding_id
                 own_rank = last.rank if last is not None and is_same else self._rank
-                if rng := (self.page and self.page.kept(resume_point.step)) or kept:
-                    rngs[own_rank] = rng
+                rng = (self.page and self.page.kept(resume_point.step)) or kept
+                if not rng and own_rank == self._rank:
+                    rng = self._rng_on_disk(resume_point.step)
+                if rng:
+                    rngs.setdefault(own_rank, rng)
+                elif not is_same:
+                    own_rank = -1  # on another mesh, a surviving rank continues these generators
             reports = self._tell(own_rank, parts, rngs, group)
         for entry in registry.optimizers:
             entry.optimizer.state.clear()
@@ -278,19 +278,12 @@ class ShardedState(Protected):
     def _parts_of(self, resume_point: ResumePoint) -> dict[int, _HeldPart]:
         """Return the parts of the resume point that this process has, by the rank that they belong
         to."""
-        found: dict[int, _HeldPart] = {}
-        for copy in self._kept:
-            if (copy.placement.name, copy.step) == (resume_point.sharding_id, resume_point.step):
-                part = copy.part()
-                found[copy.placement.rank] = _HeldPart(
-                    copy.placement, copy.step, copy.generation, part
-                )
-        older = self._older
-        if older is not None and (older.placement.name, older.step) == (
-            resume_point.sharding_id,
-            resume_point.step,
-        ):
-            found[older.placement.rank] = older
+        wanted = resume_point.sharding_id, resume_point.step
+        found = {
+            held.placement.rank: held
+            for held in (*sorted(self._kept, key=lambda held: held.generation), self._older)
+            if held is not None and (held.placement.name, held.step) == wanted
+        }
         placement, tensor_state = self._placement, self._held(resume_point.step)
         if (
             placement is not None
@@ -321,20 +314,46 @@ class ShardedState(Protected):
         newest = dict(sorted(pair for _, pairs in reports for pair in pairs))
         in_ranks = dict(sorted(pair for pairs, _ in reports for pair in pairs))
         newest = {shard: its for shard, its in newest.items() if its >= in_ranks.get(shard, -1)}
-        self._reads_memory = bool(newest.keys() - in_ranks.keys())
+        self._reads_memory = any(
+            shard not in in_ranks or its > in_ranks[shard] for shard, its in newest.items()
+        )
+        parts = {
+            rank: held
+            for rank, held in parts.items()
+            if held.generation == in_ranks[held.placement.shard]
+            or not any(held is given for given in self._kept)
+        }
         if not self._reads_memory:
             return parts
         parts = {rank: held for rank, held in parts.items() if held.placement.shard not in newest}
-        for checkpoint in reversed(found):
-            if checkpoints is not None and checkpoint.generation == newest.get(checkpoint.shard):
-                snapshot, rank, *_ = checkpoints.read(checkpoint)
-                placement = read_placement(snapshot.tree[PLACEMENT_KEY], step)
-                placement = replace(placement, rank=rank, shard=checkpoint.shard)
-                parts[rank] = _HeldPart(placement, step, checkpoint.generation, part_of(snapshot))
+        for shard, held in self._in_memory(resume_point).items():
+            if held.generation == newest.get(shard):
+                parts[held.placement.rank] = held
         return parts
 
+    def _in_memory(self, resume_point: ResumePoint) -> dict[int, _HeldPart]:
+        """Return the parts of the resume point in the memory of this node, by shard."""
+        checkpoints, parts = self._memory_checkpoints, {}
+        if checkpoints is not None:
+            for its in reversed(checkpoints.find(resume_point.step, resume_point.sharding_id)):
+                snapshot, extra, *_ = checkpoints.read(its)
+                parts[its.shard] = _held_part(snapshot, its.generation, its.shard, *extra)
+        return parts
+
+    def _shards_of(self, resume_point: ResumePoint) -> dict[int, _HeldPart]:
+        """Return the newest part for each shard that this process or its node has."""
+        parts = [*self._in_memory(resume_point).values(), *self._parts_of(resume_point).values()]
+        return {its.placement.shard: its for its in sorted(parts, key=lambda its: its.generation)}
+
     def _extra(self) -> Node:
-        return self._rank
+        live = self._tensor_state.live
+        return [self._rank, None if live is None else self._generators.by_step.get(live.step)]
+
+    def _num_bytes_to_copy(self, live: TensorState) -> int:
+        assert self._placement is not None
+        tied = [live.parameters[name] for name in self._aliases.values() if name in live.parameters]
+        more_bytes = len(self._placement.tables) + sum(local_of(its).nbytes for its in tied)
+        return super()._num_bytes_to_copy(live) + more_bytes
 
     def _old_rank(self, parts: Mapping[int, _HeldPart]) -> int:
         """Return the rank that this process had when it got its own part. -1: all parts belong to
@@ -524,8 +543,7 @@ class ShardedState(Protected):
     # ------------------------------------------------------------ copies of the state
 
     def commit(self, step: int) -> None:
-        """Record the current state, and begin to copy it to another rank if a peer checkpoint is
-        due."""
+        """Record the current state, and drop the parts of older generations."""
         super().commit(step)
         metadata = self._metadata[step]
         checks.check_others(metadata.others)
@@ -534,21 +552,7 @@ class ShardedState(Protected):
         ):  # optimizers create state in the first steps
             checks.values_of(metadata.tree, self._param_names)
         self._older = None  # a step was completed, so every rank has its new part
-        copies = self._copies
-        if copies is not None:
-            if not copies.is_whole:
-                copies.wait()  # for the first round, so that there is always a complete one
-            self._kept = []
-            if copies.is_due(step):
-                copies.begin(step, self._share_of(step))
-                if self.may_write_early:
-                    copies.wait_for_copies()
-
-    def wait_for_copies(self) -> None:
-        """Wait until all checkpoints are copied from the state, because it is about to change."""
-        super().wait_for_copies()
-        if self._copies is not None:
-            self._copies.wait_for_copies()
+        self._kept = []
 
     def begin_section(self) -> None:
         """Prepare for code that may change the state. Unlike in `Protected`, no rollback copy is
@@ -562,37 +566,18 @@ class ShardedState(Protected):
         if live is not None and registry is not None and self._held(live.step) is None:
             self._tensor_state.accept_changes(registry)
 
-    def _begin_copies(self, generation: int, group: Any) -> None:
-        """Begin with peer checkpoints, if some shard needs them. Collective."""
-        placement, live = self._placement, self._tensor_state.live
-        assert placement is not None and live is not None
-        if self._copy_every == 0 or placement.num_shards == 1:
-            return
-        num_bytes = sum(local_of(tensor).nbytes for tensor in live.tensors)
-        reports = gather_words([self._node, num_bytes, self._interval or 0], group)
-        classes = classes_of(layouts_of(placement.tables), self._world_size)
-        copies = PeerCopies(
-            [replace(placement, rank=r, shard=shard) for r, shard in enumerate(classes)],
-            [node for node, _, _ in reports],
-            [size for _, size, _ in reports],
-            rank=self._rank,
-            generation=generation,
-            every=self._copy_every,
-            last=max(interval for _, _, interval in reports) or None,
-        )
-        if copies.is_needed:
-            self._copies = copies
-            copies.begin(live.step, self._share_of(live.step))
-            # The script may change parameters before the first optimizer step.
-            copies.wait_for_copies()
+    def _begin_copies(self, resume_point: ResumePoint, group: Any) -> None:
+        """Make a memory checkpoint now if a single fault would lose a shard. Collective."""
+        checkpoints = self._memory_checkpoints
+        if self._shard.num_shards > 1 and checkpoints is not None and checkpoints.is_on:
+            needed = (resume_point.step, resume_point.sharding_id) if self._reads_memory else None
+            checkpoints.keep_best(lambda data: gather(data, group), needed)
+            self.checkpoint_in_memory()
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, including those that belong to other ranks.
         The process leaves the generation with this call."""
         found = list(super().state_copies())
-        if self._copies is not None:
-            self._interval = self._copies.interval
-            self._kept = [*self._copies.held(), *self._kept]
         if self._older is not None:
             found.append(_state_copy_of(self._older, "rollback"))
         found += [_state_copy_of(copy, "copy") for copy in self._kept]
@@ -662,10 +647,9 @@ class ShardedState(Protected):
     def _finish(
         self, request: DiskRequest, step: int, sharding_id: int, shards: Sequence[int]
     ) -> None:
-        """Write shards that this process has, also those of other ranks. Shard 0 comes last,
+        """Write shards that this process or its node has. Shard 0 comes last,
         because whoever writes it waits for all others."""
-        found = self._parts_of(ResumePoint(ResumeKind.MEMORY, step, sharding_id=sharding_id))
-        by_shard = {held_part.placement.shard: held_part for held_part in found.values()}
+        by_shard = self._shards_of(ResumePoint(ResumeKind.MEMORY, step, sharding_id=sharding_id))
         for shard in sorted(shards, reverse=True):
             if shard not in by_shard:
                 raise CheckpointMissing(
@@ -683,30 +667,27 @@ class ShardedState(Protected):
     # ------------------------------------------------------------ sending parts of idle processes
 
     def give(self, resume_point: ResumePoint, put: Callable[[Tensor], object]) -> None:
-        """Send all parts of the resume point that this process has to another process.
+        """Send the shards of the resume point that this process or its node has to another process.
 
         Args:
             put: sends a tensor to this process.
         """
-        parts = self._parts_of(resume_point)
-        put(torch.tensor([len(parts)]))
-        for held in parts.values():
-            placement, stored = held.placement, Stored()
-            stored.take(held.part.tensors)
-            place = [list(placement.mesh), placement.rank, placement.shard, placement.num_shards]
-            head = encode([placement.tables, placement.name, *place, held.generation])
-            put(torch.tensor([len(head)]))
-            put(torch.frombuffer(bytearray(head), dtype=torch.uint8))
-            send_copy(
-                Copy(
-                    placement,
-                    resume_point.step,
-                    held.generation,
-                    stored,
-                    encode_metadata(held.part),
-                ),
-                put,
-            )
+        heads, tensors = [], list[Tensor]()
+        for placement, step, generation, part in self._shards_of(resume_point).values():
+            snapshot = to_snapshot(placement, step, part)
+            flat = snapshot.flatten()
+            owner = [generation, placement.shard, placement.rank, part.rng]
+            heads.append([step, snapshot.tree, lay_out(flat)[0], owner])
+            tensors += flat.values()
+        head = encode(heads)
+        checksum = zlib.crc32(head)
+        put(torch.tensor([len(head)]))
+        put(torch.frombuffer(bytearray(head), dtype=torch.uint8))
+        for tensor in filter(Tensor.numel, tensors):
+            data = tensor.detach().cpu().contiguous()
+            put(data)
+            checksum = zlib.crc32(_bytes_of(data), checksum)
+        put(torch.tensor([checksum]))
 
     def take(self, get: Callable[[Tensor], object]) -> None:
         """Receive the parts that another process sends with `give`, and keep them.
@@ -714,16 +695,23 @@ class ShardedState(Protected):
         Args:
             get: receives into a tensor.
         """
-        number = torch.zeros(1, dtype=torch.int64)
-        get(number)
-        for _ in range(int(number)):
-            size = torch.zeros(1, dtype=torch.int64)
-            get(size)
-            head = torch.empty(int(size), dtype=torch.uint8)
-            get(head)
-            tables, name, mesh, *rest, generation = decode(bytes(head.numpy()))
-            placement = ShardPlacement(tables, name, tuple(mesh), *rest)
-            self._kept.append(receive_copy(get, placement, generation, Stored()))
+        word = torch.zeros(1, dtype=torch.int64)
+        get(word)
+        head = torch.empty(int(word), dtype=torch.uint8)
+        get(head)
+        parts, checksum = [], zlib.crc32(_bytes_of(head))
+        for step, tree, specs, owner in decode(_bytes_of(head)):
+            flat = {
+                name: torch.empty(shape, dtype=dtype_of(dtype)) for name, dtype, shape, _ in specs
+            }
+            for tensor in filter(Tensor.numel, flat.values()):
+                get(tensor)
+                checksum = zlib.crc32(_bytes_of(tensor), checksum)
+            parts.append(_held_part(StateSnapshot.unflatten(step, tree, flat), *owner))
+        get(word)
+        if int(word) != checksum:
+            raise CheckpointCorrupt("the state of an idle process was damaged on its way")
+        self._kept += parts
 
     @property
     def shard_name(self) -> str:
@@ -732,12 +720,6 @@ class ShardedState(Protected):
         if placement is None or placement.num_shards == 1:
             return ""
         return f"shard {placement.shard} of {placement.num_shards}: "
-
-    def leave(self) -> None:
-        """Stop the peer checkpoints of the generation, which has ended."""
-        if self._copies is not None:
-            self._copies.leave()
-            self._copies = None
 
     def _state_copy(self, tensor_state: Any, source: str) -> StateCopy:
         placement = self._placement
@@ -752,7 +734,16 @@ class ShardedState(Protected):
         )
 
 
-def _state_copy_of(held: _HeldPart | Copy, source: str) -> StateCopy:
+def _held_part(
+    snapshot: StateSnapshot, generation: int, shard: int, rank: int, rng: bytes | None
+) -> _HeldPart:
+    """Return the part that a rank has turned into a snapshot."""
+    placement = read_placement(snapshot.tree[PLACEMENT_KEY], snapshot.step)
+    part = part_of(snapshot)._replace(rng=rng)
+    return _HeldPart(replace(placement, rank=rank, shard=shard), snapshot.step, generation, part)
+
+
+def _state_copy_of(held: _HeldPart, source: str) -> StateCopy:
     placement = held.placement
     return StateCopy(
         held.step,

@@ -6,6 +6,9 @@ even if all ranks die, and writing it does not compete with the training for the
 The process looks for slots that the ranks have submitted (see resilient/node_memory.py). It writes
 each slot in a thread, because the shards of a node should be written at the same time. It has no
 state of its own. If it is killed, the agent starts another one, which finds the same slots.
+
+It also sends checkpoints to the next node, and receives those of the previous one; see
+peer_checkpoint.py.
 """
 
 from __future__ import annotations
@@ -19,9 +22,9 @@ from contextlib import suppress
 
 import torch
 
-from resilient.node_memory import NodeMemory
+from resilient.node_memory import MemoryCheckpoint, NodeMemory
 from resilient.process_title import set_process_title
-from resilient.state import checkpoint_writer
+from resilient.state import checkpoint_writer, peer_checkpoint
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.memory_checkpoint import SlotContent, read_slot
 
@@ -41,8 +44,10 @@ class SlotWriter:
     """Writes the submitted slots of a node to disk.
 
     Args:
-        channel: the socket to the agent. Each datagram to the agent is a line for the user. The
-            agent sends nothing, and shuts its side when the job has ended.
+        channel: the socket to the agent. A datagram to the agent is a line for the user, or carries
+            a socket on which the agent returns a connection to the next node. A datagram from the
+            agent carries a connection from the previous node. The agent shuts its side when the
+            job has ended.
     """
 
     def __init__(self, channel: socket.socket, memory: NodeMemory) -> None:
@@ -50,14 +55,21 @@ class SlotWriter:
         self._memory = memory
         self._threads: dict[int, threading.Thread] = {}  # by slot
         self._published: DiskRequest | None = None  # of the last checkpoint
+        self._receiver = peer_checkpoint.PeerReceiver(memory)
+        self._sending: set[MemoryCheckpoint] = set()
+        self._warned_generation = -1  # the last one in which a checkpoint was not sent
 
     def run(self) -> None:
         """Write slots until the job has ended and no slot is left."""
         has_ended = False
         while not has_ended or self._threads:
             watched = [] if has_ended else [self._channel]
-            has_ended |= bool(select.select(watched, [], [], POLL_S)[0])
+            if select.select(watched, [], [], POLL_S)[0]:
+                has_ended = not self._accept()
             self._memory.heartbeat()
+            before, self._sending = self._sending, set(self._memory.unsent())
+            for checkpoint in self._sending - before:
+                threading.Thread(target=self._send, args=(checkpoint,), daemon=True).start()
             if not self._running():
                 # Release all shards together, so that the memory keeps the whole step until then.
                 for slot in self._threads:
@@ -72,6 +84,42 @@ class SlotWriter:
         if request := self._published:
             with suppress(OSError):  # remove the files that ranks have left since
                 checkpoint_writer.prune(request.directory, request.keep, request.keep_every)
+
+    def _accept(self) -> bool:
+        """Begin to receive a checkpoint. Return False if the job has ended."""
+        try:
+            message, fds, *_ = socket.recv_fds(self._channel, 1, 1)
+        except ConnectionError:
+            return False
+        for fd in fds:
+            arguments = (socket.socket(fileno=fd),)
+            threading.Thread(target=self._receiver.receive, args=arguments, daemon=True).start()
+        return bool(message)
+
+    def _connect(self) -> socket.socket:
+        """Ask the agent for a connection to the writer process of the next node."""
+        ours, theirs = socket.socketpair()
+        with ours:
+            with theirs:
+                socket.send_fds(self._channel, [b"."], [theirs.fileno()])
+            ours.settimeout(peer_checkpoint.TIMEOUT_S)
+            _, fds, *_ = socket.recv_fds(ours, 1, 1)
+        if not fds:
+            raise ConnectionError("that node cannot be reached")
+        return socket.socket(fileno=fds[0])
+
+    def _send(self, checkpoint: MemoryCheckpoint) -> None:
+        problem = peer_checkpoint.send(self._memory, checkpoint, self._connect)
+        if problem and self._warned_generation != checkpoint.generation:
+            self._warned_generation = checkpoint.generation
+            self._say(
+                f"step {checkpoint.step} was not copied to the next node: {problem}. Until a copy "
+                "arrives, the job needs a checkpoint on disk to survive the loss of this node"
+            )
+
+    def _say(self, line: str) -> None:
+        with suppress(OSError):
+            self._channel.send(line.encode(errors="replace")[:4000])
 
     def _running(self) -> list[threading.Thread]:
         return [thread for thread in list(self._threads.values()) if thread.is_alive()]
@@ -92,8 +140,7 @@ class SlotWriter:
             # The first call finds damaged checkpoints, which must not count among those that stay.
             checkpoint_writer.newest_complete(request.directory)
         if problem := checkpoint_writer.try_write(request, content.snapshot, published, is_stale):
-            with suppress(OSError):
-                self._channel.send(problem.encode(errors="replace")[:4000])
+            self._say(problem)
 
 
 if __name__ == "__main__":

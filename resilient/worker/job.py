@@ -1490,7 +1490,6 @@ class Job:
         self._objects = None
         self._known_optimizers.clear()
         self._context.protected.release()
-        self._context.protected.leave()
         self._context.loaders.reclaim()
 
     @property

@@ -394,13 +394,18 @@ def _state(
     page: Page, exact: bool, parallel: Parallel | None, client: AgentClient | None = None
 ) -> Protected:
     """Create the object that holds the training state of this process."""
-    path, _, every = os.environ.get(MEMORY_VARIABLE, "").partition(",")
     checkpoints = None
-    if client is not None and path:
-        with suppress(OSError):  # a security policy may hide the files of the agent
+    if client is not None and os.environ.get(MEMORY_VARIABLE):
+        path, every, disk_every = os.environ[MEMORY_VARIABLE].split(",")
+        try:
             memory = NodeMemory(os.open(path, os.O_RDWR | os.O_CLOEXEC))
             number = int(every) if every else AUTOMATIC
-            checkpoints = MemoryCheckpoints(memory, number, say, client.is_aborting)
+            checkpoints = MemoryCheckpoints(
+                memory, number, say, client.is_aborting, persists=disk_every != "0"
+            )
+        except OSError as error:  # a security policy may hide the files of the agent
+            if parallel is not None and parallel.copy_every != 0:
+                say(f"shards are not copied, because the node's memory cannot be opened: {error}")
     if parallel is not None:
         return ShardedState(page, note=say, derived_random=exact, memory_checkpoints=checkpoints)
     return Protected(

@@ -395,6 +395,46 @@ def test_a_donor_that_goes_ends_the_generation(what: str) -> None:
     assert len(aborted[-1].workers) == 5
 
 
+def fill_memories(world: World, step: int) -> None:
+    """Let each node report its own shards, and those of the previous node."""
+    plan, nodes = world.plan, sorted(world.plan.nodes)
+    for index, node in enumerate(nodes):
+        ranks = (*plan.ranks_on(node), *plan.ranks_on(nodes[index - 1]))
+        held = tuple(replace(world.own(rank, step)[0], source="memory") for rank in ranks)
+        world.tell(ev.CheckpointsInMemory(node, held))
+
+
+def test_a_node_without_ranks_gives_its_memory_checkpoints() -> None:
+    world = World(3, Parallel(tensor=(2,), shard_data=True), NO_SPARES)
+    world.begin(5)
+    fill_memories(world, 4)
+    world.lose("a")
+    world.die("b/1")
+    world.out(5, world.own)
+    assert world.slots == "c/0 c/1" and world.plan.resume_point.step == 4
+    assert world.plan.donors == ((world.at("b/0"), 0),)
+
+
+def test_a_memory_checkpoint_wins_over_an_older_state_of_the_workers() -> None:
+    world = World(2, Parallel(shard_data=True), NO_SPARES)
+    world.begin(5)
+    fill_memories(world, 4)
+    world.lose("b")
+    world.out(5, lambda rank, step: (*world.own(rank, step), StateCopy(1, sharding_id=3)))
+    assert (world.plan.generation, world.plan.resume_point.step) == (1, 4)
+
+
+def test_a_job_that_cannot_continue_writes_its_peer_checkpoint_to_disk() -> None:
+    world = World(2, Parallel(tensor=(2,), pipeline=(2,)), Config(num_spares=0, persists=True))
+    world.begin(5)
+    fill_memories(world, 4)
+    world.lose("b")
+    world.out(5, world.own)
+    world.later(world.config.min_nodes_timeout_s)
+    (persist,) = (effect for effect in world.effects if isinstance(effect, ev.Persist))
+    assert (persist.worker.node, persist.step, persist.shards) == ("a", 4, (0, 1, 2, 3))
+
+
 def test_an_older_step_is_named_where_only_it_is_whole() -> None:
     """Shards of one step count only with those of the same tables."""
     world = World(2, Parallel(tensor=(2,)), NO_SPARES)

@@ -12,9 +12,8 @@ import torch
 from resilient.core.model import StateCopy
 from resilient.node_memory import NodeMemory
 from resilient.state.checkpoint_files import DiskRequest
-from resilient.state.memory_checkpoint import MemoryCheckpoints
-from resilient.state.peer_checkpoint import Stored
-from resilient.state.snapshot import StateSnapshot
+from resilient.state.memory_checkpoint import MemoryCheckpoints, lay_out, views_of
+from resilient.state.snapshot import StateSnapshot, ToHost
 from tests.gpu.conftest import Figure
 
 MIB = 1 << 20
@@ -29,6 +28,18 @@ def kind(request: pytest.FixtureRequest) -> Iterator[str]:
     yield request.param
     if request.param == "cuda":
         torch.accelerator.empty_cache()
+
+
+class Stored:
+    """Pinned host memory with the layout of a slot."""
+
+    def __init__(self, tensors: dict[str, torch.Tensor]) -> None:
+        specs, end = lay_out(tensors)
+        flat = torch.zeros(end, dtype=torch.uint8, pin_memory=tensors["t0"].is_cuda)
+        self.views, self.copying = views_of(flat, specs), ToHost()
+
+    def take(self, tensors: dict[str, torch.Tensor]) -> None:
+        self.copying.start(list(zip(self.views.values(), tensors.values(), strict=True)))
 
 
 def finish(kind: str) -> None:
@@ -58,16 +69,16 @@ def parts_of_a_state(kind: str) -> dict[str, torch.Tensor]:
 def test_a_part_is_copied_as_fast_as_memory_goes(kind: str, figure: Figure) -> None:
     tensors = parts_of_a_state(kind)
     num_bytes = sum(tensor.nbytes for tensor in tensors.values())
-    stored = Stored()
+    stored = Stored(tensors)
 
     def copy() -> None:
         stored.take(tensors)
         stored.copying.wait()
 
-    copy()  # pins the memory
+    copy()
     finish(kind)
     ours_s = best_s(copy)
-    for name, copied in stored.tensors().items():
+    for name, copied in stored.views.items():
         assert torch.equal(copied, tensors[name].cpu()), name
     flat = torch.randint(0, 255, (num_bytes,), dtype=torch.uint8, device=kind)
     target = torch.empty(num_bytes, dtype=torch.uint8, pin_memory=kind == "cuda")
@@ -88,7 +99,7 @@ def test_a_part_is_copied_as_fast_as_memory_goes(kind: str, figure: Figure) -> N
 def test_what_is_written_after_the_fence_is_not_in_the_copy(kind: str) -> None:
     tensors = parts_of_a_state(kind)
     before = {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}
-    stored = Stored()
+    stored = Stored(tensors)
     for tensor in tensors.values():
         tensor.add_(1)  # still under way when the copies begin
     stored.take(tensors)
@@ -96,7 +107,7 @@ def test_what_is_written_after_the_fence_is_not_in_the_copy(kind: str) -> None:
     for tensor in tensors.values():
         tensor.zero_()
     stored.copying.wait()
-    for name, copied in stored.tensors().items():
+    for name, copied in stored.views.items():
         assert torch.equal(copied, before[name] + 1), name
 
 
@@ -111,7 +122,7 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) 
         took_s = time.perf_counter() - began_s
         memory.release(0)
     copy = checkpoints.read(checkpoints.find(3)[0]).snapshot
-    checkpoints._unmap()
+    checkpoints._unmap([0])
     memory.close()
     assert copy.parameters.keys() == tensors.keys()
     for name, tensor in copy.parameters.items():
@@ -124,7 +135,7 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) 
 @pytest.mark.gpu
 def test_copies_go_on_while_the_device_computes(figure: Figure) -> None:
     tensors = parts_of_a_state("cuda")
-    stored = Stored()
+    stored = Stored(tensors)
     stored.take(tensors)
     stored.copying.wait()
     left = torch.randn(4096, 4096, device="cuda", dtype=torch.bfloat16)

@@ -16,6 +16,7 @@ import pytest
 
 from resilient import Parallel
 from resilient.state.checkpoint_reader import scan
+from resilient.state.writer_process import TITLE
 from tests.forms import slow
 from tests.launcher.harness import Launcher, Run
 from tests.recovery.nodes import Nodes
@@ -381,6 +382,87 @@ def test_all_ranks_of_two_nodes_die_and_continue_from_memory(launcher, etcd, who
     assert {point for agent in job.agents for point in resume_points(agent)} == {("memory", 6)}
     compare(out, whole(Chain(SHARDED, 0, 0, ((1, 2, 1),), ()), FEW_STEPS), exactly=True)
     assert [(its.step, its.problem) for its in scan(disk)] == [(FEW_STEPS, ""), (13, "")]
+
+
+def held_job(launcher: Launcher, etcd, out: Path, *options: str, toy: str = "") -> MeshJob:
+    """Start two nodes with one shard each, which stop in step 6.
+
+    The copies of step 6 have begun by then, so those of step 4 have arrived.
+    """
+    environment = {
+        "OUT": str(out), "STEPS": "14", "PARALLEL": f"{SHARDED}, min_world_size=2", "NOISE": "1",
+        "TOY": f"hold:before:0:6 hold:before:1:6 {toy}",
+    }  # fmt: skip
+    job = MeshJob(
+        launcher, etcd.endpoint, out, script=TOY, max_nodes=2, environment=environment,
+        options=options,
+    )  # fmt: skip
+    job.start()
+    job.start()
+    wait_held(job, 6)
+    return job
+
+
+def wait_held(job: MeshJob, step: int) -> None:
+    wait_until(lambda: len(list(job.out.glob(f"struck-hold-*-{step}"))) == 2, "the step", job.seen)
+    status = min(job.alive, key=job.rank_of).ask_status()
+    assert status["copies"]["memory"] == status["copies"].get("peer") == step - 2, job.seen()
+    assert status["setbacks"]["a node is lost"] == "2 steps back (peer)"
+
+
+def release(job: MeshJob, step: int) -> None:
+    for marker in list(job.out.glob(f"struck-hold-*-{step}")):
+        marker.unlink()
+
+
+@pytest.fixture(scope="module")
+def with_noise(warm, tmp_path_factory) -> Path:
+    """The unbroken run for `held_job`."""
+    out = tmp_path_factory.mktemp("noise")
+    job = alone(Launcher(warm, out), out / "out", (1, 2, 1), SHARDED, STEPS="14", NOISE="1")
+    assert job.wait() == 0, job.stderr
+    return out / "out"
+
+
+@pytest.mark.slow
+def test_a_node_is_lost_together_with_all_ranks_of_the_other_one(
+    launcher, etcd, with_noise, tmp_path
+):
+    """Both writer processes were killed before. The new node gets the lost random numbers, too."""
+    job = held_job(launcher, etcd, tmp_path / "out", toy="hold:before:0:10 hold:before:1:10")
+    for agent in job.agents:
+        (writer,) = (pid for pid, title in job._below(agent).items() if TITLE in title)
+        os.kill(writer, signal.SIGKILL)
+    release(job, 6)
+    wait_held(job, 10)
+    lost, left = sorted(job.agents, key=job.rank_of)
+    rank = job.worker(left)
+    assert rank > 1
+    job.kill(lost)
+    os.kill(rank, signal.SIGKILL)
+    job.start()
+    assert job.finish() == [0, 0], job.seen()
+    entries = (job.out / "entries").read_text().splitlines()[2:]
+    assert {line.split()[4] for line in entries} in ({"8"}, {"10"}), job.seen()
+    compare(job.out, with_noise, exactly=True)
+
+
+@pytest.mark.slow
+def test_a_job_that_stops_writes_the_shard_of_a_lost_node(launcher, etcd, with_noise, tmp_path):
+    disk = f"--checkpoint-dir={tmp_path / 'disk'}"
+    job = held_job(launcher, etcd, tmp_path / "out", disk)
+    left, lost = sorted(job.agents, key=lambda agent: not agent.ask_status()["leads"])
+    job.kill(lost)
+    release(job, 6)
+    wait_until(lambda: left.ask_status()["phase"] == "collecting", "the wait for nodes", job.seen)
+    left.signal(signal.SIGTERM)
+    assert left.wait() == 75, job.seen()
+    (written,) = scan(tmp_path / "disk")
+    assert written.step in (4, 6)
+    again = alone(launcher, tmp_path / "again", (1, 2, 1), SHARDED, disk, STEPS="14", NOISE="1")
+    assert again.wait() == 0, again.stderr
+    assert min(losses_of(tmp_path / "again")) == written.step
+    compare(tmp_path / "again", with_noise, exactly=True, num_untold=written.step)
 
 
 # ------------------------------------------------------------ what is wrong, and what has changed

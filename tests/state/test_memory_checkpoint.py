@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 import random
 import signal
+import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 
 from resilient.core.model import StateCopy
 from resilient.node_memory import NodeMemory
-from resilient.state import memory_checkpoint
+from resilient.state import memory_checkpoint, peer_checkpoint
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.snapshot import StateSnapshot
@@ -151,15 +153,6 @@ def test_one_rank_of_each_node_writes_a_shard(nodes, shards):
     assert len({rank._due for rank in ranks}) == 1
 
 
-def test_shards_are_not_copied_while_one_of_them_is_written_to_disk():
-    ranks = ranks_at([(0, 0), (1, 1)])
-    assert not agree(ranks, 4) and agree(ranks, 8)
-    begin(ranks[0], 9, request=DiskRequest("nowhere"))
-    assert ranks[0].is_writing_to_disk() and not agree(ranks, 12)
-    ranks[0]._memory.release(0)
-    assert agree(ranks, 16)
-
-
 def test_the_memory_of_all_shards_of_a_node_counts(monkeypatch):
     monkeypatch.setattr(memory_checkpoint, "free_memory_bytes", lambda: 40 << 20)
     for places, has_room in (([(0, 0), (1, 1)], True), ([(0, 0), (0, 1)], False)):
@@ -186,3 +179,135 @@ def test_a_state_that_the_script_changes_too_early_is_no_checkpoint(monkeypatch,
     begin(checkpoints, 4, state)
     state["b"].zero_()  # from now on, `begin` waits for the copy
     assert copied(checkpoints, 4)["b"].tolist() == [4, 4]
+
+
+# ---------------------------------------------------------------- shards on several nodes
+
+
+class Ring:
+    """Ranks with one shard each. The test decides when the writer processes send."""
+
+    def __init__(self, nodes: list[int], copy_every: int = AUTOMATIC) -> None:
+        self.memories = [NodeMemory.create() for _ in set(nodes)]
+        self.generation = -1
+        self.enter(0, nodes, copy_every)
+
+    def enter(self, step: int, nodes: list[int], copy_every: int = AUTOMATIC) -> None:
+        """Begin a generation with new processes, and begin its first checkpoint."""
+        self.generation += 1
+        for memory in self.memories:
+            memory.enter(self.generation)
+        self.ranks = [MemoryCheckpoints(self.memories[node], 2, print) for node in nodes]
+        places = [(node, shard) for shard, node in enumerate(nodes)]
+        gathered, barrier = [], threading.Barrier(len(nodes))
+
+        def gather(data: bytes) -> list[bytes]:
+            gathered.append(data)
+            barrier.wait(30)
+            return gathered
+
+        for number, rank in enumerate(self.ranks):
+            rank.enter(step, 2, number, places, self.generation, copy_every)
+        with ThreadPoolExecutor(len(nodes)) as pool:
+            list(pool.map(lambda rank: rank.keep_best(gather, None), self.ranks))
+        assert not self.step(step) and self.step(step)
+
+    def step(self, step: int) -> bool:
+        """Return whether a checkpoint was made."""
+        for memory in self.memories:
+            memory.heartbeat()
+        begins, size = agree(self.ranks, step), len(self.ranks)
+        for shard, rank in enumerate(self.ranks if begins else ()):
+            label = StateCopy(step, "memory", self.generation, shard, size, sharding_id=size)
+            assert rank.begin(label, StateSnapshot(step, {}, state_of(step + shard)))
+            rank._wait_copied()
+        return begins
+
+    def send(self, *nodes: int, kind: type[socket.socket] = socket.socket) -> list[str]:
+        problems = []
+        for node in nodes:
+            memory = self.memories[node]
+            receiver = peer_checkpoint.PeerReceiver(self.memories[(node + 1) % len(self.memories)])
+
+            def connect(receiver=receiver) -> socket.socket:
+                ours, theirs = socket.socketpair()
+                threading.Thread(target=receiver.receive, args=(theirs,), daemon=True).start()
+                return kind(fileno=ours.detach())
+
+            problems += [peer_checkpoint.send(memory, its, connect) for its in memory.unsent()]
+        return problems
+
+    def safe_step(self) -> int:
+        """Return the step from which the job continues after the loss of the worst node."""
+        steps = []
+        for lost in self.memories:
+            shards: dict[tuple[int, int], set[int]] = {}
+            for memory in set(self.memories) - {lost}:
+                for its in memory.checkpoints():
+                    content = memory_checkpoint.read_slot(memory, its.slot, its.num_bytes)
+                    assert (content.snapshot.parameters["a"] == its.step + its.shard).all()
+                    if its.sharding_id:
+                        shards.setdefault((its.step, its.num_shards), set()).add(its.shard)
+            whole = [step for (step, size), found in shards.items() if len(found) == size]
+            steps.append(max(whole, default=-1))
+        return min(steps)
+
+
+@pytest.mark.parametrize("copy_every", [AUTOMATIC, 2])
+def test_a_step_stays_until_the_next_one_has_arrived_on_all_nodes(copy_every):
+    ring = Ring([0, 1, 1, 2], copy_every)
+    assert not ring.step(0) and ring.ranks[0].is_due(0), "the first checkpoint is waited for"
+    ring.send(0, 1, 2)
+    assert ring.step(2)
+    ring.send(0, 1)
+    assert not ring.step(4) and ring.safe_step() == 0
+    assert ring.ranks[0].is_due(4) == (copy_every == 2), "only copy_every makes the training wait"
+    assert ring.memories[0].whole_steps() == {"memory": 0, "peer": 0}
+    ring.send(2)
+    assert ring.step(5) and ring.safe_step() == 2
+
+
+def test_a_new_mesh_keeps_the_safe_step_and_then_frees_unused_slots():
+    ring = Ring([0, 0, 1, 1])
+    ring.send(0, 1)
+    assert ring.step(2)
+    ring.send(0)
+    ring.enter(3, [0, 1])
+    assert ring.safe_step() == 0
+    ring.send(0, 1)
+    before = os.fstat(ring.memories[1].fd).st_blocks
+    assert not ring.step(3) and ring.safe_step() == 3
+    assert os.fstat(ring.memories[1].fd).st_blocks < 0.6 * before
+
+
+def test_shards_are_copied_while_one_of_them_is_written_to_disk():
+    ring = Ring([0, 1])
+    begin(ring.ranks[0], 1, request=DiskRequest("nowhere"))
+    for step in (2, 4, 6):
+        ring.send(0, 1)
+        assert ring.step(step) and ring.safe_step() == step - 2
+    assert ring.ranks[0].is_writing_to_disk() and (copied(ring.ranks[0], 1)["a"] == 1).all()
+
+
+@pytest.mark.parametrize("fault", ["damaged", "cut"])
+def test_a_broken_transfer_is_repeated(fault):
+    faults = [fault]
+
+    class Faulty(socket.socket):
+        def sendall(self, data):
+            if len(data) > 1000 and faults:
+                if faults.pop() == "cut":
+                    raise ConnectionResetError
+                data = b"?" + data[1:]
+            super().sendall(data)
+
+    ring = Ring([0, 1])
+    assert ring.send(0, 1, kind=Faulty) == ["", ""]
+    assert not faults and ring.safe_step() == 0
+
+
+def test_checkpoints_continue_if_the_next_node_has_no_memory(monkeypatch):
+    monkeypatch.setattr(peer_checkpoint, "free_memory_bytes", lambda: 1 << 20)
+    ring = Ring([0, 1])
+    assert set(ring.send(0, 1)) == {"that node has too little free memory"}
+    assert ring.step(2) and ring.memories[0].whole_steps() == {"memory": 0}

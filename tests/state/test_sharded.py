@@ -71,7 +71,6 @@ class Entries:
         """The newest step of which the ranks have every shard, as the coordinator finds it."""
         told: list[tuple[StateCopy, ...]] = [(), ()]
         dist.all_gather_object(told, self.state.state_copies())
-        self.state.leave()
         found: dict[tuple[int, int, int], set[int]] = {}
         for its in (*told[0], *told[1]):
             found.setdefault((its.step, its.sharding_id, its.num_shards), set()).add(its.shard)

@@ -8,8 +8,6 @@ import pytest
 import torch
 
 from resilient.state import snapshot
-from resilient.state.peer_checkpoint import Copy, Stored, send_copy
-from resilient.state.sharding import ShardPlacement
 from resilient.state.snapshot import ToHost
 
 
@@ -87,13 +85,3 @@ def test_the_order_of_streams_and_threads(device: Device) -> None:
     copying.wait()
     copying.wait_for_copies()  # there is nothing any more
     assert len(device.log) == 4
-
-
-def test_a_part_is_sent_only_when_it_is_there(device: Device) -> None:
-    stored, sent = Stored(), []
-    stored.take({"w": torch.zeros(4)})
-    (view,) = stored.tensors().values()
-    stored.copying.start([(Target(device, view), OnDevice(torch.ones(4)))])  # type: ignore[list-item]
-    copy = Copy(ShardPlacement(b"", 0, (1, 1, 1), 0, 0, 1), 3, 0, stored)
-    send_copy(copy, lambda data: sent.append(data.clone()))
-    assert torch.equal(sent[-1].view(torch.float32)[:4], torch.ones(4))

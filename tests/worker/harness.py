@@ -22,6 +22,7 @@ from typing import Any
 
 from resilient import wire
 from resilient.core.model import ResumeKind, ResumePoint
+from resilient.node_memory import NodeMemory
 from resilient.page import Page
 from resilient.resolver import without_name_servers
 from tests.waiting import wait_until
@@ -80,6 +81,7 @@ class Agent:
         self.directory = directory
         self.workers: list[Worker] = []
         self.stores: dict[int, Any] = {}
+        self.memory = NodeMemory.create()
         self._warm = warm
 
     def __enter__(self) -> Agent:
@@ -93,6 +95,7 @@ class Agent:
             worker.socket.close()
             worker.page.close()
         self.stores.clear()
+        self.memory.close()
 
     # ------------------------------------------------------------ doing
 

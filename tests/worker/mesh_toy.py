@@ -159,6 +159,11 @@ def fault(job: resilient.Job, where: str) -> None:
         if kind in MISTAKES:
             MISTAKES[kind](job._context.protected)
             return
+        if kind == "hold":  # until the test removes the marker
+            while marker.exists():
+                time.sleep(0.01)
+            marker.touch()
+            return
         while kind == "saved-kill" and {p.name[:5] for p in OUT.parent.glob("disk/*")} != {"step-"}:
             time.sleep(0.01)  # until a checkpoint is complete, and its hidden files are gone
         if kind in ("kill", "saved-kill"):

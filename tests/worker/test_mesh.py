@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -65,6 +66,7 @@ class Job:
     def __init__(self, agent: Agent, out: Path, parallel: str, **environment: str) -> None:
         self.agent, self.out = agent, out
         self.environment = {"OUT": str(out), "PARALLEL": parallel, **environment}
+        self.environment["RESILIENT_MEMORY"] = f"/proc/{os.getpid()}/fd/{agent.memory.fd},0,0"
         self.generation = -1
         self.ranks: list[Worker] = []
         self.layout: MeshLayout | None = None
@@ -87,9 +89,15 @@ class Job:
         idle = [worker for worker in alive if worker not in ranks]
         resume_point, donors = BEGINNING, []
         if self.generation >= 0:
-            resume_point, by_shard = resume_point_of(
-                [self.held.get(w.pid, ()) for w in [*ranks, *idle]]
+            held = [self.held.get(w.pid, ()) for w in [*ranks, *idle]]
+            # An idle worker gives the memory checkpoints, as it does on a node without ranks.
+            held[-1] += tuple(
+                StateCopy(
+                    it.step, "memory", it.generation, it.shard, it.num_shards, False, it.sharding_id
+                )
+                for it in self.agent.memory.checkpoints()
             )
+            resume_point, by_shard = resume_point_of(held)
             members = set(range(len(ranks)))
             places = {min(held) for held in by_shard.values() if not held & members}
             donors = [
@@ -299,11 +307,7 @@ def test_a_second_fault_while_the_state_is_on_its_way(
     warm: WarmServer,
     whole_runs: Callable[..., Job],
 ) -> None:
-    """To a mesh of three, in which a rank is struck again; then to one of two.
-
-    With sharded data not the rank that keeps what is left of the first: two neighbours at once are
-    more than the copies cover.
-    """
+    """To a mesh of three, in which a rank is struck again; then to one of two."""
     parallel, mesh = SAME[case]
     faults = f"kill:before:3:5 {kind}:{where}:{1 if case == 'fsdp' else 2}:FROM"
     with Agent(tmp_path, warm) as agent:
