@@ -174,11 +174,6 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     ranks = _ranks_on(draft, node)
     inside = 0
     for report in event.workers:
-        if report.step > draft.state.committed_step:
-            # This node knows of a step that no other node has reported, so the job does make
-            # progress.
-            draft.set(num_without_progress=0)
-        draft.know(report.step)
         known = unranked_state_of(report)
         draft.own_unranked()[report.worker] = replace(
             known, state_copies=draft.usable(known.state_copies, known.generation)
@@ -191,7 +186,7 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
                 inside |= _rank_bit(draft, report.worker)
             if _is_beyond_resume_point(draft, report.step):
                 _count_step(draft, report.step)
-    draft.know(persisted_step=event.persisted_step)
+    draft.know_progress(event)
     draft.set(managed=draft.state.managed or event.managed)
     _ask_for_mesh(draft, event.parallel)
     roster = draft.state.roster
@@ -264,7 +259,8 @@ def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
     if draft.state.phase is not Phase.CLOSED:
         draft.faults(FaultKind.NODE_LOST, lost, draft.state.committed_step, note=note)
     unranked = [w for w in draft.state.unranked if w.node == node]
-    if not event.certain and (lost or any(_may_hold(state.unranked[w]) for w in unranked)):
+    has_copies = state.memory_of(node) or any(_may_hold(state.unranked[w]) for w in unranked)
+    if not event.certain and (lost or has_copies):
         # Only the lease has ended. The ranks of this node may still train and commit steps, so
         # their state may become newer than all other copies. These limits say how long to wait for
         # them.

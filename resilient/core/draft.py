@@ -250,6 +250,14 @@ class DecisionDraft:
         newest = max(self.state.committed_step, committed_step, self.state.persisted_step or 0)
         self.set(committed_step=newest)
 
+    def know_progress(self, joined: ev.NodeJoined) -> None:
+        """Note the newest step that a node knows of. If no other node has reported this step, the
+        job does make progress."""
+        step = max([joined.committed_step, *(report.step for report in joined.workers)])
+        if step > self.state.committed_step:
+            self.set(num_without_progress=0)
+        self.know(step, joined.persisted_step)
+
     def fault(self, kind: FaultKind, worker: Worker, step: int, **details: Any) -> None:
         """Note a fault of one worker."""
         self.faults(kind, [worker], step, **details)

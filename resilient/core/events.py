@@ -43,6 +43,7 @@ class NodeJoined:
         managed: one of the workers has reached the train function.
         parallel: see WorkerReady.
         in_memory: see CheckpointsInMemory.
+        committed_step: the newest step that a worker of the node has reported, even a dead one.
     """
 
     node: str
@@ -54,6 +55,7 @@ class NodeJoined:
     managed: bool = False
     parallel: Parallel | None = None
     in_memory: tuple[StateCopy, ...] = ()
+    committed_step: int = 0
 
 
 @dataclass(frozen=True)

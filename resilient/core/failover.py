@@ -217,7 +217,7 @@ def resume(
     ]
     draft = DecisionDraft(state, now_s)
     for joined in inventories:
-        draft.know(persisted_step=joined.persisted_step)
+        draft.know_progress(joined)
     if ended is not None:
         close(draft, *ended)
     elif plan is not None:
@@ -228,10 +228,11 @@ def resume(
 
 
 def _newest_held(joined: ev.NodeJoined) -> int:
-    """Return the newest step that the workers of a node have, or will have when they leave their
+    """Return the newest step that a node has, or will have when its workers leave their
     generation."""
     held = [h.step for report in joined.workers for h in report.state_copies]
     held += [report.step for report in joined.workers if report.status in INSIDE]
+    held += [state_copy.step for state_copy in joined.in_memory]
     return max(held, default=-1)
 
 

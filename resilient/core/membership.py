@@ -8,7 +8,7 @@ for 80,000 ranks costs only as much as the ranks that have changed.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from resilient.core.model import (
@@ -24,7 +24,16 @@ from resilient.core.model import (
     WorkerState,
 )
 from resilient.core.ranks import Ranks, bit, count, from_ranks, full, has, iterate
-from resilient.core.standby import Standby, idle_nodes, idle_workers, num_nodes_left, standby_nodes
+from resilient.core.resume_point import is_newer_with, newest_whole
+from resilient.core.standby import (
+    Standby,
+    idle_nodes,
+    idle_workers,
+    num_nodes_left,
+    slots_of,
+    standby_nodes,
+    usable_nodes,
+)
 
 
 @dataclass(frozen=True)
@@ -41,13 +50,15 @@ class Membership:
         moves: new rank -> last rank, for the ranks that fill a gap when the world shrinks. Empty
             while the job waits for any rank.
         slots: for each rank, the slot on a node that joins. Such slots take the ranks of dropped
-            slots first, and then ranks beyond those of the last plan. Their workers are among the
-            substitutes.
+            slots first, and then ranks beyond those of the last plan. Their ready workers are among
+            the substitutes.
         num_nodes: number of nodes that have a rank.
         coming: standby nodes that could join, but are not ready yet.
         idle: slots that had no place in the last mesh, on nodes that keep a rank, with their ready
             workers.
-        source_comes: the job waits for a node, because it has a newer step than all others.
+        source_nodes: nodes without which the newest step would be lost. It is empty if the
+            surviving ranks or the disk have this step.
+        late_sources: those of them that have no ready worker yet.
     """
 
     filled: Ranks = field(repr=False)
@@ -60,7 +71,12 @@ class Membership:
     num_nodes: int = 1
     coming: tuple[Standby, ...] = ()
     idle: Mapping[Slot, Worker] = field(default_factory=dict)
-    source_comes: bool = False
+    source_nodes: frozenset[str] = frozenset()
+    late_sources: frozenset[str] = frozenset()
+
+    def slot_of(self, rank: int, last: Plan) -> Slot:
+        """Return the slot of this rank."""
+        return self.slots.get(rank) or last.members[rank].slot
 
     @property
     def world_size(self) -> int:
@@ -84,14 +100,17 @@ class _Draft:
         self.substitutes: dict[int, Worker] = {}
         self.slots: dict[int, Slot] = {}
         self.to_start: list[Slot] = []
+        self._taken: set[Worker] = set()
         holes = full(plan.world_size) & ~self.dropped & ~well
         if replaces:
-            self._fill(holes)
+            self._fill([(rank, plan.members[rank].slot) for rank in iterate(holes)])
         else:
             self.dropped |= holes
         if give_up_waiting:
             self.dropped, self.waiting, self.to_start = self.dropped | self.waiting, 0, []
-        self.idle = idle_workers(state)
+        gone = {plan.members[rank].slot.node for rank in iterate(without)}
+        self.idle = {slot: w for slot, w in idle_workers(state).items() if slot.node not in gone}
+        self._taken.update(self.idle.values())
         self.num_nodes = self._num_nodes(self.dropped)
 
     def _num_nodes(self, dropped: Ranks) -> int:
@@ -100,11 +119,11 @@ class _Draft:
         idle = {slot.node for slot in self.idle}
         return number + sum(not from_ranks(self.last.ranks_on(n)) & ~dropped for n in idle)
 
-    def _fill(self, holes: Ranks) -> None:
+    def _fill(self, slots: Sequence[tuple[int, Slot]]) -> None:
         """Fill these gaps with workers of the same node: with one that is ready, or else one that
         is starting, or else a new one."""
-        slots = [(rank, self.last.members[rank].slot) for rank in iterate(holes)]
-        unranked = _unranked_on(self.state, {slot.node for _, slot in slots})
+        found = _unranked_on(self.state, {slot.node for _, slot in slots})
+        unranked = {worker: known for worker, known in found.items() if worker not in self._taken}
         late = []
         for rank, slot in slots:
             substitute = _take(unranked, slot, ready=True)
@@ -116,6 +135,38 @@ class _Draft:
                 self.to_start.append(slot)
         self.filled |= from_ranks(self.substitutes)
         self.waiting |= from_ranks(late)
+        self._taken |= found.keys() - unranked.keys()
+
+    def used_slots(self) -> set[Slot]:
+        """Return the slots that have a worker, or for whose worker the job waits."""
+        ranks, last = iterate(self.filled | self.waiting), self.last.members
+        return {self.slots.get(rank) or last[rank].slot for rank in ranks}.union(self.idle)
+
+    def nodes(self) -> set[str]:
+        return {slot.node for slot in self.used_slots()}
+
+    def _free_ranks(self) -> Iterator[int]:
+        """Return the ranks of dropped slots, and then ranks beyond those of the last plan."""
+        first = max(self.last.world_size, (self.filled | self.waiting).bit_length())
+        return itertools.chain(iterate(self.dropped), itertools.count(first))
+
+    def add_slots(self, nodes: Sequence[str], *, waits: bool) -> None:
+        """Give ranks to the unused slots of these nodes.
+
+        Args:
+            waits: also add the slots that have no ready worker.
+        """
+        used = self.used_slots()
+        slots = [slot for node in nodes for slot in slots_of(self.state, node) if slot not in used]
+        if not waits:
+            found = _unranked_on(self.state, set(nodes))
+            free = {worker: known for worker, known in found.items() if worker not in self._taken}
+            slots = [slot for slot in slots if _take(free, slot, ready=True)]
+        places = list(zip(self._free_ranks(), slots, strict=False))
+        self.slots.update(places)
+        self._fill(places)
+        self.dropped &= ~from_ranks(self.slots)
+        self.num_nodes = len(self.nodes())
 
     def is_few(self, nodes: Sequence[Standby] = ()) -> bool:
         """Return whether there are fewer ranks or nodes than the minimum, even with these nodes."""
@@ -144,7 +195,10 @@ class _Draft:
             return
         waiting = self.barred & self.state.roster.waiting & ~self.state.roster.killed
         source_ranks = [
-            held & waiting for held, _ in self.state.roster.state_copies if held & waiting
+            held & waiting
+            for held, what in self.state.roster.state_copies
+            # One shard of a mesh is of no use without the others.
+            if held & waiting and any(h.num_shards == 1 or not h.sharding_id for h in what)
         ]
         first = min((held & -held for held in source_ranks), default=0)
         dropped = self.dropped & ~first
@@ -153,18 +207,18 @@ class _Draft:
             self.filled, self.dropped, self.num_nodes = self.filled | first, dropped, num_nodes
 
     def come_in(self, nodes: Sequence[Standby]) -> None:
-        """Give the workers of these standby nodes the ranks of dropped slots, and then ranks beyond
-        those of the last plan."""
-        ranks = itertools.chain(iterate(self.dropped), itertools.count(self.last.world_size))
+        """Give ranks to the workers of these standby nodes."""
         places = (place for node in nodes for place in node.ready)
-        for rank, (slot, worker) in zip(ranks, places, strict=False):
+        for rank, (slot, worker) in zip(self._free_ranks(), places, strict=False):
             self.slots[rank], self.substitutes[rank] = slot, worker
-        self.filled |= from_ranks(self.slots)
+        self.filled |= from_ranks(self.substitutes)
         self.dropped &= ~self.filled
         self.num_nodes += len(nodes)
 
 
-def choose_members(state: State, *, give_up_waiting: bool = False) -> Membership:
+def choose_members(
+    state: State, *, give_up_waiting: bool = False, adds_sources: bool = True
+) -> Membership:
     """Fill the slots of the last plan with living workers.
 
     A worker that is alive keeps its slot. It also keeps its rank, unless the world becomes smaller
@@ -175,6 +229,7 @@ def choose_members(state: State, *, give_up_waiting: bool = False) -> Membership
     Args:
         give_up_waiting: drop the slots that have no ready worker, because the time to wait for them
             is over.
+        adds_sources: give ranks to the nodes with the newest step, even in place of other nodes.
     """
     config = state.config
 
@@ -188,33 +243,36 @@ def choose_members(state: State, *, give_up_waiting: bool = False) -> Membership
         # otherwise.
         replaces = True
         chosen = draft(replaces)
+    waits = replaces and not give_up_waiting
+    sources, late_sources = _source_nodes(state, waits=waits) if adds_sources else _NO_SOURCES
+    absent = sorted(sources - chosen.nodes()) if sources else []
+    if absent and (excess := chosen.num_nodes + len(absent) - config.max_nodes) > 0:
+        # Nodes with older copies make room for those with the newest step.
+        out = sorted(chosen.nodes() - sources)[-excess:]
+        chosen = draft(replaces, from_ranks(r for node in out for r in chosen.last.ranks_on(node)))
     # Finding the standby nodes takes time for every node, and this function runs for each of 80,000
     # workers that start. So look for them only if they could be used.
-    has_room = chosen.num_nodes < config.max_nodes
-    wanted = has_room or any(known.state_copies for known in state.unranked.values())
-    standby = standby_nodes(state) if replaces and wanted else []
+    room = max(config.max_nodes - chosen.num_nodes - len(absent), 0)
+    standby = standby_nodes(state) if replaces and room else []
     if not replaces and chosen.last.idle:
         # The options forbid new nodes. But nodes that had no place in the last mesh belong to the
         # job already, so they may get ranks.
         idle = idle_nodes(chosen.last)
         standby = [one for one in standby_nodes(state) if one.node in idle]
-    others = max(chosen.newest_held(), state.persisted_step or -1)
-    is_best = bool(standby) and standby[0].held_step > others
-    if is_best and give_up_waiting:
-        # The wait for the other slots of this node is over, so use those that are ready.
-        standby[0] = standby[0]._replace(ready=standby[0].some)
-    if is_best and standby[0].ready and chosen.num_nodes >= config.max_nodes:
-        # The node with the newest state must have a rank, or this state would be lost. A node with
-        # an older copy makes room for it.
-        members = chosen.last.members
-        node = max(members[rank].slot.node for rank in iterate(chosen.filled | chosen.waiting))
-        chosen = draft(replaces, from_ranks(chosen.last.ranks_on(node)))
-    room = max(config.max_nodes - chosen.num_nodes, 0)
+    standby = [one for one in standby if one.node not in sources]
     ready = [one for one in standby if one.ready][:room]
     late = [one for one in standby if not one.ready][: room - len(ready)]
-    if max([chosen.newest_held(), *(one.held_step for one in ready)]) < 0:
+    if absent:
+        chosen.add_slots(absent, waits=waits or (bool(late_sources) and not give_up_waiting))
+    elif max([chosen.newest_held(), *(one.held_step for one in ready)]) < 0:
         chosen.keep_last_source(ready)
     chosen.come_in(ready)
+    if chosen.is_few() and replaces:
+        # Slots that an earlier plan has left out, for example because they were late, are needed.
+        nodes = chosen.nodes()
+        others = sorted((chosen.last.nodes - nodes) & set(usable_nodes(state)))
+        others = others[: max(config.max_nodes - len(nodes) - len(late), 0)]
+        chosen.add_slots([*sorted(nodes & chosen.last.nodes), *others], waits=waits)
     return Membership(
         chosen.filled,
         chosen.substitutes,
@@ -226,8 +284,55 @@ def choose_members(state: State, *, give_up_waiting: bool = False) -> Membership
         chosen.num_nodes,
         tuple(late),
         chosen.idle,
-        is_best and not standby[0].ready,
+        sources,
+        late_sources,
     )
+
+
+_NO_SOURCES: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
+
+
+def _source_nodes(state: State, *, waits: bool) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the attributes `source_nodes` and `late_sources` of Membership.
+
+    Args:
+        waits: if False, a node without a ready worker counts only if the job would end without it.
+    """
+    plan, roster = state.plan, state.roster
+    assert plan is not None
+    stay = roster.waiting & ~roster.killed & ~_excluded_ranks(state.excluded, plan)
+    own = newest_whole((ranks, what) for ranks, what in roster.state_copies if ranks & stay)
+    known_step = max(own.step if own else -1, state.persisted_step or -1)
+    if known_step >= state.committed_step or not plan.first_world_size:
+        return _NO_SOURCES
+    if not any(state.in_memory.values()) and not any(
+        k.state_copies for k in state.unranked.values()
+    ):
+        return _NO_SOURCES
+    ready: dict[str, list[StateCopy]] = {plan.members[r].slot.node: [] for r in iterate(stay)}
+    for ranks, what in roster.state_copies:
+        for rank in iterate(ranks & stay):
+            ready[plan.members[rank].slot.node] += what
+    for worker, known in state.unranked.items():
+        if known.status is Status.READY and not known.killed and known.slot not in state.excluded:
+            ready.setdefault(worker.node, []).extend(known.state_copies)
+    nodes = sorted(usable_nodes(state), key=lambda n: (n not in plan.nodes, n not in ready, n))
+    held = [(bit(i), tuple(ready.get(node, ()))) for i, node in enumerate(nodes)]
+    memory = [(bit(i), state.memory_of(node)) for i, node in enumerate(nodes)]
+    readable = [group for group, node in zip(memory, nodes, strict=True) if node in ready]
+    if not waits and (known_step >= 0 or newest_whole(held + readable) or not state.may_grow):
+        memory = readable
+    newest = newest_whole(held + memory if is_newer_with(held, dict(memory).values()) else held)
+    if newest is None or newest.step <= known_step:
+        return _NO_SOURCES
+    needed = 0
+    for places in sorted([*newest.source_ranks.values(), *newest.reach.values()], key=count):
+        if not places & needed:
+            needed |= bit(next(iterate(places)))
+    sources = frozenset(nodes[i] for i in iterate(needed))
+    if len(sources) > state.config.max_nodes:
+        return _NO_SOURCES
+    return sources, sources.difference(ready)
 
 
 def _excluded_ranks(excluded: frozenset[Slot], plan: Plan) -> Ranks:
@@ -297,7 +402,7 @@ def memory_checkpoints_for(state: State, chosen: Membership) -> list[Group]:
     """Return the checkpoints that the ranks of the next generation can read from the memory of
     their nodes.
 
-    They are older than the state of any rank, so they are used only if no rank has a complete copy.
+    They are used only if they complete a newer step than the copies of the ranks.
     """
     assert state.plan is not None
     if not any(state.in_memory.values()):
@@ -305,10 +410,7 @@ def memory_checkpoints_for(state: State, chosen: Membership) -> list[Group]:
     new_rank = {old: new for new, old in chosen.moves.items()}
     groups = []
     for rank in iterate(chosen.filled | chosen.waiting):
-        slot = chosen.slots[rank] if rank in chosen.slots else state.plan.members[rank].slot
-        known = state.in_memory.get(slot.node, ())
-        held = tuple(state_copy for state_copy in known if state.is_continued(state_copy))
-        if held:
+        if held := state.memory_of(chosen.slot_of(rank, state.plan).node):
             groups.append((bit(new_rank.get(rank, rank)), held))
     return groups
 

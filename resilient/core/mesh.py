@@ -30,7 +30,7 @@ from resilient.core.model import (
 )
 from resilient.core.parallel import Parallel
 from resilient.core.ranks import bit, from_ranks, full, iterate
-from resilient.core.resume_point import newest_resume_point, newest_whole
+from resilient.core.resume_point import is_newer_with, newest_resume_point, newest_whole
 from resilient.errors import ConfigError
 
 
@@ -89,6 +89,8 @@ def without_waiting(state: State, chosen: Membership) -> Membership:
     if not chosen.waiting or not isinstance(parallel, Parallel):
         return chosen
     ready = [slot for slot, _ in _ready(state, chosen)]
+    if not state.config.replace and len(_counts(ready)) < state.config.min_nodes:
+        return chosen  # the slots that are dropped would never return
     now = fastest(parallel, _counts(ready))
     if isinstance(now, Refusal):
         return chosen
@@ -183,19 +185,6 @@ def in_memory_of(state: State, node: str) -> tuple[StateCopy, ...]:
     return tuple(its for its in known if its.sharding_id and state.is_continued(its))
 
 
-def is_newer_with(held: list[Group], in_memory: Iterable[tuple[StateCopy, ...]]) -> bool:
-    """Return whether these memory checkpoints complete a newer step than the workers have.
-
-    At the same step, the state of the workers is better: it includes all sections after the step.
-    """
-    more = [(bit(0), what) for what in in_memory if what]
-    together = newest_whole(held + more) if more else None
-    if together is None:
-        return False
-    alone = newest_whole(held)
-    return alone is None or alone.step < together.step
-
-
 def held_by_all(state: State, chosen: Membership) -> list[Group]:
     """Return the copies of all ready workers, and the shards in the memory of their nodes.
 
@@ -282,7 +271,7 @@ def _ready(state: State, chosen: Membership) -> Iterator[tuple[Slot, Worker]]:
 def _waited_for(state: State, chosen: Membership) -> list[Slot]:
     """Return the slots whose worker the job waits for."""
     assert state.plan is not None
-    return [state.plan.members[rank].slot for rank in iterate(chosen.waiting)]
+    return [chosen.slot_of(rank, state.plan) for rank in iterate(chosen.waiting)]
 
 
 def _counts(slots: Iterable[Slot]) -> Counter[str]:
@@ -314,7 +303,7 @@ def _idle_slots(state: State, chosen: Membership, layout: MeshLayout) -> tuple[S
     }
     if config.replace or not plan.first_world_size:
         later.update(plan.idle)
-        later.update(plan.members[rank].slot for rank in iterate(chosen.dropped))
+        later.update(chosen.slot_of(rank, plan) for rank in iterate(chosen.dropped))
     here = {slot for slot in later - taken if slot.node in state.nodes}
     return tuple(sorted({*layout.idle, *(here - state.excluded)}))
 

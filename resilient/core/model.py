@@ -760,6 +760,10 @@ class State:
         """
         return self._continues(state_copy.generation, state_copy.step)
 
+    def memory_of(self, node: str) -> tuple[StateCopy, ...]:
+        """Return the memory checkpoints of the node, without those that the job has given up."""
+        return tuple(filter(self.is_continued, self.in_memory.get(node, ())))
+
     def may_replay(self, state_copy: StateCopy) -> bool:
         """Return whether the rank with this copy may still replay the next step.
 

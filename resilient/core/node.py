@@ -105,6 +105,9 @@ _ADVICE = (ev.PaceMeasured, ev.WorkMeasured, ev.TimePassed)
 _FAULTS = (ev.WorkerExited, ev.WorkerFailed, ev.WorkersHung)
 """A node without a lease stops at the first of these events."""
 
+_WITH_STEP = (*_FAULTS, ev.WorkerStepped, ev.WorkerInterrupted, ev.WorkerFinished)
+"""Events that say how many steps a worker has committed."""
+
 _OF_A_LEASE = (ev.StartWorker, ev.KillWorker, ev.TerminateWorker, ev.Persist, ev.ScanCheckpoints)
 """Effects that a node must not carry out without a lease. The leader believes that this node is
 gone, or soon will, and then it decides again."""
@@ -198,6 +201,7 @@ class NodeState:
             step.
         workers: the living workers of this node.
         persisted_step: the newest step on disk that one of them has reported.
+        committed_step: the newest step that a worker has reported, even if it has ended since.
         in_memory: the complete checkpoints in the memory of this node, as last reported.
         managed: one of them has reached the train function.
         parallel: the meshes that the train function allows.
@@ -232,6 +236,7 @@ class NodeState:
     usual_step_s: float = 0.0
     workers: Mapping[Worker, WorkerReport] = field(default_factory=dict)
     persisted_step: int | None = None
+    committed_step: int = 0
     in_memory: tuple[StateCopy, ...] = ()
     managed: bool = False
     parallel: Parallel | None = None
@@ -545,6 +550,8 @@ def _seen(state: NodeState, event: Seen, now_s: float) -> _Result:
     if isinstance(event.event, ev.HealthRestored):
         rest = {slot: note for slot, note in state.unfit.items() if slot != event.event.slot}
         state = replace(state, unfit=rest)
+    if isinstance(event.event, _WITH_STEP) and event.event.step > state.committed_step:
+        state = replace(state, committed_step=event.event.step)
     if isinstance(event.event, ev.CheckpointsInMemory):
         state = replace(state, in_memory=event.event.state_copies)
     if persisted_step is not None and persisted_step > (state.persisted_step or -1):
@@ -811,6 +818,7 @@ def _report_inventory(state: NodeState, event: NodeEvent, now_s: float) -> _Resu
         state.managed,
         state.parallel,
         state.in_memory,
+        state.committed_step,
     )
     old = (ev.NodeJoined, ev.HealthCheckFailed, ev.HealthRestored)
     kept = tuple(r for r in state.outbox if not isinstance(r.event, old))

@@ -17,8 +17,8 @@ from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from resilient.core.model import INTERRUPTED, Group, ResumeKind, ResumePoint
-from resilient.core.ranks import Ranks, iterate, union
+from resilient.core.model import INTERRUPTED, Group, ResumeKind, ResumePoint, StateCopy
+from resilient.core.ranks import Ranks, bit, iterate, union
 from resilient.errors import CheckpointMissing
 
 
@@ -89,6 +89,19 @@ def newest_whole(held: Iterable[Group], *, may_replay: bool = True) -> Whole | N
     held = list(held)
     whole = _newest_whole(_by_step(held), may_replay)
     return whole or _newest_whole(_by_step(held, interrupted=True), may_replay)
+
+
+def is_newer_with(held: list[Group], in_memory: Iterable[tuple[StateCopy, ...]]) -> bool:
+    """Return whether these memory checkpoints complete a newer step than the workers have.
+
+    At the same step, the state of the workers is better: it includes all sections after the step.
+    """
+    more = [(bit(0), what) for what in in_memory if what]
+    together = newest_whole(held + more) if more else None
+    if together is None:
+        return False
+    alone = newest_whole(held)
+    return alone is None or alone.step < together.step
 
 
 def _newest_whole(by_step: tuple[_ByStep, _ByStep], may_replay: bool) -> Whole | None:

@@ -17,15 +17,14 @@ class Standby(NamedTuple):
     """A node without a rank.
 
     Attributes:
-        some: the slots that have a ready worker, in order, each with this worker.
-        ready: the same, but empty while any slot of the node has no ready worker. If the last mesh
-            had no place for the node and it has kept its state, some slots are enough.
+        ready: the slots that have a ready worker, in order, each with this worker. It is empty
+            while any slot of the node has none. If the last mesh had no place for the node and it
+            has kept its state, some slots are enough.
         num_slots: the number of slots that are not excluded.
         held_step: the newest step of which one of its workers has a copy; -1 if none has any.
     """
 
     node: str
-    some: tuple[tuple[Slot, Worker], ...]
     ready: tuple[tuple[Slot, Worker], ...]
     num_slots: int
     held_step: int
@@ -70,7 +69,7 @@ def standby_nodes(state: State) -> list[Standby]:
             some = tuple((slot, ready[slot]) for slot in slots if slot in ready)
             whole = len(some) == len(slots) or (node in idle and node in held and held[node] >= 0)
             full = some if whole else ()
-            found.append(Standby(node, some, full, len(slots), held.get(node, -1)))
+            found.append(Standby(node, full, len(slots), held.get(node, -1)))
     return sorted(found, key=lambda standby: (-standby.held_step, standby.node))
 
 

@@ -26,7 +26,6 @@ from resilient.core.mesh import (
     PlacedMesh,
     held_by_all,
     in_memory_of,
-    is_newer_with,
     lay_out,
     place_of,
     resume_point_with_donors,
@@ -56,6 +55,7 @@ from resilient.core.ranks import Ranks, bit, from_ranks, full, iterate
 from resilient.core.ranks import count as count_ranks
 from resilient.core.resume_point import (
     Whole,
+    is_newer_with,
     lost_shards,
     lost_text,
     newest_resume_point,
@@ -492,6 +492,18 @@ def _try_plan(draft: DecisionDraft) -> None:
         ]
         draft.kill(sorted(stuck), "did not reach the train function in time")
     chosen = choose_members(draft.state, give_up_waiting=late)
+    if late and chosen.late_sources and draft.state.min_nodes_deadline_s is None:
+        # The job would end without the memory of these nodes, so they get new workers. This does
+        # not repeat for ever, because a slot is excluded after some deaths.
+        slow = [
+            w for w in draft.living() if w.node in chosen.late_sources and w in draft.state.unranked
+        ]
+        kill_late(draft, slow, "did not reach the train function in time")
+        _wait_for_workers(draft)
+        late, chosen = False, choose_members(draft.state)
+    if chosen.source_nodes and _too_few(draft.state, chosen, chosen.coming):
+        # The nodes with the newest step may have fewer slots than the nodes that they replace.
+        chosen = choose_members(draft.state, give_up_waiting=late, adds_sources=False)
     if not _has_min_nodes(draft, chosen, late):
         return
     state, last = draft.state, draft.state.plan
@@ -500,18 +512,20 @@ def _try_plan(draft: DecisionDraft) -> None:
         # More ranks do not always make a faster mesh. Then it is useless to wait for them.
         chosen = without_waiting(state, chosen)
     held = held_by(state, chosen) if state.parallel is None else held_by_all(state, chosen)
-    needs_checkpoint = newest_whole(held) is None
-    if needs_checkpoint:
-        # The ranks have no complete copy of any step. A node may still have a checkpoint in its
-        # memory.
-        held += memory_checkpoints_for(state, chosen)
+    whole = newest_whole(held)
+    needs_checkpoint = whole is None
+    if whole is None or whole.step < state.committed_step:
+        # The ranks lack the newest step. A node may have a newer checkpoint in its memory.
+        in_memory = memory_checkpoints_for(state, chosen)
+        needs_checkpoint = needs_checkpoint or is_newer_with(held, dict(in_memory).values())
+        held += in_memory if needs_checkpoint else []
     resume_point = newest_resume_point(
         held,
         # If the state was corrupted before the first checkpoint, the job begins again.
         committed_step=0 if state.mismatch else state.committed_step,
         persisted_step=state.persisted_step,
     )
-    waits = chosen.source_comes or _scans_checkpoints(draft, chosen, resume_point)
+    waits = _scans_checkpoints(draft, chosen, resume_point)
     waits = waits or _may_hold_more(draft, resume_point, needs_checkpoint=needs_checkpoint)
     # Give up only if no copy of the state can appear any more. A worker that is still starting may
     # find a checkpoint on disk.

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from resilient.core import events as ev
 from resilient.core import leader, node
 from resilient.core import log as ch
-from resilient.core.model import Outcome, Plan, StateCopy, Worker
+from resilient.core.model import Outcome, Plan, Worker
 from resilient.sim import store as st
 from resilient.sim.link import SimulatedWatch, call
-from resilient.sim.processes import Copy, Process
+from resilient.sim.processes import Process, SimulatedCopy
 
 if TYPE_CHECKING:
     from resilient.sim.cluster import Cluster, SimulatedHost
@@ -35,8 +35,8 @@ class SimulatedAgent:
         self.name = host.name
         self.processes: dict[Worker, Process] = {}
         # The complete memory checkpoints of this node, newest first, and the reported ones.
-        self.memory: list[Copy] = []
-        self.reported_memory: list[Copy] = []
+        self.memory: list[SimulatedCopy] = []
+        self.reported_memory: list[SimulatedCopy] = []
         self.has_ended = False
         self.outcome: Outcome | None = None  # the outcome with which this node has ended
         self.is_dead = False
@@ -99,7 +99,7 @@ class SimulatedAgent:
         if self.memory != self.reported_memory:
             self.reported_memory = list(self.memory)
             steps = self.cluster.lineage.steps
-            found = (StateCopy(steps[content], "memory", made) for content, made in self.memory)
+            found = (copy.report(steps, "memory") for copy in self.memory)
             self.see(ev.CheckpointsInMemory(self.name, tuple(found)))
 
     def measure_pace(self, generation: int) -> None:

@@ -8,6 +8,8 @@ so. A broken promise raises `CheckFailed`, which names the check.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, NoReturn
 
 from resilient.core import events as ev
@@ -21,7 +23,7 @@ if TYPE_CHECKING:
     from resilient.sim.agent import SimulatedAgent
     from resilient.sim.cluster import Cluster
     from resilient.sim.generation_model import GenerationModel
-    from resilient.sim.processes import Copy, Process
+    from resilient.sim.processes import Process, SimulatedCopy
 
 SETTLED_S = 20.0
 """How long a node must have been in the job before no plan may ignore its copies."""
@@ -108,8 +110,9 @@ class Checks:
         self.ensure(
             len(workers) >= config.min_world_size, "world size", f"{name}: {len(workers)} ranks"
         )
+        with_idle = nodes | {slot.node for slot in plan.idle}  # a mesh may not need every node
         self.ensure(
-            config.min_nodes <= len(nodes) <= config.max_nodes,
+            config.min_nodes <= len(with_idle) and len(nodes) <= config.max_nodes,
             "number of nodes",
             f"{name}: {len(nodes)} nodes",
         )
@@ -155,20 +158,15 @@ class Checks:
             newest = max([newest, *held, self.cluster.newest_on_disk() or -1])
             if process.stage != "gone":
                 surest = max([surest, *held])
-        self._check_others(plan, base)
-        newest = max(newest, self._check_memory(plan, base))
-        if resume_point.kind is ResumeKind.INITIAL:
-            self.ensure(
-                surest <= 0,
-                "resume_point",
-                f"{name} begins at step 0, but a rank has step {surest}",
-            )
-            return ROOT
         self.ensure(
             resume_point.step >= surest,
             "resume_point",
             f"{name} resumes from {resume_point.step}, but a rank has {surest}",
         )
+        newest = max(newest, self._check_memory(plan, base))
+        if resume_point.kind is ResumeKind.INITIAL:
+            self.ensure(resume_point.step == 0, "resume_point", f"{name} must begin at step 0")
+            return ROOT
         self.ensure(
             resume_point.step <= newest,
             "resume_point",
@@ -176,6 +174,11 @@ class Checks:
         )
         if resume_point.kind is ResumeKind.DISK:
             return self.cluster.read_disk(resume_point.step)
+        if plan.mesh is not None:
+            content = self.assemble(plan, self._readers(plan))
+            text = f"{name} resumes from a state that the job has given up"
+            self.ensure(self._is_continued(content, base), "shards", text)
+            return content
         given = set()
         for rank in resume_point.source_ranks:
             process = self.cluster.processes[plan.members[rank].worker]
@@ -194,31 +197,50 @@ class Checks:
         )
         return given.pop()
 
+    def _readers(self, plan: Plan) -> list[Process]:
+        """Return the ranks and the donors of the plan."""
+        workers = [*(member.worker for member in plan.members), *dict(plan.donors)]
+        return [self.cluster.processes[worker] for worker in workers]
+
+    def assemble(self, plan: Plan, processes: list[Process]) -> int:
+        """Check that the shards which these processes would read make one state, and return it.
+
+        Like real ranks, they know only the step and the sharding, and prefer newer generations.
+        """
+        point, steps = plan.resume_point, self.cluster.lineage.steps
+        copies = [copy for p in processes for copy in p.copies() + p.agent.memory]
+        shards = {
+            copy.shard: copy
+            for copy in sorted(copies, key=lambda copy: copy.generation)
+            if (steps[copy.content], copy.sharding_id) == (point.step, point.sharding_id)
+        }
+        whole = self.continued(shards.values(), None)
+        text = f"plan {plan.generation}: shards {sorted(shards)} of step {point.step} make no state"
+        self.ensure(bool(whole), "shards", text)
+        return whole[0]
+
     def _check_memory(self, plan: Plan, base: int | None) -> int:
-        """Check that a plan without a surviving copy uses the memory checkpoints of its nodes.
+        """Check that a plan uses the newest step that its workers and their nodes have together.
 
         Returns:
-            The newest step in the memory of these nodes, or -1.
+            The newest such step, including copies of which the leader cannot know; or -1.
         """
-        steps = self.cluster.lineage.steps
-        processes = [self.cluster.processes[member.worker] for member in plan.members]
+        processes = self._readers(plan)
+        known = [copy for p in processes for copy in p.agent.reported_memory]
+        known += [copy for p in processes if p.stage != "gone" for copy in p.copies()]
+        step = self._newest(known, base)
+        self.ensure(
+            step <= plan.resume_point.step,
+            "memory checkpoints",
+            f"plan {plan.generation} resumes from {plan.resume_point.step}, but its nodes have "
+            f"reported step {step}",
+        )
+        self._check_others(plan, base, known)
+        return self._newest([c for p in processes for c in p.copies() + p.agent.memory], base)
 
-        def newest(copies: list[Copy]) -> int:
-            return max((steps[content] for content in self.continued(copies, base)), default=-1)
-
-        if not any(self.valid_copies(process, base) for process in processes):
-            step = max(newest(process.agent.reported_memory) for process in processes)
-            self.ensure(
-                step <= plan.resume_point.step,
-                "memory checkpoints",
-                f"plan {plan.generation} resumes from {plan.resume_point.step}, but one of its "
-                f"nodes has reported step {step}",
-            )
-        return max(newest(process.agent.memory) for process in processes)
-
-    def _check_others(self, plan: Plan, base: int | None) -> None:
+    def _check_others(self, plan: Plan, base: int | None, known: list[SimulatedCopy]) -> None:
         """Check that the plan does not ignore a node with a newer copy, if the node has been there
-        for a while."""
+        for a while. `known` has the copies on the nodes of the plan."""
         now_s = self.cluster.timeline.now_s
         members = {member.worker for member in plan.members}
         for worker, process in self.cluster.living():
@@ -233,31 +255,51 @@ class Checks:
                 continue
             if not self.cluster.network.is_quiet(worker.node):
                 continue
-            for content in self.valid_copies(process, base):
-                step = self.cluster.lineage.steps[content]
-                self.ensure(
-                    step <= plan.resume_point.step,
-                    "no step is lost",
-                    f"plan {plan.generation} resumes from {plan.resume_point.step}, but {worker} "
-                    f"has {step}",
-                )
+            known = known + process.copies()
+            if process.slot not in self.cluster.excluded and self.has_slots(process.agent):
+                known += process.agent.reported_memory
+            step = self._newest(known, base)
+            self.ensure(
+                step <= plan.resume_point.step,
+                "no step is lost",
+                f"plan {plan.generation} resumes from {plan.resume_point.step}, but {worker} "
+                f"completes step {step}",
+            )
+
+    def has_slots(self, agent: SimulatedAgent) -> bool:
+        """Return whether a worker could read the memory of this node."""
+        return any(
+            (agent.name, i) not in self.cluster.excluded for i in range(agent.host.num_slots)
+        )
 
     def valid_copies(self, process: Process, base: int | None) -> list[int]:
-        """Return the copies of a process that belong to the history of the job."""
+        """Return the whole states of a process that belong to the history of the job."""
         return self.continued(process.copies(), base)
 
-    def continued(self, copies: list[Copy], base: int | None) -> list[int]:
-        """Return those of the copies that belong to the history of the job: the state that
-        the last plan restored, all states before it, and those that its own generation has
-        committed."""
-        lineage, last = self.cluster.lineage, max(self.plans, default=-1)
-        return [
+    def _newest(self, copies: list[SimulatedCopy], base: int | None) -> int:
+        return max(
+            (self.cluster.lineage.steps[c] for c in self.continued(copies, base)), default=-1
+        )
+
+    def continued(self, copies: Iterable[SimulatedCopy], base: int | None) -> list[int]:
+        """Return the states in the history of the job of which the copies have every shard, all
+        with the same sharding."""
+        shards = {(c.content, c.sharding_id, c.num_shards, c.shard) for c in copies}
+        return sorted(
             content
-            for content, _ in copies
-            if base is None
+            for (content, _, num_shards), found in Counter(its[:3] for its in shards).items()
+            if found == num_shards and self._is_continued(content, base)
+        )
+
+    def _is_continued(self, content: int, base: int | None) -> bool:
+        """Return whether a state belongs to the history of the job. This history has the state that
+        the last plan restored, all states before it, and those that its generation committed."""
+        lineage, last = self.cluster.lineage, max(self.plans, default=-1)
+        return (
+            base is None
             or lineage.is_ancestor(content, base)
             or (lineage.generations[content] == last and lineage.is_ancestor(base, content))
-        ]
+        )
 
     # ------------------------------------------------------------ agents
 

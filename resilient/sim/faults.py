@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from random import Random
 
 from resilient.core.model import Config
+from resilient.core.parallel import Parallel
 
 HURT_S = 300.0
 """Faults only happen before this time. Then everything is repaired."""
@@ -162,6 +163,7 @@ class Settings:
         checkpoint_steps: number of steps between two checkpoints; 0: no checkpoints.
         group_timeout_s: a collective fails after this time if a rank cannot be reached; 0: never.
         memory_steps: number of steps between two memory checkpoints; 0: there are none.
+        parallel: the meshes that the train function allows; None: each rank has the whole state.
     """
 
     config: Config
@@ -176,10 +178,19 @@ class Settings:
     hang_timeout_s: float
     group_timeout_s: float
     memory_steps: int = 0
+    parallel: Parallel | None = None
     ttl_s: float = 10.0
     renew_s: float = 2.0
     request_timeout_s: float = 1.0
     fence_margin_s: float = 2.0
+
+
+MESHES = (
+    Parallel(shard_data=True),
+    Parallel(tensor=(2, 1), pipeline=(2, 1), shard_data=2, num_microbatches=4),
+    Parallel(tensor=(2, 1), pipeline=(2, 1), num_microbatches=2),
+)
+"""The first job has no replicas. The other two change their axes, and leave slots idle."""
 
 
 def settings(seed: int, num_nodes: int) -> Settings:
@@ -219,4 +230,6 @@ def settings(seed: int, num_nodes: int) -> Settings:
         hang_timeout_s=rng.choice([10.0, 20.0]),
         group_timeout_s=rng.choice([0.0, 15.0, 60.0]),
         renew_s=rng.choice([1.0, 2.0, 3.0]),
+        memory_steps=(memory_steps := rng.choice([0, 0, 0, 1, 4, 10])),
+        parallel=rng.choice(MESHES) if memory_steps and rng.random() < 0.5 else None,
     )

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING
 from resilient.core import events as ev
 from resilient.core.model import ErrorInfo, Plan, ResumeKind
 from resilient.core.resume_point import source_of
-from resilient.sim.processes import COLLECTIVE_ERROR, Process
+from resilient.sim.processes import COLLECTIVE_ERROR, Process, SimulatedCopy
 from resilient.sim.state_lineage import ROOT
 
 if TYPE_CHECKING:
+    from resilient.sim.agent import SimulatedAgent
     from resilient.sim.cluster import Cluster
 
 
@@ -28,6 +29,7 @@ class GenerationModel:
 
     Attributes:
         ranks: the processes in the generation, by rank. A process that has left is not replaced.
+        shards: the shard of each rank.
     """
 
     def __init__(self, cluster: Cluster, plan: Plan) -> None:
@@ -44,6 +46,20 @@ class GenerationModel:
         self._stall = 0
         self._given: dict[int, int] = {}
         self._persisted: int | None = None
+        pp, dp, tp = plan.mesh or (1, plan.world_size, 1)
+        split = plan.parallel.shards_of(pp, dp, tp) if plan.parallel else 1
+        self.shards = [
+            (p * split + d % split) * tp + t
+            for p in range(pp)
+            for d in range(dp)
+            for t in range(tp)
+        ]
+        self._num_shards = pp * split * tp
+        self._sharding_id = (pp * 1000 + dp) * 1000 + tp if plan.mesh else 0
+        # These are the last two steps at which the ranks of a mesh have begun a memory checkpoint,
+        # and the shards of the last one that are not on two nodes yet.
+        self._checkpoint_steps = (-1, -1)
+        self._unsent: set[int] = set()
 
     @property
     def generation(self) -> int:
@@ -62,6 +78,7 @@ class GenerationModel:
         self._try_join()
         for process in list(self._waiting):
             self._try_receive(process)
+        self._try_reshard()
         self._try_step()
 
     def _all_can_act(self) -> bool:
@@ -126,6 +143,9 @@ class GenerationModel:
             self._given[rank] = ROOT
         elif resume_point.kind is ResumeKind.DISK:
             self._given[rank] = self.cluster.read_disk(resume_point.step)
+        elif self.plan.mesh:
+            self._try_reshard()
+            return
         elif rank in resume_point.source_ranks:
             held = process.copy_at(resume_point.step, or_memory=True)
             if held is None:
@@ -141,6 +161,19 @@ class GenerationModel:
         self._soon(process, 0.3, self._restored)
         for waiting in list(self._waiting):
             self._try_receive(waiting)
+
+    def _try_reshard(self) -> None:
+        """Let the ranks of a mesh restore their shards together, as soon as all have joined."""
+        if not self.plan.mesh or not self._joining or self._given or self.is_broken:
+            return
+        ranks = [process for _, process in sorted(self.ranks.items())]
+        donors = [self.cluster.processes[worker] for worker, _ in self.plan.donors]
+        have_joined = all(process.stage == "joined" for process in ranks)
+        if have_joined and self._all_can_act() and all(donor.acts for donor in donors):
+            content = self.cluster.checks.assemble(self.plan, ranks + donors)
+            for process in ranks:
+                self._given[self.rank_of(process)] = content
+                self._soon(process, 0.3, self._restored)
 
     def _try_receive(self, process: Process) -> None:
         source_rank = self.cluster.sources(self.plan)[self.rank_of(process)]
@@ -167,7 +200,9 @@ class GenerationModel:
     def _restored(self, process: Process) -> None:
         if process.stage != "joined":
             return
-        process.restored(self._given[self.rank_of(process)])
+        rank = self.rank_of(process)
+        shard = self.shards[rank], self._num_shards, self._sharding_id
+        process.restored(SimulatedCopy(self._given[rank], self.generation, *shard))
         self.cluster.checks.on_restored(self, process)
         process.finish_if_done()
         self._try_step()
@@ -291,6 +326,50 @@ class GenerationModel:
             self._persisted = max(self._persisted or 0, step)
 
         process.later(self.cluster.rng.uniform(0.3, 3.0), written)
+
+    # ------------------------------------------------------------ memory checkpoints of a mesh
+
+    def begin_checkpoint(self, process: Process) -> bool:
+        """Return whether the ranks copy this step, and erase the checkpoints before the last one.
+
+        They begin no checkpoint while a shard of the last one is on its way to another node.
+        """
+        if not self._unsent and process.step > self._checkpoint_steps[1]:
+            self._checkpoint_steps = (self._checkpoint_steps[1], process.step)
+            self._unsent = set(self.shards)
+        last, step = self._checkpoint_steps
+        if process.step == step and last >= 0:
+            steps, agent = self.cluster.lineage.steps, process.agent
+            agent.memory = [
+                c
+                for c in agent.memory
+                if c.generation == self.generation and steps[c.content] >= last
+            ]
+        return process.step == step
+
+    def send_to_peer(self, agent: SimulatedAgent, copy: SimulatedCopy) -> None:
+        """Let the writer process send a shard to the next node, if no other node has a replica.
+
+        The shard may arrive after the ranks have died, but not in a later generation of that node.
+        """
+        cluster, nodes = self.cluster, self._nodes
+        owners = {m.slot.node for m in self.plan.members if self.shards[m.rank] == copy.shard}
+        if len(owners) > 1 or len(nodes) == 1:
+            self._unsent.discard(copy.shard)
+            return
+        name = nodes[(nodes.index(agent.name) + 1) % len(nodes)]
+        peer = self.ranks[self.plan.ranks_on(name)[0]].agent
+
+        def arrive() -> None:
+            if not (agent.runs and peer.runs and peer.state.entered == self.generation):
+                return
+            if peer.host.is_frozen or not cluster.network.can_reach(agent.name, name):
+                self.send_to_peer(agent, copy)
+            elif copy in agent.memory:
+                peer.memory.insert(0, copy)
+                self._unsent.discard(copy.shard)
+
+        agent.host.later(cluster.rng.uniform(0.0, 2 * cluster.settings.step_s), arrive)
 
     # ------------------------------------------------------------ the end
 

@@ -160,7 +160,7 @@ class OutcomeChecks:
         return self._all_copies_are_lost() or self._too_few_slots()
 
     def _all_copies_are_lost(self) -> bool:
-        """Return whether no copy of the state is left. A node that was cut off after the last plan
+        """Return whether no step has all of its shards. A node that was cut off after the last plan
         may return with its copy, so the job must have waited for it."""
         plans = self.checks.plans
         if not plans or not any(self._stepped):
@@ -170,6 +170,7 @@ class OutcomeChecks:
             self.cluster.timeline.now_s,
             self.cluster.settings.config.min_nodes_timeout_s,
         )
+        copies = []
         for worker, process in self.cluster.living():
             if process.stuck or process.doomed or not process.agent.runs:
                 continue
@@ -179,16 +180,12 @@ class OutcomeChecks:
             is_given_up = gone_s < self._published_s or now_s - gone_s >= patience_s - SLACK_S
             if worker.node not in self.cluster.store.leases and is_given_up:
                 continue
-            if self.checks.valid_copies(process, base):
-                return False
-        for name, lease in self.cluster.store.leases.items():
+            copies += process.copies()
+        for name in self.cluster.store.leases:
             host = self.cluster.host_of(name)
-            if host is None or host.agent is None or not host.agent.runs:
-                continue
-            slots = {(name, rank) for rank in range(lease.num_slots)} - self.cluster.excluded
-            if slots and self.checks.continued(host.agent.reported_memory, base):
-                return False
-        return self.checks.disk_at_end is None
+            if host and host.agent and host.agent.runs and self.checks.has_slots(host.agent):
+                copies += host.agent.reported_memory
+        return not self.checks.continued(copies, base) and self.checks.disk_at_end is None
 
     def _too_few_slots(self) -> bool:
         """Return whether too few slots are left. Excluded slots do not count, and neither do slots

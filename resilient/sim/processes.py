@@ -9,7 +9,7 @@ host does it only when it continues.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from resilient.core import events as ev
 from resilient.core.model import ErrorInfo, Plan, Slot, StateCopy, Worker
@@ -21,8 +21,26 @@ if TYPE_CHECKING:
 COLLECTIVE_ERROR = ErrorInfo("builtins.RuntimeError", "train.py:9 in step")
 _LEAVING = (ev.WorkerExited, ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
 
-Copy = tuple[int, int]
-"""(state, generation that restored or committed this state)."""
+
+class SimulatedCopy(NamedTuple):
+    """A copy of one shard of the state `content`. See StateCopy for the other attributes."""
+
+    content: int
+    generation: int
+    shard: int = 0
+    num_shards: int = 1
+    sharding_id: int = 0
+
+    def report(self, steps: list[int], source: str) -> StateCopy:
+        """Return what the leader learns of this copy."""
+        return StateCopy(
+            steps[self.content],
+            source,
+            self.generation,
+            self.shard,
+            self.num_shards,
+            sharding_id=self.sharding_id,
+        )
 
 
 class Process:
@@ -48,8 +66,8 @@ class Process:
         self.generation = -1
         self.requested_generation = -1
         self.model: GenerationModel | None = None
-        self.live: Copy | None = None
-        self.rollback: Copy | None = None
+        self.live: SimulatedCopy | None = None
+        self.rollback: SimulatedCopy | None = None
         self.dirty = False
         self.leaving = False
         self.aborted = -1
@@ -64,7 +82,7 @@ class Process:
         self.progress_s = self.cluster.timeline.now_s
         self._next_plan: Plan | None = None
         self._stepped = -1
-        self._copying: Copy | None = None  # the memory checkpoint that is being written
+        self._copying: SimulatedCopy | None = None  # the memory checkpoint that is being written
 
     # ------------------------------------------------------------ life
 
@@ -112,7 +130,7 @@ class Process:
         if self.stage == "starting" and not self.doomed:
             self.stage = "ready"
             self.persisted = self.cluster.newest_on_disk()
-            self.say(ev.WorkerReady(self.worker, self.persisted))
+            self.say(ev.WorkerReady(self.worker, self.persisted, self.cluster.settings.parallel))
 
     def exit(self, status: int) -> None:
         if self.stage == "gone":
@@ -164,9 +182,12 @@ class Process:
     def progress(self) -> None:
         self.progress_s = self.cluster.timeline.now_s
 
-    def restored(self, content: int) -> None:
-        self.live, self.rollback, self.dirty = (content, self.generation), None, False
-        self.step = self.cluster.lineage.steps[content]
+    def restored(self, copy: SimulatedCopy) -> None:
+        steps = self.cluster.lineage.steps
+        self.step = steps[copy.content]
+        # A rank keeps its shard of the old mesh until it makes a step on the new one.
+        old = (c for c in self.copies() if c.sharding_id and steps[c.content] == self.step)
+        self.live, self.rollback, self.dirty = copy, next(old, None), False
         self.stage = "training"
         self.progress()
         self.say(ev.WorkerRestored(self.worker, self.generation))
@@ -174,15 +195,16 @@ class Process:
     def begin_step(self) -> None:
         """Note that the optimizer begins to change the parameters."""
         self._complete_memory_checkpoint(self._copying)  # the optimizer waits for the copy
-        if self.cluster.settings.keeps_rollback:
-            self.rollback = self.live
+        assert self.live is not None
+        keeps_rollback = self.cluster.settings.keeps_rollback or self.live.num_shards > 1
+        self.rollback = self.live if keeps_rollback else None
         self.dirty = True
 
     def commit(self) -> None:
         """Commit the step that has begun."""
         assert self.live is not None and self.model is not None
         content = self.cluster.lineage.commit(self.live[0], self.generation)
-        self.live, self.dirty = (content, self.generation), False
+        self.live, self.dirty = self.live._replace(content=content), False
         self.step += 1
         self.progress()
         self.model.persisted(self)
@@ -210,12 +232,12 @@ class Process:
         steps = self.cluster.lineage.steps
         found = []
         if self.live is not None and not self.dirty:
-            found.append(StateCopy(steps[self.live[0]], "live", self.live[1]))
-        if self.rollback is not None and not (found and found[0].step == steps[self.rollback[0]]):
-            found.append(StateCopy(steps[self.rollback[0]], "rollback", self.rollback[1]))
+            found.append(self.live.report(steps, "live"))
+        if self.rollback is not None and not (found and self.live == self.rollback):
+            found.append(self.rollback.report(steps, "rollback"))
         return tuple(found)
 
-    def copies(self) -> list[Copy]:
+    def copies(self) -> list[SimulatedCopy]:
         """Return the complete copies that the process really has."""
         live = [self.live] if self.live is not None and not self.dirty else []
         return live + ([self.rollback] if self.rollback is not None else [])
@@ -227,7 +249,7 @@ class Process:
             or_memory: also look at the memory checkpoints. A real worker knows only their steps,
                 and not whether the job has given them up.
         """
-        for content, _ in self.copies() + (self.agent.memory if or_memory else []):
+        for content, *_ in self.copies() + (self.agent.memory if or_memory else []):
             if self.cluster.lineage.steps[content] == step:
                 return content
         return None
@@ -299,20 +321,26 @@ class Process:
     # ------------------------------------------------------------ the memory of the node
 
     def _begin_memory_checkpoint(self, model: GenerationModel) -> None:
-        """Let the first rank of the node overwrite the older of two checkpoints, if it is time."""
+        """Let the first rank of each shard on the node begin a checkpoint, if it is time."""
         every = self.cluster.settings.memory_steps
         if not every or self.step % every:
             return
-        if model.rank_of(self) == min(model.plan.ranks_on(self.worker.node)):
+        rank, ranks = model.rank_of(self), model.plan.ranks_on(self.worker.node)
+        if not model.plan.mesh and rank == ranks[0]:
             del self.agent.memory[1:]
+        if rank == next(r for r in ranks if model.shards[r] == model.shards[rank]):
+            if model.plan.mesh and not model.begin_checkpoint(self):
+                return
             copy = self._copying = self.live
             delay_s = self.cluster.rng.uniform(0.0, self.cluster.settings.step_s)
             self.later(delay_s, lambda: self._complete_memory_checkpoint(copy))
 
-    def _complete_memory_checkpoint(self, copy: Copy | None) -> None:
+    def _complete_memory_checkpoint(self, copy: SimulatedCopy | None) -> None:
         if copy is not None and copy == self._copying:
             self._copying = None
             self.agent.memory.insert(0, copy)
+            if self.model is not None and self.model.plan.mesh:
+                self.model.send_to_peer(self.agent, copy)
 
     # ------------------------------------------------------------ the disk
 
@@ -325,7 +353,7 @@ class Process:
 
     def persist(self, step: int) -> None:
         rng = self.cluster.rng
-        content = self.copy_at(step)
+        content = self.copy_at(step, or_memory=self.cluster.settings.parallel is not None)
 
         def done() -> None:
             if content is None or rng.random() < 0.1:

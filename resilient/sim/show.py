@@ -25,7 +25,7 @@ def show(value: object) -> str:
             return str(value.value)
         case StateCopy():
             rollback = "u" if value.source == "rollback" else ""
-            part = f"/{value.shard}" if value.num_shards > 1 else ""
+            part = f"/{value.shard}of{value.num_shards}" if value.num_shards > 1 else ""
             return f"{value.step}{rollback}{part}{'+' * value.ready}@{value.generation}"
         case Plan():
             ranks = " ".join(f"{show(m.worker)}:{m.slot.local_rank}" for m in value.members)
@@ -40,6 +40,8 @@ def show(value: object) -> str:
                 if resume_point.replay_ranks
                 else ""
             )
+            source_ranks += f" mesh {show(value.mesh)}" if value.mesh else ""
+            source_ranks += f" donors {show(value.donors)}" if value.donors else ""
             return (
                 f"{value.generation}[{ranks}] "
                 f"{resume_point.kind.value} {resume_point.step}{source_ranks}"
@@ -83,7 +85,7 @@ def settings_lines(chosen: Settings) -> list[str]:
         f"with ranks {config.min_nodes} to {config.max_nodes} nodes, "
         f"ranks at least {config.min_world_size}, spares of each {config.num_spares}, "
         f"replace {'yes' if config.replace else 'no'}, checkpoints {on_disk}, "
-        f"memory checkpoints {in_memory}, "
+        f"memory checkpoints {in_memory}, mesh {show(chosen.parallel or 'none')}, "
         f"undo {'yes' if chosen.keeps_rollback else 'no'}, "
         f"steps {chosen.length or 'until some after the heal'}, of {chosen.step_s:g} s",
         f"lease {chosen.ttl_s:g} s, renewed every {chosen.renew_s:g} s; timeouts in s: "

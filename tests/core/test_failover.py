@@ -67,6 +67,21 @@ def test_what_was_told_to_an_older_leader_does_not_count() -> None:
     assert job.core.nodes == {"n0": 1}
 
 
+def test_steps_of_dead_ranks_count_after_their_node_has_lost_its_lease() -> None:
+    job = training(num_nodes=1)
+    assert job.published is not None and job.published.archive is not None
+    archive = replace(
+        job.published.archive, committed_step=9, reached_step=9, num_without_progress=2
+    )
+    job.published, job.state = replace(job.published, archive=archive), None
+    job.gone("n0")
+    job.arrive("n0")
+    job.elect("n0")
+    inventory = replace(job.inventory("n0", "persisted=7"), committed_step=12)
+    assert job.report("n0", inventory) == ["start w1 n0/0"]
+    assert job.core.num_without_progress == 0
+
+
 def test_while_everybody_trains_nobody_notices() -> None:
     job = training()
     assert job.elect("n1") == []

@@ -404,6 +404,16 @@ def fill_memories(world: World, step: int) -> None:
         world.tell(ev.CheckpointsInMemory(node, held))
 
 
+def test_an_equally_fast_mesh_does_not_drop_a_node_below_the_minimum() -> None:
+    world = World(3, Parallel(num_microbatches=6), replace(NO_SPARES, min_nodes=3))
+    world.begin(5)
+    world.state = replace(world.state, parallel=Parallel(num_microbatches=4))
+    world.dies = {Slot("c", 0), Slot("c", 1)}
+    world.die("c/0", "c/1")
+    world.out(5)
+    assert world.state.phase is Phase.COLLECTING and len(world.starting) == 2
+
+
 def test_a_node_without_ranks_gives_its_memory_checkpoints() -> None:
     world = World(3, Parallel(tensor=(2,), shard_data=True), NO_SPARES)
     world.begin(5)

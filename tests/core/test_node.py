@@ -151,7 +151,7 @@ def test_a_new_incarnation_tells_what_it_runs_and_what_the_node_was_asked() -> N
     effects = agent.tell(n.Registered(2, 30.0))
     assert effects[0] == n.Campaign()
     told = [event for e in effects if isinstance(e, n.SendReports) for _, event in e.reports]
-    assert told == [drain, ev.NodeJoined("n0", 2, 2, (), 1)]
+    assert told == [drain, ev.NodeJoined("n0", 2, 2, (), 1, committed_step=7)]
 
 
 def test_each_leader_is_told_what_the_node_runs() -> None:

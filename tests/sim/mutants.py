@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import permutations
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -32,6 +33,9 @@ from resilient.core import (
 )
 from resilient.core import events as ev
 from resilient.core import log as ch
+from resilient.core import (
+    resume_point as resume_points,
+)
 from resilient.core.draft import DecisionDraft
 from resilient.core.events import Event
 from resilient.core.membership import Membership
@@ -50,7 +54,7 @@ from resilient.core.model import (
 )
 from resilient.core.policy import FaultVerdict
 from resilient.core.ranks import Ranks, iterate
-from resilient.sim.faults import settings
+from resilient.sim.faults import MESHES, settings
 from resilient.sim.run import Violation, run
 
 MAX_SEEDS = 500
@@ -76,6 +80,7 @@ class Mutant:
         nodes: of the seeds in turn.
         slow: it takes many seeds to find it, should that one not do so any more.
         memory_steps: the number of steps between two memory checkpoints in all of its runs.
+        has_mesh: all of its runs have a mesh. Otherwise none has.
     """
 
     name: str
@@ -85,10 +90,14 @@ class Mutant:
     nodes: tuple[int, ...]
     slow: bool
     memory_steps: int
+    has_mesh: bool
 
     def violation(self, seed: int) -> Violation | None:
         num_nodes = self.nodes[seed % len(self.nodes)]
-        chosen = replace(settings(seed, num_nodes), memory_steps=self.memory_steps)
+        parallel = MESHES[seed % len(MESHES)] if self.has_mesh else None
+        chosen = replace(
+            settings(seed, num_nodes), memory_steps=self.memory_steps, parallel=parallel
+        )
         return run(seed, num_nodes=num_nodes, chosen=chosen).violation
 
     @contextmanager
@@ -111,13 +120,16 @@ def mistake(
     nodes: tuple[int, ...] = NUM_NODES,
     slow: bool = False,
     memory_steps: int = 0,
+    has_mesh: bool = False,
 ) -> Callable[[Callable[..., Any]], Mutant]:
     def registered(broken: Callable[..., Any]) -> Mutant:
         patches = tuple((where, key, _stands_in(broken, where, key)) for where, key in places)
         name = broken.__name__.replace("_", " ")
         assert broken.__doc__ is not None
         told = " ".join(broken.__doc__.split())
-        mutant = MUTANTS[name] = Mutant(name, told, patches, seed, nodes, slow, memory_steps)
+        mutant = MUTANTS[name] = Mutant(
+            name, told, patches, seed, nodes, slow, memory_steps, has_mesh
+        )
         return mutant
 
     return registered
@@ -637,6 +649,53 @@ def reads_the_memory_of_another_node(right: _InMemory, state: State, chosen: Mem
 def uses_an_abandoned_memory_checkpoint(right: _InMemory, state: State, chosen: Membership) -> Any:
     """The job uses a memory checkpoint, although a later generation began before its step."""
     return right(replace(state, resume_steps=()), chosen)
+
+
+# ---------------------------------------------------------------- meshes
+
+_MESH: dict[str, Any] = {"memory_steps": 4, "has_mesh": True, "slow": True}
+
+
+@mistake((resume_points, "_by_step"), seed=0, **_MESH)
+def mixes_steps(right: Callable[..., Any], held: Iterator[Group], **keywords: Any) -> Any:
+    """A shard of an older step takes the place of a lost shard."""
+    there, ahead = right(held, **keywords)
+    for new, old in permutations(there, 2):
+        if old.sharding_id == new.sharding_id and old.step < new.step:
+            there[new] = there[old] | there[new]
+    return there, ahead
+
+
+@mistake((resume_points, "_by_step"), seed=21, **_MESH)
+def mixes_shardings(right: Callable[..., Any], held: Iterator[Group], **keywords: Any) -> Any:
+    """A shard of another mesh takes the place of a lost shard with the same number."""
+    there, ahead = right(held, **keywords)
+    for one, other in permutations(there, 2):
+        if one.step == other.step:
+            fitting = {i: ranks for i, ranks in there[other].items() if i < one.num_shards}
+            there[one] = fitting | there[one]
+    return there, ahead
+
+
+@mistake(
+    (coordinator.TABLE[ev.CheckpointsInMemory], Phase.STOPPING),
+    (coordinator.TABLE[ev.CheckpointsInMemory], Phase.RUNNING),
+    seed=4,
+    **_MESH,
+)
+def forgets_the_peer_checkpoints(
+    right: Callable[..., None], draft: DecisionDraft, event: ev.CheckpointsInMemory
+) -> None:
+    """The job ignores the shards that a node has received from another node."""
+    plan = draft.state.plan
+    assert plan is not None
+    kept = (
+        its
+        for its in event.state_copies
+        if (its.generation, its.num_shards) != (plan.generation, plan.world_size)
+        or its.shard in plan.ranks_on(event.node)
+    )
+    right(draft, replace(event, state_copies=tuple(kept)))
 
 
 def main(names: Sequence[str]) -> None:
