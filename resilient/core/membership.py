@@ -266,6 +266,10 @@ def choose_members(
         chosen.add_slots(absent, waits=waits or (bool(late_sources) and not give_up_waiting))
     elif max([chosen.newest_held(), *(one.held_step for one in ready)]) < 0:
         chosen.keep_last_source(ready)
+    with_copies = {w.node for w, k in state.unranked.items() if k.state_copies} if sources else ()
+    if returned := sorted(sources.intersection(with_copies)):
+        # A worker that has lost its rank may have the state, on a node that has other workers too.
+        chosen.add_slots(returned, waits=False)
     chosen.come_in(ready)
     if chosen.is_few() and replaces:
         # Slots that an earlier plan has left out, for example because they were late, are needed.
@@ -408,10 +412,13 @@ def memory_checkpoints_for(state: State, chosen: Membership) -> list[Group]:
     if not any(state.in_memory.values()):
         return []
     new_rank = {old: new for new, old in chosen.moves.items()}
-    groups = []
-    for rank in iterate(chosen.filled | chosen.waiting):
-        if held := state.memory_of(chosen.slot_of(rank, state.plan).node):
-            groups.append((bit(new_rank.get(rank, rank)), held))
+    groups = [
+        (bit(new_rank.get(rank, rank)), held)
+        for rank in iterate(chosen.filled | chosen.waiting)
+        if (held := state.memory_of(chosen.slot_of(rank, state.plan).node))
+    ]
+    # The workers of idle slots can read them too. Their ranks are only known with the next mesh.
+    groups += [(bit(chosen.world_size), state.memory_of(slot.node)) for slot in chosen.idle]
     return groups
 
 

@@ -517,7 +517,7 @@ def _try_plan(draft: DecisionDraft) -> None:
     if whole is None or whole.step < state.committed_step:
         # The ranks lack the newest step. A node may have a newer checkpoint in its memory.
         in_memory = memory_checkpoints_for(state, chosen)
-        needs_checkpoint = needs_checkpoint or is_newer_with(held, dict(in_memory).values())
+        needs_checkpoint = needs_checkpoint or is_newer_with(held, (what for _, what in in_memory))
         held += in_memory if needs_checkpoint else []
     resume_point = newest_resume_point(
         held,
@@ -709,13 +709,17 @@ def _may_hold_more(
         needs_checkpoint: the resume point is from a checkpoint, in memory or on disk.
     """
     state = draft.state
+    leaving = [k for k in state.unranked.values() if k.status in INSIDE and not k.killed]
+    # A rank reports only its first step until it leaves, so it may be far ahead of a checkpoint.
+    is_old = needs_checkpoint or resume_point is None or resume_point.kind is ResumeKind.DISK
+    if is_old and not draft.expired and any(draft.current(k.generation) for k in leaving):
+        return True
     is_newest = resume_point is not None and not (
         state.commit_status_unknown
         and (needs_checkpoint or resume_point.kind is not ResumeKind.MEMORY)
     )
     if resume_point is not None and resume_point.step >= state.committed_step and is_newest:
         return False
-    leaving = any(k.status in INSIDE and not k.killed for k in state.unranked.values())
     # These workers are about to report which copies they have.
     if leaving and not draft.expired:
         return True

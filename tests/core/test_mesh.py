@@ -24,6 +24,7 @@ from resilient.core.model import (
     ResumePoint,
     Slot,
     StateCopy,
+    Status,
     Worker,
     WorkerReport,
 )
@@ -412,6 +413,18 @@ def test_an_equally_fast_mesh_does_not_drop_a_node_below_the_minimum() -> None:
     world.die("c/0", "c/1")
     world.out(5)
     assert world.state.phase is Phase.COLLECTING and len(world.starting) == 2
+
+
+@pytest.mark.parametrize("source", ["live", "memory"])
+def test_a_node_with_only_an_idle_worker_keeps_its_state(source: str) -> None:
+    world = World(1, Parallel(num_microbatches=1), replace(NO_SPARES, max_nodes=2))
+    world.begin(5)
+    held = (replace(world.own(0, 5)[0], source=source),)
+    idle = WorkerReport(world.at("a/1"), Status.READY, Slot("a", 1))
+    old = WorkerReport(world.at("a/0"), Status.READY, Slot("a", 0), 0, 5, held)
+    workers, in_memory = ((old, idle), ()) if source == "live" else ((idle,), held)
+    world.tell(ev.NodeJoined("a", 2, 2, workers, in_memory=in_memory))
+    assert (world.plan.generation, world.plan.resume_point.step) == (1, 5)
 
 
 def test_a_node_without_ranks_gives_its_memory_checkpoints() -> None:

@@ -65,7 +65,7 @@ def _scrubbed(value: Any, node: str) -> Any:
 def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
         lines = run_job(Path(directory)).read_text().splitlines()
-    node = next(json.loads(line)["event"]["node"] for line in lines if '"NodeJoined"' in line)
+    node = json.loads(lines[1])["event"]["node"]
     RECORDED.write_text("".join(f"{scrub(line, node)}\n" for line in lines))
     print(f"{RECORDED}: {len(lines)} lines")
 
