@@ -67,33 +67,28 @@ _SENDING, _FAILED, _NOT_SENT, _DONE = range(4)  # the lowest value of all ranks 
 _ALIGNMENT = 16
 
 
-class Spec(NamedTuple):
-    """The place of a tensor in a flat memory. `start` is the position of its first byte."""
-
-    name: str
-    dtype: str
-    shape: tuple[int, ...]
-    start: int
+Spec = tuple[str, str, tuple[int, ...], int]
+"""The name, dtype and shape of a tensor, and the position of its first byte in a slot."""
 
 
 def lay_out(tensors: Mapping[str, Tensor]) -> tuple[list[Spec], int]:
     """Return where these tensors are in a flat memory, and the size of the memory in bytes."""
     specs, end = [], 0
     for name, t in tensors.items():
-        specs.append(Spec(name, str(t.dtype).removeprefix("torch."), tuple(t.shape), end))
+        specs.append((name, str(t.dtype).removeprefix("torch."), tuple(t.shape), end))
         end += -(-t.nbytes // _ALIGNMENT) * _ALIGNMENT
     return specs, end
 
 
-def views_of(flat: Tensor, specs: Iterable[Spec]) -> Tensors:
+def views_of(data: mmap.mmap, specs: Iterable[Spec]) -> Tensors:
     """Return the tensors in a flat memory, by name."""
-    views = {}
-    for spec in specs:
-        dtype = dtype_of(spec.dtype)
-        num_bytes = dtype.itemsize * math.prod(spec.shape)
-        part = flat[spec.start : spec.start + num_bytes]
-        views[spec.name] = part.view(dtype).view(spec.shape)
-    return views
+    tensors: Tensors = {}
+    for name, dtype_name, shape, start in specs:
+        # Each tensor gets a storage of its own, because DCP would clone a view of a larger one.
+        dtype, count = dtype_of(dtype_name), math.prod(shape)
+        flat = torch.frombuffer(data, dtype=dtype, count=count, offset=start) if count else ()
+        tensors[name] = torch.as_tensor(flat, dtype=dtype, device="cpu").view(shape)
+    return tensors
 
 
 class SlotContent(NamedTuple):
@@ -118,13 +113,7 @@ def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
     length = int.from_bytes(data[-_LENGTH_BYTES:], "little")
     encoded = data[-_LENGTH_BYTES - length : -_LENGTH_BYTES]
     step, tree, specs, extra, request, began_ns = decode(encoded)
-    tensors: Tensors = {}
-    for name, dtype_name, shape, start in specs:
-        # Each tensor gets a storage of its own, because DCP would clone a view of a larger one.
-        dtype, count = dtype_of(dtype_name), math.prod(shape)
-        flat = torch.frombuffer(data, dtype=dtype, count=count, offset=start) if count else ()
-        tensors[name] = torch.as_tensor(flat, dtype=dtype, device="cpu").view(shape)
-    snapshot = StateSnapshot.unflatten(step, tree, tensors)
+    snapshot = StateSnapshot.unflatten(step, tree, views_of(data, specs))
     return SlotContent(snapshot, extra, DiskRequest(*request) if request else None, began_ns)
 
 
@@ -689,7 +678,7 @@ class _MappedSlot:
     def views(self, specs: list[Spec]) -> Tensors:
         """Return the tensors at these places. They are cached, because the training waits."""
         if specs != self._specs:
-            self._specs, self._views = specs, views_of(self.flat, specs)
+            self._specs, self._views = specs, views_of(self.data, specs)
         return self._views
 
     def close(self) -> None:

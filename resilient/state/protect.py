@@ -571,12 +571,7 @@ class Protected:
             source: a rank that has committed this step. It sends the values that all shards share.
         """
         voted = self._voted
-        shared = transfer.receive(
-            source,
-            lambda section, key, dtype, shape, kind: torch.empty(shape, dtype=dtype),
-            group,
-            self._progress,
-        )
+        shared = transfer.receive(source, transfer.new_memory, group, self._progress)
         if voted is None or voted.step != step or not voted.is_intact():
             raise CheckpointMissing(
                 f"rank {self._rank} does not have its gradients of step {step - 1} any more",

@@ -22,8 +22,7 @@ parts that its node has, including those that another node has sent.
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -36,10 +35,11 @@ from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.page import Page
 from resilient.state import shard_checks as checks
+from resilient.state import transfer
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node, decode, encode, unpack
 from resilient.state.gather import gather, gather_distinct
-from resilient.state.memory_checkpoint import AUTOMATIC, lay_out
+from resilient.state.memory_checkpoint import AUTOMATIC
 from resilient.state.optimizers import groups_of
 from resilient.state.protect import WHOLE, Protected, Shard, disk_module
 from resilient.state.registry import ProtectedObjects
@@ -62,6 +62,7 @@ from resilient.state.sharding import (
 )
 from resilient.state.snapshot import NAMES, PLACEMENT_KEY, StateSnapshot, local_of
 
+_OWNER = ".owner"  # key in the metadata that an idle process sends
 _VALUES = ".values"
 """Key in the metadata of a part, for optimizer state that is not a tensor; see `Values`."""
 
@@ -666,52 +667,18 @@ class ShardedState(Protected):
 
     # ------------------------------------------------------------ sending parts of idle processes
 
-    def give(self, resume_point: ResumePoint, put: Callable[[Tensor], object]) -> None:
-        """Send the shards of the resume point that this process or its node has to another process.
-
-        Args:
-            put: sends a tensor to this process.
-        """
-        heads, tensors = [], list[Tensor]()
+    def give(self, resume_point: ResumePoint, group: Any) -> None:
+        """Send the shards that this process or its node has to rank 1 of the group."""
         for placement, step, generation, part in self._shards_of(resume_point).values():
             snapshot = to_snapshot(placement, step, part)
-            flat = snapshot.flatten()
-            owner = [generation, placement.shard, placement.rank, part.rng]
-            heads.append([step, snapshot.tree, lay_out(flat)[0], owner])
-            tensors += flat.values()
-        head = encode(heads)
-        checksum = zlib.crc32(head)
-        put(torch.tensor([len(head)]))
-        put(torch.frombuffer(bytearray(head), dtype=torch.uint8))
-        for tensor in filter(Tensor.numel, tensors):
-            data = tensor.detach().cpu().contiguous()
-            put(data)
-            checksum = zlib.crc32(_bytes_of(data), checksum)
-        put(torch.tensor([checksum]))
+            snapshot.tree[_OWNER] = [generation, placement.shard, placement.rank, part.rng]
+            transfer.send(snapshot, [1], group, self._progress)
+        transfer.send(StateSnapshot(0), [1], group, self._progress)  # marks the end
 
-    def take(self, get: Callable[[Tensor], object]) -> None:
-        """Receive the parts that another process sends with `give`, and keep them.
-
-        Args:
-            get: receives into a tensor.
-        """
-        word = torch.zeros(1, dtype=torch.int64)
-        get(word)
-        head = torch.empty(int(word), dtype=torch.uint8)
-        get(head)
-        parts, checksum = [], zlib.crc32(_bytes_of(head))
-        for step, tree, specs, owner in decode(_bytes_of(head)):
-            flat = {
-                name: torch.empty(shape, dtype=dtype_of(dtype)) for name, dtype, shape, _ in specs
-            }
-            for tensor in filter(Tensor.numel, flat.values()):
-                get(tensor)
-                checksum = zlib.crc32(_bytes_of(tensor), checksum)
-            parts.append(_held_part(StateSnapshot.unflatten(step, tree, flat), *owner))
-        get(word)
-        if int(word) != checksum:
-            raise CheckpointCorrupt("the state of an idle process was damaged on its way")
-        self._kept += parts
+    def take(self, group: Any) -> None:
+        """Receive the shards that rank 0 of the group sends with `give`, and keep them."""
+        while (snapshot := transfer.receive(0, transfer.new_memory, group, self._progress)).tree:
+            self._kept.append(_held_part(snapshot, *snapshot.tree.pop(_OWNER)))
 
     @property
     def shard_name(self) -> str:

@@ -31,6 +31,11 @@ Memory = Callable[[str, str, torch.dtype, Sequence[int], str], Tensor]
 """A function (section, key, dtype, shape, device type) that returns the tensor to receive into."""
 
 
+def new_memory(section: str, key: str, dtype: torch.dtype, shape: Any, kind: str) -> Tensor:
+    """Return a new tensor in host memory; see `Memory`."""
+    return torch.empty(shape, dtype=dtype, device="cpu")
+
+
 def receivers_of(resume_point: ResumePoint, rank: int, world_size: int) -> list[int]:
     """Return the ranks to which this rank sends the state.
 
@@ -112,13 +117,19 @@ class _Wire:
 
     def __init__(self, group: Any) -> None:
         self._group = group
-        self._device = device_of(group)
+        # torch.distributed does not know the group of an idle process and its receiver.
+        self._is_bare = isinstance(group, dist.ProcessGroupGloo)
+        self._device = torch.device("cpu") if self._is_bare else device_of(group)
 
     def send(self, data: Tensor, rank: int) -> Any:
+        if self._is_bare:
+            return self._group.send([data], rank, 0)
         return dist.isend(data.to(self._device), group=self._group, group_dst=rank)
 
     def receive(self, data: Tensor, rank: int) -> None:
-        if self._device.type == "cpu":
+        if self._is_bare:
+            self._group.recv([data], rank, 0).wait()
+        elif self._device.type == "cpu":
             dist.recv(data, group=self._group, group_src=rank)
         else:
             staged = torch.empty_like(data, device=self._device)

@@ -22,27 +22,10 @@ _TIMEOUT = timedelta(minutes=30)
 """Timeout of the process group. If there is a fault, an abort ends the transfer much earlier."""
 
 
-class _Pair:
-    """An end of the connection between a donor and its receiver.
-
-    Args:
-        donor: number of the donor in this generation.
-        rank: 0 for the donor, 1 for the receiver.
-    """
-
-    def __init__(self, store: dist.Store, donor: int, rank: int) -> None:
-        prefixed = dist.PrefixStore(f"resilient/donor{donor}", store)
-        self._group: Any = dist.ProcessGroupGloo(prefixed, rank, 2, _TIMEOUT)
-        self._other = 1 - rank
-        self._tag = 0
-
-    def put(self, data: torch.Tensor) -> None:
-        self._tag += 1
-        self._group.send([data], self._other, self._tag).wait()
-
-    def get(self, data: torch.Tensor) -> None:
-        self._tag += 1
-        self._group.recv([data], self._other, self._tag).wait()
+def _pair(store: dist.Store, donor: int, rank: int) -> Any:
+    """Return the group of a donor, which is rank 0, and its receiver."""
+    prefixed = dist.PrefixStore(f"resilient/donor{donor}", store)
+    return dist.ProcessGroupGloo(prefixed, rank, 2, _TIMEOUT)
 
 
 def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: ShardedState) -> None:
@@ -52,9 +35,9 @@ def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: Sharde
         donor: number of this donor in this generation.
         resume_point: the resume point of the generation.
     """
-    pair = _Pair(store, donor, 0)
-    state.give(resume_point, pair.put)
-    pair.get(torch.zeros(1, dtype=torch.uint8))
+    pair = _pair(store, donor, 0)
+    state.give(resume_point, pair)
+    pair.recv([torch.zeros(1, dtype=torch.uint8)], 1, 1).wait()
 
 
 def take(store: dist.Store, donor: int, state: ShardedState, check: Callable[[], None]) -> None:
@@ -65,7 +48,7 @@ def take(store: dist.Store, donor: int, state: ShardedState, check: Callable[[],
         check: raises an exception if the generation was aborted.
     """
     check()
-    pair = _Pair(store, donor, 1)
-    state.take(pair.get)
-    pair.put(torch.ones(1, dtype=torch.uint8))
+    pair = _pair(store, donor, 1)
+    state.take(pair)
+    pair.send([torch.ones(1, dtype=torch.uint8)], 0, 1).wait()
     check()

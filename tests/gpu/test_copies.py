@@ -36,7 +36,7 @@ class Stored:
     def __init__(self, tensors: dict[str, torch.Tensor]) -> None:
         specs, end = lay_out(tensors)
         flat = torch.zeros(end, dtype=torch.uint8, pin_memory=tensors["t0"].is_cuda)
-        self.views, self.copying = views_of(flat, specs), ToHost()
+        self.views, self.copying = views_of(flat.numpy(), specs), ToHost()
 
     def take(self, tensors: dict[str, torch.Tensor]) -> None:
         self.copying.start(list(zip(self.views.values(), tensors.values(), strict=True)))

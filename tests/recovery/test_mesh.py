@@ -431,7 +431,9 @@ def test_a_node_is_lost_together_with_all_ranks_of_the_other_one(
     """Both writer processes were killed before. The new node gets the lost random numbers, too."""
     job = held_job(launcher, etcd, tmp_path / "out", toy="hold:before:0:10 hold:before:1:10")
     for agent in job.agents:
-        (writer,) = (pid for pid, title in job._below(agent).items() if TITLE in title)
+        (writer,) = (
+            pid for pid in job._below(agent) if TITLE in Path(f"/proc/{pid}/cmdline").read_text()
+        )
         os.kill(writer, signal.SIGKILL)
     release(job, 6)
     wait_held(job, 10)
