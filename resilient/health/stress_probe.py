@@ -7,7 +7,7 @@ The row sums of A·B are A times the row sums of B, and the same holds for the c
 can be checked with far less work than it takes to compute it (Huang and Abraham, "Algorithm-Based
 Fault Tolerance for Matrix Operations", 1984).
 
-All elements are whole numbers. They are so small that the data type can represent every partial
+All elements are integers. They are so small that the data type can represent every partial
 sum, in any order of the additions. So a healthy device never rounds, and the check is exact.
 """
 
@@ -24,8 +24,9 @@ from torch import Tensor
 
 from resilient.core.health import StressResult
 
+_CUDA_OUT_OF_MEMORY = 2  # cudaErrorMemoryAllocation
 CPU_SIZE, GPU_SIZE = 1024, 8192
-NUM_REPEATS = 8  # of each product, because new factors take more time than a product on a GPU
+NUM_REPEATS = 8  # of each product: on a GPU, drawing the factors is slower than multiplying
 
 
 def draw_factors(size: int, dtype: torch.dtype, device: torch.device) -> tuple[Tensor, Tensor]:
@@ -88,8 +89,12 @@ def main(arguments: list[str]) -> object:
         torch.set_num_threads(len(os.sched_getaffinity(0)))
     try:
         return stress(torch.device(arguments[0]), float(arguments[1]))
-    except torch.OutOfMemoryError:
-        return None
+    except RuntimeError as error:
+        # If there is no memory even for a CUDA context, the error does not come from the allocator.
+        code = getattr(error, "error_code", None)
+        if isinstance(error, torch.OutOfMemoryError) or code == _CUDA_OUT_OF_MEMORY:
+            return None
+        raise
 
 
 if __name__ == "__main__":
