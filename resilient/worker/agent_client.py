@@ -49,8 +49,9 @@ _INTERRUPT_SIGNAL = signal.SIGRTMIN + 5
 _INTERRUPT_EVERY = 64
 """Number of rounds between two attempts to interrupt code of the script between two steps."""
 _CONNECT_ROUNDS = 300
-"""For so many rounds, an abort lets the training thread finish connecting to the store. If this
-connection is shut down, torch tries again for seconds, and the rank is killed as hanging."""
+"""Number of rounds for which an abort lets the training thread finish connecting to the store.
+If the socket were shut down earlier, torch would retry for seconds, and the rank would be killed.
+"""
 _AGENT_LOST_EXIT_CODE = 70
 _RECEIVE_BYTES = 256 * 1024
 
@@ -314,7 +315,7 @@ class AgentClient:
         self._orders.put((message, page))
 
     def _find_collective(self) -> None:
-        with suppress(OSError, RuntimeError):  # without an answer, the agent uses only the stack
+        with suppress(Exception):  # without an answer, the agent uses only the stack
             name = flight_recorder.unfinished_collective(self._entered_unix_ns)
             self.send(wire.CollectiveFound(name))
 
