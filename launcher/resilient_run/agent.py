@@ -190,7 +190,7 @@ class Agent:
             if self._wake is not None:
                 self._wake.cancel()
         await self.pool.writer.finish(has_failed=end.outcome not in SUCCESSFUL)
-        await self.exporters.end(is_done=end.outcome is Outcome.DONE)
+        await self.exporters.end(has_succeeded=end.outcome is Outcome.DONE)
         self.console.close()
         self.logs.close()
         self._tell_end(end, leads)

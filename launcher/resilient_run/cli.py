@@ -385,7 +385,7 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
     if args.checkpoint_compress and not args.checkpoint_dir:
         raise ConfigError("--checkpoint-compress needs --checkpoint-dir")
     if args.checkpoint_compress and importlib.util.find_spec("zstandard") is None:
-        raise ConfigError("--checkpoint-compress needs a further package: pip install zstandard")
+        raise ConfigError("--checkpoint-compress needs zstandard: pip install zstandard")
     if args.checkpoint_copy_to and not args.checkpoint_dir:
         raise ConfigError("--checkpoint-copy-to needs --checkpoint-dir")
     if re.search("//[^/]*:[^/]*@", args.checkpoint_copy_to):

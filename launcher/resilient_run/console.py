@@ -30,7 +30,7 @@ from resilient_run.journal import JournalWriter
 from resilient_run.nonblocking_stderr import NonblockingStream
 
 PROGRAM = "resilient-run"
-_KILLS_OF_ALL = ("the job has ended", UNVERIFIED)  # these get no line for each worker
+_SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED)  # not printed for each worker
 _PHASES = {"forming": "starting", "collecting": "waiting for ranks", "closed": "ending"}
 
 
@@ -41,7 +41,7 @@ class StepTimer:
         self._seen: deque[tuple[float, int]] = deque(maxlen=100)  # times and steps
 
     def step_s(self, status: Mapping[str, Any]) -> float | None:
-        """Take in a new result, and return the mean time of the newest steps if it is known."""
+        """Record a status. Return the mean time of the recent steps, or None if it is unknown."""
         seen, step = self._seen, max(status["steps"].values(), default=0)
         if status["phase"] != Phase.RUNNING.value or (seen and step < seen[-1][1]):
             seen.clear()
@@ -156,7 +156,7 @@ class Console:
             isinstance(effect, ev.PublishPlan) and effect.plan.resume_point.kind is ResumeKind.DISK
         ):
             self.say(f"going on from step {effect.plan.resume_point.step}, from disk")
-        elif isinstance(effect, ev.KillWorker) and effect.reason not in _KILLS_OF_ALL:
+        elif isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
             what = "worker {} ends" if effect.after_s else "killing worker {}"
             self.say(f"{what.format(effect.worker.number)}: {effect.reason}")
         elif isinstance(effect, ev.ExcludeSlot):
@@ -248,7 +248,7 @@ class Console:
     ) -> None:
         """Write what `resilient report` says of the run, with the path of the checkpoint.
 
-        written_step: a step on disk. It may have been completed after the end of the journal.
+        written_step: the newest step on disk. It can be newer than the one in the journal.
         with_traceback: False if the rank that failed first has written it to the same stream.
         """
         if outcome is Outcome.MISCONFIGURED or (outcome is Outcome.DONE and not managed):

@@ -30,12 +30,12 @@ REQUEST_TIMEOUT_S = 10.0
 
 
 class Exporter:
-    """A thread that calls `export` at regular times, and once more at the end of the job.
+    """A thread that calls `export` periodically, and once more at the end of the job.
 
     Attributes:
         status: the newest result of `Agent.describe` in which this node had ranks, or None.
-        is_done: the job has trained to its end.
-        is_over: is set when all workers have ended.
+        has_succeeded: the job has completed its training.
+        should_stop: the event that is set when all workers have ended.
     """
 
     name: str
@@ -43,8 +43,8 @@ class Exporter:
 
     def __init__(self, say: Callable[[str], None]) -> None:
         self.status: Mapping[str, Any] | None = None
-        self.is_done = False
-        self.is_over = threading.Event()
+        self.has_succeeded = False
+        self.should_stop = threading.Event()
         self.thread = threading.Thread(target=self._run, name="resilient-export", daemon=True)
         self._say = say
 
@@ -54,7 +54,7 @@ class Exporter:
     def _run(self) -> None:
         is_last = has_failed = False
         while not is_last:
-            is_last = self.is_over.wait(self.interval_s)
+            is_last = self.should_stop.wait(self.interval_s)
             try:
                 self.export(is_last=is_last)
             except Exception as error:  # the training continues, and the next attempt may succeed
@@ -86,11 +86,11 @@ class Exporters:
         for exporter in self._all if status["steps"] else ():
             exporter.status = status
 
-    async def end(self, *, is_done: bool) -> None:
+    async def end(self, *, has_succeeded: bool) -> None:
         """Export for the last time. Wait for at most LAST_EXPORT_S."""
         for exporter in self._all:
-            exporter.is_done = is_done
-            exporter.is_over.set()
+            exporter.has_succeeded = has_succeeded
+            exporter.should_stop.set()
         deadline_s = time.monotonic() + LAST_EXPORT_S
         for exporter in self._all:
             await asyncio.to_thread(exporter.thread.join, deadline_s - time.monotonic())
@@ -149,7 +149,7 @@ class TensorBoard(Exporter):
 
     def _add_step(self, step: int, logged: dict[str, dict[int, list[float]]]) -> None:
         if not self._newest:
-            # This hides the steps from here on that an earlier start of the job has written.
+            # TensorBoard then discards what an earlier run has written from this step on.
             self._add(step=step, session_log={"status": "START"})
         scalars = []
         for name, by_generation in logged.items():
@@ -202,7 +202,7 @@ class Kubeflow(Exporter):
                 if value is not None
             ],
         }
-        if self.is_done:
+        if self.has_succeeded:
             fields.update(progressPercentage=100, estimatedRemainingSeconds=0)
         elif total:
             fields["progressPercentage"] = min(100 * step // total, 100)
@@ -216,7 +216,7 @@ class Kubeflow(Exporter):
         token = "".join(Path(self._options.token_file).read_text().split())
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(self._options.ca_file)
-        # Unlike urllib, this client never takes the token to a proxy or to a redirected address.
+        # Unlike urllib, this client uses no proxy and follows no redirect, so the token is safe.
         url = urlsplit(self._options.url)
         client = http.client.HTTPSConnection(url.netloc, timeout=REQUEST_TIMEOUT_S, context=context)
         try:

@@ -5,7 +5,7 @@ stack is code of torch and of this package. People want to know the innermost li
 and whether the rank waits for other ranks there.
 
 A stack does not show every wait. With NCCL, a rank waits at the first line that needs a result of
-the GPU. So ranks that do not seem to wait are also asked what the flight recorder of torch knows.
+the GPU. So the agent also reads torch's flight recorder on each rank that does not seem to wait.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ async def read(
 async def _unfinished_collectives(
     processes: dict[int, WorkerProcess], timeout_s: float
 ) -> dict[int, str]:
-    """Return by rank the collective that has begun but not ended, where there is one."""
+    """Return the name of the unfinished collective of each rank that has one."""
     for process in processes.values():
         process.collective = None
         process.send(wire.FindCollective())

@@ -156,7 +156,7 @@ class ZygoteChannel:
         return WorkerProcess(worker, slot, page, logs, ours, observed=attach)
 
     def fork_writer(self, memory_fd: int) -> socket.socket:
-        """Ask the zygote for a writer process. Return a socket that ends when the process ends."""
+        """Ask the zygote for a writer process. Return a socket that reads EOF when it exits."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours, theirs:
             self._send(zg.ForkWriter(), [theirs.fileno(), memory_fd])

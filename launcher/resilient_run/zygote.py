@@ -125,7 +125,7 @@ class Fork(msgspec.Struct, frozen=True, tag=True):
 class ForkWriter(msgspec.Struct, frozen=True, tag=True):
     """Start the writer process. Its socket and the memory of the node are attached.
 
-    There is no reply. The socket ends if the process cannot be started, or when it has ended.
+    There is no reply. The socket is closed if the process cannot be started, or when it exits.
     """
 
 

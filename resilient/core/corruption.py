@@ -24,20 +24,20 @@ def find_mismatch(
 
     Args:
         checksums: the checksum of each rank after this step.
-        earlier: the mismatch because of which the job has returned to a checkpoint.
+        earlier: the mismatch that made the job return to a checkpoint, if any.
         is_first: this is the first comparison of the generation.
     """
     usual, num_usual = Counter(checksums).most_common(1)[0]
     if num_usual == len(checksums):
         if earlier is not None and earlier.step == step and usual in earlier.checksums:
-            return Mismatch(step, earlier.tensor, _ranks_without(usual, earlier.checksums))
+            return Mismatch(step, earlier.tensor, _differing_ranks(usual, earlier.checksums))
         return None
     if is_first:
         # In the recovery, the wrong rank may have sent its state to other ranks. So a majority
         # proves nothing.
         return Mismatch(step, "")
     if 2 * num_usual > len(checksums):
-        return Mismatch(step, "", _ranks_without(usual, checksums))
+        return Mismatch(step, "", _differing_ranks(usual, checksums))
     return Mismatch(step, "", checksums=checksums if len(checksums) <= MAX_SUSPECTS else ())
 
 
@@ -50,7 +50,7 @@ def is_caused_by_script(mismatch: Mismatch, earlier: Mismatch | None) -> bool:
     )
 
 
-def _ranks_without(right: int, checksums: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the ranks that have another checksum than the right one, unless there are too many."""
+def _differing_ranks(right: int, checksums: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the ranks whose checksum is not `right`, or () if there are too many."""
     ranks = tuple(rank for rank, checksum in enumerate(checksums) if checksum != right)
     return ranks if len(ranks) <= MAX_SUSPECTS else ()

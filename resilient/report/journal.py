@@ -20,7 +20,7 @@ from resilient.errors import ConfigError
 FILE_NAME = "journal.jsonl"
 VERSION = 2
 IN_BUCKET = "InBucket"
-"""The type of a record without a decision, which has the newest step in the object storage."""
+"""The type of the record with the newest step in the object storage. It contains no decision."""
 MAX_LINE_BYTES = 64 * 2**20
 """No file in a log directory has a longer line, unless it is damaged."""
 UNREADABLE = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)

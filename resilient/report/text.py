@@ -193,7 +193,7 @@ def error_message(error: ErrorInfo) -> str:
 
 def _optimizer_steps(summary: Summary) -> str:
     """Return the steps of an unmodified script."""
-    return f"{summary.num_steps} optimizer {_plural('step', summary.num_steps)}"
+    return counted(summary.num_steps, "optimizer step")
 
 
 def _harm(fault: Fault) -> Harm:
@@ -297,7 +297,8 @@ def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
         path = os.path.join(checkpoint_dir, checkpoint_name(summary.persisted_step))
         known = f"newest checkpoint: {path}"
         lines.append(known if checkpoint_dir else f"newest step on disk: {summary.persisted_step}")
-    # The agent names the directory. It writes its report before the last upload has ended.
+    # Only the agent passes `checkpoint_dir`. It prints its report before the last upload ends, so
+    # this step would be out of date.
     if summary.bucket_step is not None and not checkpoint_dir:
         lines.append(f"newest step in the bucket: {summary.bucket_step}")
     if summary.num_excluded:

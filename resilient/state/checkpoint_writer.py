@@ -4,9 +4,9 @@ A checkpoint is written to a hidden directory. When all of its files are durable
 the directory its final name `step-*`. So a checkpoint with this name is complete, even if the
 writer is killed at any time.
 
-All replicas are equal, so only the state of one rank is written: of the first rank of the job, or
-of each shard. During the training, the writer process of its node does this (writer_process.py).
-The last step of a job is written by a worker.
+All replicas are equal, so each shard is taken from the first rank that has it. During the training,
+the writer process of that node writes the shard (writer_process.py). A worker writes the last
+checkpoint of a job itself.
 
 Each rank puts its random number generators into a hidden file next to the checkpoints. The process
 that writes shard 0 is the *publisher*. It takes these files and the other shards into the
@@ -432,7 +432,7 @@ def write(
     """Write one shard. For shard 0, also publish the checkpoint, and remove old ones.
 
     Args:
-        published: takes the step when the checkpoint is complete.
+        published: is called with the step when the checkpoint is complete.
         is_last: the job ends with this step. It is published even if the random number generators
             of some ranks are missing.
         is_stale, replace: see `save`.
@@ -474,7 +474,7 @@ def try_write(
     published: Callable[[int], None],
     is_stale: Callable[[], bool] = _never,
 ) -> str:
-    """Call `write` for a job that continues to train. Return a line about a failure, or ""."""
+    """Call `write`, but return an error message instead of raising. Return "" on success."""
     try:
         write(request, snapshot, published, is_stale)
     except Exception as error:

@@ -59,12 +59,14 @@ _FACTORIES: dict[str | None, Any] = {
 }
 
 
-class Updated(dict[str, Any]):
+class PrepackedDict(dict[str, Any]):
     """A dict that is packed faster, because most of its items were packed before.
 
     Args:
         changing: the items that are packed each time.
-        fixed, node: the other items, and their node. They contain a container, but no tensor.
+        fixed: the other items. At least one must be a container, so that `pack` returns a list for
+            them. They must not contain tensors.
+        node: the result of `pack` for `fixed`.
     """
 
     __slots__ = ("changing", "node")
@@ -120,7 +122,7 @@ def pack(value: Any, path: str, put: Put) -> Node:
         and _KEYS.issuperset(map(type, value))
     ):
         return value.copy()  # a shortcut for most objects, which are packed at every commit
-    if kind is Updated:
+    if kind is PrepackedDict:
         return _pack_items(value.node.copy(), value.changing, path, put)
     tag = _MAPPINGS.get(kind)
     if tag is not None:

@@ -1,7 +1,7 @@
 """Reads the flight recorder, in which torch notes the newest collectives of this process.
 
 The recorder of NCCL asks the CUDA driver for the state of each collective, and the driver may hang.
-A thread that hung with the GIL would keep the rank from leaving its generation. So this module
+If that thread held the GIL, the rank could no longer leave its generation. So this module
 does not call the recorder from Python. It starts the debug server of torch for a moment, whose
 threads need no GIL, and asks it through a Unix socket in a private directory.
 """

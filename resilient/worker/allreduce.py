@@ -188,7 +188,8 @@ class AllreduceReducer(BackwardHooks):
         self._next += 1
         if self._next == len(self._buckets) and self._on_last_bucket is not None:
             self._on_last_bucket()
-        with torch.no_grad() if torch.is_grad_enabled() else nullcontext():  # which is faster
+        # Gradients are usually disabled in a backward pass, and entering `no_grad` takes time.
+        with torch.no_grad() if torch.is_grad_enabled() else nullcontext():
             memory = self._fill(bucket)
             if bucket.num_flags:
                 self._write_flags(memory.flags)

@@ -79,7 +79,7 @@ class BatchHooks:
         else:
             self._job._context.protected.end_section()
         # Python ignores exceptions while it closes the generator of the loader. The next call of
-        # the job raises the mismatch or the abort.
+        # a `Job` method raises the error again.
         with suppress(Interrupted, ConfigError, RuntimeError):
             self.verify()
         self.end_loop()

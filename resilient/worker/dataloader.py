@@ -451,7 +451,7 @@ class _EpochBatches(Batches):
             self.consumed -= 1
 
     def first_of_epoch(self) -> Iterator[Any]:
-        """Return the local batches of the epoch's first step, without a change of the position."""
+        """Return the local batches of the epoch's first step, without advancing the loader."""
         step = self._epochs_of_job.num_ended * self.steps_per_epoch
         microbatches = self.schedule.microbatches(
             self.schedule.batch(step), self._sampling.rank, self._sampling.world_size

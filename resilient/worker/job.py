@@ -146,7 +146,7 @@ class Job:
         self._shard = WHOLE
         self._vote: CommitBarrier | None = None  # if a shard has no replica
         self._verifier: Verifier | None = None
-        self._mismatch: Mismatch | ConfigError | None = None  # the verifier has found it
+        self._mismatch: Mismatch | ConfigError | None = None  # raised by `_check`
         self._loaders: list[JobLoader] = []
         self._variables = LoopVariables(
             context.changes_in_modules, f"{self.rank}/{self.world_size}"
@@ -606,7 +606,8 @@ class Job:
             )
 
     def _warn_of_missing_variables(self) -> None:
-        """Say after the first epoch, and not at a fault, what the code after it must not read."""
+        """Warn in the first epoch if the code after the batches reads variables that a fault would
+        lose."""
         names, self._variables.missing_after_epoch = self._variables.missing_after_epoch, set()
         if names and self.rank == self.generation == self._sections.epochs.num_ended == 0:
             say(
@@ -1046,7 +1047,7 @@ class Job:
         mismatch = verifier.compare(self._context.step, self._context.protected.live_tensors())
         if self.device.type != "cpu":
             self._check()  # an aborted collective ends without an error, and with wrong checksums
-        self._mismatch = mismatch and (verifier.mistake_behind(mismatch) or mismatch)
+        self._mismatch = mismatch and (verifier.script_error(mismatch) or mismatch)
         self._check()
 
     def _verify(self) -> None:

@@ -68,7 +68,7 @@ from resilient.imports import is_library
 from resilient.state.encoding import (
     ABSENT,
     Node,
-    Updated,
+    PrepackedDict,
     check_tensor,
     decode,
     encode,
@@ -94,8 +94,8 @@ MAX_ELEMENTS_OF_BATCH = 2**24
 MAX_LARGE = 100_000
 """The largest container in `LargeVariables`, as the number of its elements at all levels."""
 
-MAX_BYTES = 64 << 20
-"""New tensors of the code after an epoch are copied if a variable has fewer bytes than this."""
+MAX_COPY_BYTES = 64 << 20
+"""A variable that the code after an epoch sets is copied if its tensors are smaller than this."""
 
 MAX_MARKED = 200
 """The number of compared elements of a large container, if they are not numbers or strings."""
@@ -279,7 +279,9 @@ class LargeVariables:
                 # A reference is not enough if the loop may change the value in place.
                 with contextlib.suppress(NotKept, ConfigError):
                     value = refer(_variable(scope, name))
-                    is_cheap = after_epoch and sum(t.nbytes for t in _tensors_in(value)) < MAX_BYTES
+                    is_cheap = (
+                        after_epoch and sum(t.nbytes for t in _tensors_in(value)) < MAX_COPY_BYTES
+                    )
                     values[name] = refer(value, copy=True) if is_cheap or not is_new else value
                     self._marks[function, name] = mark
         if not after_epoch:
@@ -319,7 +321,11 @@ class LargeVariables:
         return {name: new[name][1] if name in new else None for name in self.names(function)}
 
     def differing(self, checksums: dict[str, Any]) -> set[str]:
-        """Return the variables that are missing, or do not have these `checksums` by function."""
+        """Return the variables that are missing, or whose checksum differs from the given one.
+
+        Args:
+            checksums: the result of the method `checksums` for each function.
+        """
         found = set()
         for function, names in checksums.items():
             values = self._values.get(function, {})
@@ -362,7 +368,7 @@ class _Shortcut:
     skips what each step sets before it reads it. So it does not wait for the loss on a GPU.
 
     Attributes:
-        num_steps: the number of steps for which the shortcut was right.
+        num_steps: the number of steps for which `take` has returned a state.
     """
 
     def __init__(self) -> None:
@@ -371,8 +377,8 @@ class _Shortcut:
         self._rest: dict[str, Any] = {}  # the other items of the state
         self._packed_rest: Node = None
         self._skipped: set[tuple[str, str]] = set()  # functions and names
-        # A *holder* is a dict or a list with variables, attributes or elements. That of a frame is
-        # filled only during `take`.
+        # A *holder* is a dict or a list with variables, attributes or elements. The holder of a
+        # frame is filled only during `take`.
         self._frames: list[tuple[FrameType, int, dict[str, Any]]] = []  # with `f_lasti`
         self._holders: list[Any] = []
         self._lengths: list[int] = []
@@ -470,7 +476,7 @@ class _Shortcut:
             for _, _, own in self._frames:
                 own.clear()  # it would keep the last batch alive
         self.num_steps += 1
-        return Updated({"values": values}, self._rest, self._packed_rest)
+        return PrepackedDict({"values": values}, self._rest, self._packed_rest)
 
 
 class LoopVariables:
@@ -597,8 +603,8 @@ class LoopVariables:
         self._generators, self._iterators = generators, {}
 
     def begin_iterator(self, loader: object, frame: FrameType) -> None:
-        """Note that the script requests the first batch of the epoch from a loader. If it has
-        already done so at another place, that was only a peek."""
+        """Note that the script requests the first batch of the epoch from a loader. An earlier
+        request from another line was then only a peek, such as `next(iter(loader))`."""
         place, peeks = _place_of(frame), self.epoch_start.peeks
         peeks = tuple(
             its for its in (*peeks, self._iterators.get(id(loader), place)) if its != place
@@ -607,7 +613,7 @@ class LoopVariables:
         self._iterators[id(loader)] = place
 
     def repeats_peek(self, frame: FrameType) -> bool:
-        """Return whether the code that requests a batch runs again, and has only peeked before."""
+        """Return whether this request for a batch repeats a peek from before the fault."""
         return self.repeats_code and _place_of(frame) in self.epoch_start.peeks
 
     def end_loop(self) -> None:
@@ -658,7 +664,7 @@ class LoopVariables:
         self._check_contents({name: self._read(scope) for name, scope in self._scopes.items()})
 
     def _check_contents(self, reads: dict[str, _Read]) -> None:
-        """Find large tensors that have other values than at the last call, but the same version.
+        """Find large tensors whose values have changed although their version counter has not.
 
         The script has written to them through `.data` or `.numpy()`. A commit cannot see such a
         write, so a message names them after a fault.
@@ -900,7 +906,7 @@ class LoopVariables:
             before = self._before_batches.get(function, first)
             live = _live_variables(scope, ends_loop=self.is_last_step)
             marks = None
-            if self.is_last_step:  # a running sum is no tensor of the batch
+            if self.is_last_step:  # do not treat running sums as tensors of the last batch
                 sums = _live_variables(scope, ends_loop=False) & before.kept.keys()
                 marks = before.marks | dict.fromkeys(sums)
             now = self._read(scope, marks)
@@ -970,7 +976,7 @@ class LoopVariables:
             elif name in known or not is_equal(value, first.kept.get(name)):
                 root = _root(name)
                 is_created = root != name and now.marks.get(root) != first.marks.get(root)
-                # Often, nothing reads an object again that an earlier epoch has created.
+                # Skip an object from an earlier epoch if no code can read it any more.
                 if not is_created or root in live or isinstance(self._scopes[function], _Module):
                     values[name] = value
         self._values[function] = values
@@ -1017,7 +1023,7 @@ def _tensors_in(value: Any) -> list[Tensor]:
 def _checksum(value: Any) -> int | None:
     """Return a checksum of some elements of a dense tensor, list or dict, and None for other
     values. It depends on their order, so that it distinguishes permutations."""
-    with contextlib.suppress(NotKept, ConfigError, NotImplementedError):  # the last: a rare dtype
+    with contextlib.suppress(NotKept, ConfigError, NotImplementedError):  # for rare dtypes
         if type(value) is Tensor:
             stride = value.numel() // MAX_MARKED + 1
             if refer(value).is_contiguous():
@@ -1543,7 +1549,7 @@ def _make(value: dict[str, Any]) -> Any:
             return kind.__members__[value["member"]]
     elif isinstance(kind, type) and issubclass(kind, tuple) and "fields" in value:
         fields = [_restore(None, item) for item in value["fields"]]
-        is_of_torch = kind.__module__ == "torch.return_types"  # their constructor only checks
+        is_of_torch = kind.__module__ == "torch.return_types"  # these refuse `tuple.__new__`
         return kind(fields) if is_of_torch else tuple.__new__(kind, fields)
     elif isinstance(kind, type) and _can_be_created(kind) and "attributes" in value:
         attributes = {name: _restore(None, item) for name, item in value["attributes"].items()}
@@ -1574,9 +1580,8 @@ def _copy_container(value: Any, *, is_plain: bool) -> Any:
         return deque(items, value.maxlen)
     if _has_fields(kind):
         return {_CLASS: _path_of(kind), "fields": list(items)}
-    return next((k for k in (torch.Size, tuple, set, frozenset) if isinstance(value, k)), list)(
-        items
-    )
+    base = next((k for k in (torch.Size, tuple, set, frozenset) if isinstance(value, k)), list)
+    return base(items)
 
 
 def _has_fields(kind: type) -> bool:

@@ -131,8 +131,8 @@ def order_of_epoch(num_samples: int, seed: int, epoch: int) -> numpy.ndarray:
     """Return the order of the samples in one epoch.
 
     Returns:
-        A permutation of the indices (int64). It is cached, so the caller must not change it. An
-        array gives a slice in much less time than a tensor.
+        A permutation of the indices (int64). It is cached, so the caller must not change it. It
+        is a NumPy array, because slicing a tensor is much slower.
     """
     generator = torch.Generator()
     generator.manual_seed(epoch_seed(seed, epoch))

@@ -35,7 +35,7 @@ class Verifier:
 
     Attributes:
         every: number of steps between two comparisons.
-        last_due_step: the last step that the caller has compared in order to make checkpoints.
+        last_due_step: the last step that `Job._verify` has handled, or None before its first call.
     """
 
     def __init__(self, every: int, resume_point: ResumePoint) -> None:
@@ -77,7 +77,7 @@ class Verifier:
                 verified_checksum=checksum,
             )
         if earlier is not None and dist.get_rank() == 0:
-            self._tell_result(earlier, step, own)
+            self._report_result(earlier, step, own)
         if step % self.every == 0:
             self._verified = step, own
         return None
@@ -92,7 +92,7 @@ class Verifier:
                 "divides the number of steps"
             )
 
-    def mistake_behind(self, mismatch: Mismatch) -> ConfigError | None:
+    def script_error(self, mismatch: Mismatch) -> ConfigError | None:
         """Return an error if the script has caused the mismatch, and not a device."""
         if not is_caused_by_script(mismatch, self._earlier):
             return None
@@ -101,7 +101,7 @@ class Verifier:
             "script. Change this tensor in the same way on all ranks, or remove --verify-every"
         )
 
-    def _tell_result(self, earlier: Mismatch, step: int, checksum: int) -> None:
+    def _report_result(self, earlier: Mismatch, step: int, checksum: int) -> None:
         """Tell the user what the repeated steps show about the earlier mismatch."""
         is_checkpoint = step == earlier.verified_step == self._first_step != 0
         if is_checkpoint and earlier.verified_checksum not in (None, checksum):
@@ -126,7 +126,7 @@ def checksums_of(tensors: Tensors) -> dict[str, int]:
     by_device: dict[torch.device, dict[str, Tensor]] = {}
     for name, tensor in tensors.items():
         data = local_of(tensor).to_dense().contiguous().view(-1)
-        # The only element of a tensor can have any stride, which `view` does not accept.
+        # A tensor with one element can have any stride, but `view(dtype)` needs a stride of 1.
         data = data.as_strided(data.shape, (1,)).view(torch.uint8)
         if data.numel() % 8 or data.storage_offset() % 8:
             data = torch.cat([data, data.new_zeros(-data.numel() % 8)])

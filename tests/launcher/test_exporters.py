@@ -187,7 +187,7 @@ def test_a_silent_server_does_not_block_the_agent(
         started = exporters.Exporters(said.append)
         started.start(replace(OPTIONS, kubeflow=options), "")
         started.show(STATUS)
-        asyncio.run(started.end(is_done=True))
+        asyncio.run(started.end(has_succeeded=True))
         assert len(said) == 1 and said[0].endswith("did not end in 0.1 s")
     wait_until(lambda: "could not be updated" in said[-1], "the request fails")
 
