@@ -99,7 +99,9 @@ class Agent:
             stored=lambda step: self.journal.add_bucket_step(time.monotonic(), step),
         )
         self.leading: Leading | None = None
-        self.slow_ranks = SlowRanks(replaces=options.slow_ranks == "replace")
+        self.slow_ranks = SlowRanks(
+            replaces=options.slow_ranks == "replace", min_world_size=options.config.min_world_size
+        )
         meeting = options.rendezvous
         self.key = job_key(meeting.secret, meeting.run_id, peers.PURPOSE)
         self.listener = peers.Listener(self._hello, self.key, self.console.say)
@@ -474,6 +476,9 @@ class Agent:
                 )
                 if self.leading is not None:
                     self.leading.feed(leader.Local(slow))
+            if finding.exclude is not None and self.leading is not None:
+                failed = ev.HealthCheckFailed(finding.exclude, "it is slow with a new process, too")
+                self.leading.feed(leader.Local(failed))
 
     def _took_over(self, state: State, inputs: failover.FailoverInputs, now_s: float) -> None:
         if self.leading is not None and not inputs.is_beginning:

@@ -183,7 +183,8 @@ def make_parser() -> argparse.ArgumentParser:
         "(default: auto)")  # fmt: skip
     add("slow-ranks", choices=["report", "replace", "rebalance", "off"], default="report",
         help="whether to report a rank that is slower than the others; replace: also start a new "
-        "process for it; rebalance: also give it fewer samples (default: report)")  # fmt: skip
+        "process for it, and exclude its device if it is still very slow; rebalance: also give it "
+        "fewer samples (default: report)")  # fmt: skip
     seconds("first-step-timeout", 300, "the hang timeout until the second step of a generation, "
             "because building and restoring the model takes longer than a step")  # fmt: skip
     seconds("start-timeout", 600, "time for all workers to reach the train function, from the "

@@ -19,7 +19,7 @@ from statistics import median, median_low
 from typing import NamedTuple
 
 from resilient.core.events import RankWork, WorkMeasured
-from resilient.core.model import Plan, Worker
+from resilient.core.model import Plan, Slot, Worker
 from resilient.core.ranks import describe, from_ranks
 
 SLOW = 1.2
@@ -39,6 +39,9 @@ CHANGE = 1.1
 REPEAT_S = 60.0
 REPLACE_AGAIN_S = 3600.0
 """If a new process is slow within this time, the cause is somewhere else."""
+VERY_SLOW = 2.5
+"""A slot is excluded only if it is slower by this factor. Without it, the other ranks may have up
+to twice as much work."""
 
 
 class WorkTimes(NamedTuple):
@@ -128,12 +131,14 @@ class SlownessReport(NamedTuple):
     Attributes:
         text: one sentence for people.
         replace: the processes that should be replaced.
+        exclude: a slot that the job should not use any more.
     """
 
     ranks: tuple[int, ...]
     is_slow: bool
     text: str
     replace: tuple[Worker, ...] = ()
+    exclude: Slot | None = None
 
 
 class SlowRanks:
@@ -142,10 +147,16 @@ class SlowRanks:
     A slow rank is reported once in each generation, and once when it is normal again.
 
     Args:
-        replaces: whether the process of a slow rank should be replaced.
+        replaces: whether the process of a slow rank should be replaced. If the new process
+            computes very slowly, too, its slot is excluded.
+        min_world_size: no exclusion leaves fewer ranks than this.
     """
 
-    def __init__(self, *, replaces: bool = False) -> None:
+    def __init__(self, *, replaces: bool = False, min_world_size: int = 1) -> None:
+        self._min_world_size = min_world_size
+        # The generation of the last exclusion, until it is known to have helped. The script may
+        # give one rank more work, and then the job must not lose one slot after the other.
+        self._excluded_in: int | None = None
         self._replaces = replaces
         self._generation = -1
         self._work: dict[int, RankWork] = {}  # the newest summary of each rank
@@ -175,6 +186,9 @@ class SlowRanks:
         self._slow |= dict.fromkeys([work.rank for work in slow], plan.generation)
         for work in normal:
             del self._slow[work.rank]
+        is_even = len(self._work) == plan.world_size and plan.generation not in self._slow.values()
+        if is_even and self._excluded_in != plan.generation:
+            self._excluded_in = None
         findings = []
         if slow:
             findings.append(self._describe_slow(slow, measured.node, plan, now_s))
@@ -217,6 +231,12 @@ class SlowRanks:
         replace = () if is_machine or replaced or not self._replaces else ranks[:1]
         self._replaced_s |= dict.fromkeys(replace, now_s)
         workers = tuple(plan.members[rank].worker for rank in replace)
+        is_very_slow = _median(slow, "compute_s") > VERY_SLOW * usual_s
+        can_shrink = plan.mesh is None and plan.world_size > self._min_world_size
+        if replaced and is_very_slow and can_shrink and self._excluded_in is None:
+            self._excluded_in = plan.generation
+            del self._slow[replaced[0]], self._replaced_s[replaced[0]]
+            return SlownessReport(ranks, True, text, exclude=plan.members[replaced[0]].slot)
         return SlownessReport(ranks, True, text, workers)
 
 

@@ -76,9 +76,11 @@ def test_a_slow_rank_is_named_once_and_once_when_it_is_normal_again(
     assert job.train(40, lambda *_: ms(2, 50)) == []
     ((after, finding),) = job.train(100, lambda rank, _: slow if rank == 2 else ms(2, 50))
     assert after <= 20
-    assert finding == ((2,), True, f"rank 2 on n0 is slow: {why}", ())
+    assert finding == SlownessReport((2,), True, f"rank 2 on n0 is slow: {why}", ())
     ((_, finding),) = job.train(100, lambda *_: ms(2, 50))
-    assert finding == ((2,), False, "rank 2 on n0 no longer slows down the other ranks", ())
+    assert finding == SlownessReport(
+        (2,), False, "rank 2 on n0 no longer slows down the other ranks", ()
+    )
 
 
 @pytest.mark.parametrize(
@@ -121,6 +123,28 @@ def test_all_ranks_of_a_slow_node() -> None:
     )
     assert not finding.replace  # a new process would run on the same machine
     assert job.num_sent == 3  # one for each node, because nothing has changed
+
+
+@pytest.mark.parametrize("has_helped", [False, True])
+def test_a_second_slot_is_excluded_only_if_the_first_exclusion_has_helped(has_helped: bool) -> None:
+    job = Job(4, replaces=True)
+    excluded = []
+    for generation in range(4):
+        job.enter(generation)
+        if generation == 2 and has_helped:
+            assert not job.train(40, lambda *_: ms(1, 49))
+        (_, finding), *_ = job.train(40, lambda rank, _: ms(1, 199 if rank == 3 else 49))
+        excluded.append(finding.exclude)
+    assert excluded == [None, Slot("n0", 3), None, Slot("n0", 3) if has_helped else None]
+
+
+def test_no_slot_is_excluded_below_the_minimum_number_of_ranks() -> None:
+    job = Job(4)
+    job.slow_ranks = SlowRanks(replaces=True, min_world_size=4)
+    for generation in range(2):
+        job.enter(generation)
+        ((_, finding),) = job.train(40, lambda rank, _: ms(1, 199 if rank == 3 else 49))
+        assert finding.exclude is None
 
 
 def test_a_process_is_not_replaced_twice_within_an_hour() -> None:
