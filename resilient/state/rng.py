@@ -348,7 +348,7 @@ def drawn_on(step: int, state: bytes, course: list[bytes]) -> bytes:
 
     Local variables are updated in the same way, unless this rank has read them at the same point as
     the other rank. For example, a counter that is equal on all ranks advances, but a sum that
-    belongs to one rank stays.
+    belongs to one rank stays. The key "behind" of the variables then has the name of this sum.
 
     Args:
         step: the step that the other rank has completed.
@@ -364,15 +364,35 @@ def drawn_on(step: int, state: bytes, course: list[bytes]) -> bytes:
     if variables:
         # The code between two steps may change variables. A rank can die before it reads them.
         read_at = decode(decode(course[-1])[4] or encode([[step, 0]]))[0]
-        is_behind = decode(decode(state)[4])[0] != read_at
+        own_read_at = decode(mine[4])[0]
+        is_behind = own_read_at != read_at
         theirs = [variables_in(its).get("values", {}) for its in course] if is_behind else [{}]
         for function, values in variables["values"].items():
             *old, last = (its.get(function, {}) for its in theirs)
+            if old and own_read_at[0] < step:
+                variables.setdefault("behind", {})[function] = _uncertain(values, old[0], last)
             for name, value in values.items():
                 if name in last and any(_is_same(value, its.get(name)) for its in old):
                     values[name] = last[name]
         drawn.append(encode([read_at, pack(variables, "", lambda path, tensor: path)]))
     return encode(drawn)
+
+
+def _uncertain(own: dict[str, Any], before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+    """Return the variables whose values after a step cannot be derived from those of another rank.
+
+    Args:
+        own: the values of this rank before the step.
+        before, after: the values of the other rank before and after the step.
+    """
+    names = []
+    for name, new in after.items():
+        old = before.get(name)
+        # Every sum begins with 0, so an equal 0 does not show that the ranks count together.
+        is_shared = (isinstance(old, (int, float, str)) and old) or (type(new) is int and new == 1)
+        if not _is_same(old, new) and not (is_shared and _is_same(old, own.get(name))):
+            names.append(name)
+    return names
 
 
 def set_seed(seed: int) -> None:

@@ -584,6 +584,13 @@ class Job:
                 f"rank {self.rank} has lost its own values of these variables: {', '.join(names)}. "
                 "They are too large to copy at each step, so only its old process had them"
             )
+        if names := sorted(self._variables.behind - self._lost_variables):
+            self._lost_variables.update(names)
+            say(
+                f"rank {self.rank} was interrupted in step {self._context.step - 1}, which other "
+                "ranks have completed. The model is correct, but these variables of this rank may "
+                f"lack its values of this step: {', '.join(names)}"
+            )
         lost, reset = (
             [name for name in names if name not in self._lost_variables]
             for names in self._variables.reset_by_fault()

@@ -487,6 +487,8 @@ class LoopVariables:
 
     Attributes:
         large: the variables that are too large to be copied at each step.
+        behind: names of the variables that lack the changes of the restored step, because only
+            other ranks have completed this step.
         of_lost_process: names of the large variables that were lost with the previous process of
             this rank.
         missing_after_epoch: names of the variables that would not exist if a fault interrupted
@@ -527,6 +529,8 @@ class LoopVariables:
         self._is_restored = False  # a state was loaded, and no epoch has ended since
         self.is_last_step = False
         self.of_lost_process: set[str] = set()
+        self.behind: set[str] = set()
+        self._maybe_behind: dict[str, list[str]] = {}  # by function, even if no code reads them
         self._borrowed: dict[str, set[str]] = {}  # variables with tensors of another rank
         self.missing_after_epoch: set[str] = set()
         self._contents: dict[tuple[str, str], tuple[Any, int | None]] = {}  # see `_check_contents`
@@ -765,6 +769,9 @@ class LoopVariables:
                 self._reset += self._new_modules(name, scope)
                 live = _live_variables(scope, ends_loop=True)
                 self.of_lost_process |= self._borrowed.pop(name, set()) & live
+            if names := self._maybe_behind.get(name):
+                live = _live_variables(scope, ends_loop=False)
+                self.behind |= {key for key in names if _root(key) in live}
             # The script gets copies, because a further fault may interrupt a change in place.
             values = {**values, **self.large.values_for(name, copy=True)}
             if values:
@@ -1013,6 +1020,7 @@ class LoopVariables:
             in_batches = {*self._in_batches.get(function, ()), *state["in_batches"][function]}
             self._in_batches[function] = sorted(in_batches & self._values[function].keys())
         self._load_epoch(state)
+        self._maybe_behind = state.get("behind", {})
         self.of_lost_process |= self.large.differing(state.get("large", {}))
 
 

@@ -13,6 +13,8 @@ import torch
 from resilient.state.export import export
 from tests.forms import slow
 from tests.recovery.harness import Run, assert_same_state, final_state
+from tests.recovery.nodes import Nodes
+from tests.waiting import wait_until
 
 SCRIPT = Path(__file__).with_name("ddp_script.py")
 RANKS = 3
@@ -290,3 +292,72 @@ def test_a_train_function_without_the_job_gets_one_line(launch, tmp_path):
     run = launch(script=script, num_ranks=2).wait()
     (line,) = run.stderr.splitlines()
     assert run.code == 2 and f"{script}:4" in line and "`def main(job):`" in line
+
+
+RESIZING = SCRIPT.with_name("resizing_script.py")
+
+
+def assert_two_ranks_share_the_batches(launch, out: Path) -> None:
+    assert [(out / f"samples-{rank}").read_text() for rank in range(2)] == ["6", "6"]
+    unbroken = launch(script=RESIZING, arguments=("--size", "1"), num_ranks=1).wait()
+    torch.testing.assert_close(torch.load(out / "model.pt"), torch.load(unbroken.out / "model.pt"))
+
+
+@pytest.mark.slow
+def test_a_rank_that_joins_gets_its_share(launch, launcher, etcd, tmp_path):
+    out = tmp_path / "nodes"
+    options = ("--rdzv-conf=lease=4,last_call_timeout=1,grow_delay=0",)
+    nodes = Nodes(launcher, etcd.endpoint, out, "--size", "2", script=RESIZING, options=options)
+    nodes.start()
+    wait_until((out / "samples-0").exists, "the first step", nodes.seen)
+    nodes.start()
+    assert [agent.wait() for agent in nodes.agents] == [0, 0], nodes.seen()
+    assert_two_ranks_share_the_batches(launch, out)
+
+
+@pytest.mark.slow
+def test_a_slot_that_stays_slow_is_excluded(launch):
+    run = launch(
+        "--slow-ranks=replace", script=RESIZING, arguments=("--size", "2"), num_ranks=3
+    ).wait()
+    assert run.code == 0 and run.generations == 3, run.text()
+    assert "is excluded: it is slow with a new process, too" in run.stderr, run.text()
+    assert_two_ranks_share_the_batches(launch, run.out)
+
+
+SUMS = """
+import torch, resilient
+
+@resilient.train
+def main(job):
+    torch.manual_seed(0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    loader = job.loader(torch.randn(40, 4), 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(2):
+        total, count = 0.0, 0
+        for x in loader:
+            loss = model(x).square().mean()
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            total, count = total + loss.item(), count + 1
+        print(f"{job.rank} {epoch} {total} {count}\\n", end="", flush=True)
+
+main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", [0, 2, 4, 5])
+def test_a_sum_that_lacks_a_step_is_named(launch, launcher, step):
+    """The rank dies after its optimizer step. Each epoch has five steps."""
+    script, fault = launcher.script(SUMS), f"--inject=kill:rank=1,step={step},at=after-step"
+    unbroken = launch(script=script, num_ranks=2).wait()
+    run = launch(fault, script=script, num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    differs = set(run.stdout.splitlines()) != set(unbroken.stdout.splitlines())
+    assert re.findall("lack its values of this step: (.*)", run.stderr) == ["total"] * differs, (
+        run.text()
+    )

@@ -162,13 +162,13 @@ def test_damaged_state():
 def test_variables_of_a_rank_that_is_behind_a_step():
     """A counter that all ranks move together moves on. A sum that was read after the step stays."""
 
-    def state(step: int | list[int], value: float) -> bytes:
+    def state(step: list[int], value: float) -> bytes:
         node = pack({"values": {"main": {"hits": value}}}, "", lambda path, tensor: path)
         return RandomState().read(encode([step, node]))
 
-    course = [state(2, 5.0), state(3, 6.0)]
+    course = [state([2, 0], 5.0), state([3, 0], 6.0)]
     for read_after, expected in ((2, 6.0), (3, 5.0)):
-        followed = drawn_on(3, state(read_after, 5.0), course)
+        followed = drawn_on(3, state([read_after, 0], 5.0), course)
         assert variables_in(followed)["values"]["main"]["hits"] == expected
 
     # A rank that dies just before it has read them after the code between two steps is behind, too.
