@@ -127,6 +127,8 @@ def summaries(
         names = os.listdir(directory)
     except OSError as error:
         raise ConfigError(f"cannot read {str(directory)!r}: {error.strerror}") from None
+    if STEP_DIR.fullmatch(Path(directory).name):  # the directory is one checkpoint
+        directory, names = Path(directory).parent, [Path(directory).name]
     matches = filter(None, map(_STEP_OR_PENDING_DIR.fullmatch, names))
     for match in sorted(matches, key=lambda match: int(match[2]), reverse=True):
         path = Path(directory) / match[0]

@@ -254,10 +254,15 @@ def save(
             if not _wait_shard(left, target, RANKS_TIMEOUT_S, is_stale):
                 raise CheckpointMissing(f"shard {shard} of {num_shards} is missing", step=step)
         rngs = _wait_ranks(Path(directory), step, world_size, ranks_timeout_s, is_stale)
+        if replace:  # the publisher of the old checkpoint has removed the files of the ranks
+            old = {rank: rng_of(directory, step, rank) for rank in range(world_size)}
+            rngs = {rank: rng for rank, rng in old.items() if rng is not None} | rngs
         missing = sorted(set(range(world_size)) - rngs.keys())
         if missing and needs_all_ranks:
             names = ", ".join(rng_name(rank) for rank in missing)
-            raise CheckpointMissing(f"{names} did not come in time", step=step)
+            raise CheckpointMissing(
+                f"a rank has failed or is slow, and has not written {names}", step=step
+            )
         for rank, rng in sorted(rngs.items()):
             _write_durably(pending / rng_name(rank), rng)
         files = {name: measure(pending / name) for name in _files(pending)}

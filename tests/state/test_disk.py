@@ -746,3 +746,17 @@ def test_a_directory_without_checkpoints_is_one_line(tmp_path, capsys):
         assert cli.main(["checkpoints", str(directory)]) == 2
         printed = capsys.readouterr()
         assert message in printed.err and printed.err.count("\n") == 1 and printed.out == ""
+
+
+def test_a_replaced_checkpoint_keeps_the_generators_of_all_ranks(tmp_path: Path) -> None:
+    """The train function has loaded the best weights after the checkpoint of its last step."""
+    snapshot = StateSnapshot(3, {}, parameters={"w": torch.ones(2)})
+    for rank in range(2):
+        checkpoint_writer.write_rng(tmp_path, 3, rank, b"old")
+    checkpoint_writer.save(tmp_path, snapshot, 2)
+    checkpoint_writer.prune(tmp_path, 2)
+    checkpoint_writer.write_rng(tmp_path, 3, 1, b"new")
+    checkpoint_writer.save(
+        tmp_path, snapshot, 2, ranks_timeout_s=0, needs_all_ranks=False, replace=True
+    )
+    assert [checkpoint_writer.rng_of(tmp_path, 3, rank) for rank in range(2)] == [b"old", b"new"]
