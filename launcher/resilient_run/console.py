@@ -76,7 +76,7 @@ class Console:
         after = decision.state
         was, phase = before.phase, after.phase
         if isinstance(event, ev.WorkerExited) and event.note and phase is not Phase.CLOSED:
-            self.say(f"{_who(before, event.worker)}: {event.note.splitlines()[0]}")
+            self.say(f"{_who(before.plan, event.worker)}: {event.note.splitlines()[0]}")
         failed = event if isinstance(event, ev.WorkerFailed) and not event.in_collective else None
         if failed is not None and failed.error.mismatch is not None:
             failed = None  # the script has raised no error
@@ -87,7 +87,7 @@ class Console:
                 self.say(f"step {newest}: " * after.managed + decision.reason)
         # For a ConfigError, print only the final line, which says what to change.
         if failed is not None and failed.error.type_name != CONFIG_ERROR:
-            self._tell_error(_who(before, failed.worker), failed.error, newest)
+            self._tell_error(_who(before.plan, failed.worker), failed.error, newest)
         since_s = self._recovering_since_s
         if isinstance(event, ev.WorkerStepped) and since_s is not None and not before.stepped:
             took_ms = 1000 * (now_s - since_s)
@@ -157,8 +157,8 @@ class Console:
         ):
             self.say(f"going on from step {effect.plan.resume_point.step}, from disk")
         elif isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
-            what = "worker {} ends" if effect.after_s else "killing worker {}"
-            self.say(f"{what.format(effect.worker.number)}: {effect.reason}")
+            what = "{} ends" if effect.after_s else "killing {}"
+            self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")
         elif isinstance(effect, ev.ExcludeSlot):
             self.say(f"local rank {effect.slot.local_rank} is left out: {effect.reason}")
         elif isinstance(effect, ev.Persist) or (
@@ -272,8 +272,8 @@ def _in_last_row(text: str, num_rows: int, num_scrolled: int) -> str:
     return f"\x1b7\x1b[1;{num_scrolled}r\x1b[{num_rows};1H\x1b[2K{text}\x1b8"
 
 
-def _who(state: State, worker: Worker) -> str:
-    rank = state.plan.rank_of(worker) if state.plan else None
+def _who(plan: Plan | None, worker: Worker) -> str:
+    rank = plan.rank_of(worker) if plan else None
     return f"worker {worker.number}" if rank is None else f"rank {rank}"
 
 

@@ -128,6 +128,10 @@ def _now_text(now: dict[str, Any]) -> str:
         lines.append(
             f"  rank {rank}: {counted(step, 'step')}, pid {now['pids'].get(str(rank), '?')}"
         )
+        if state := now["states"].get(str(rank)):
+            lines[-1] += f", {state}"
+        if (age_s := now["last_step_s"].get(str(rank), 0)) >= 1:
+            lines[-1] += f", last step {age_s:.0f} s ago"
     return "\n".join(lines)
 
 
@@ -199,6 +203,10 @@ def _ask(path: str) -> dict[str, Any] | None:
             "phase": str(now.get("phase", "?")).replace("forming", "starting"),
             "steps": {int(rank): int(step) for rank, step in now.get("steps", {}).items()},
             "pids": dict(now.get("pids", {})),
+            "states": dict(now.get("states", {})),
+            "last_step_s": {
+                rank: float(age_s or 0) for rank, age_s in now.get("last_step_s", {}).items()
+            },
             "copies": dict(now.get("copies", {})),
             "setbacks": dict(now.get("setbacks", {})),
             "since_s": float(now.get("since_s", 0.0)),

@@ -302,7 +302,10 @@ def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
     if summary.bucket_step is not None and not checkpoint_dir:
         lines.append(f"newest step in the bucket: {summary.bucket_step}")
     if summary.num_excluded:
-        lines.append(f"slots excluded: {summary.num_excluded}")
+        lines.append(
+            f"{counted(summary.num_excluded, 'slot')} excluded: check the hardware with "
+            "`resilient doctor --stress 60`"
+        )
     if summary.num_spare_deaths:
         lines.append(f"spares that died: {summary.num_spare_deaths}")
     if summary.journal.num_unreadable:

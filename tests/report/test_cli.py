@@ -27,6 +27,8 @@ NOW = {
     "world_size": 2,
     "steps": {"0": 57, "1": 56},
     "pids": {"0": 7, "1": 8},
+    "states": {"1": "training"},
+    "last_step_s": {"0": None, "1": 8.2},
     "spares": 1,
     "since_s": 9.0,
 }
@@ -149,6 +151,7 @@ def test_status_asks_the_agent(run_dir: Path, capsys: pytest.CaptureFixture[str]
     out = capsys.readouterr().out
     assert out.startswith(
         "now: running, generation 1, 2 ranks, 1 spare\n  rank 0: 57 steps, pid 7\n"
+        "  rank 1: 56 steps, pid 8, training, last step 8 s ago\n"
     )
     assert "\nrunning: 57 steps in 8.0 s, " in out, "the journal ends after 41 steps"
     assert "recovery 1" in out
