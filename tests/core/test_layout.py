@@ -437,7 +437,7 @@ def histories(draw: st.DrawFn) -> tuple[Parallel, Alive, MeshLayout | None]:
     return parallel, alive, last
 
 
-@examples(80, 600, histories())
+@examples(40, 600, histories())
 def test_a_layout_is_one(history):
     """A rank per slot at most, tensor groups on one node, the fastest mesh of all that fit."""
     parallel, alive, last = history
@@ -465,7 +465,7 @@ def test_a_layout_is_one(history):
         assert rank == (p * found.dp + d) * found.tp + t
 
 
-@examples(40, 200, histories(), st.randoms(use_true_random=False))
+@examples(20, 200, histories(), st.randoms(use_true_random=False))
 def test_the_order_of_what_is_said_is_of_no_account(history, random):
     parallel, alive, last = history
 
@@ -491,7 +491,7 @@ def test_the_order_of_what_is_said_is_of_no_account(history, random):
         assert isinstance(again, Refusal)
 
 
-@examples(40, 200, histories(), st.sampled_from("abcdefg"), st.integers(0, 9))
+@examples(20, 200, histories(), st.sampled_from("abcdefg"), st.integers(0, 9))
 def test_a_slot_more_never_makes_it_slower(history, name, local):
     parallel, alive, last = history
     more = {**alive, name: [*alive.get(name, []), local]}
@@ -501,7 +501,7 @@ def test_a_slot_more_never_makes_it_slower(history, name, local):
         assert greater.throughput >= fewer.throughput
 
 
-@examples(40, 200, histories())
+@examples(20, 200, histories())
 def test_nothing_changes_where_nothing_has_changed(history):
     parallel, alive, last = history
     found = choose(parallel, alive, last)
@@ -531,7 +531,7 @@ def test_growing_back_gives_the_old_layout_back(parallel, alive, losses):
     assert chosen(parallel, alive, layout, home=before) == before
 
 
-@examples(40, 200, histories())
+@examples(20, 200, histories())
 def test_no_places_leave_fewer_stages_on_one_node(history):
     """Against all ways of giving places to nodes, where those are few enough."""
     parallel, alive, last = history
@@ -584,7 +584,7 @@ def test_who_can_stay_stays(alive, pp, tp, loss):
         assert kept == sum(min(len(was & living), after.dp) for was in stages) >= staying
 
 
-@examples(40, 200, ALIVE, st.data())
+@examples(20, 200, ALIVE, st.data())
 def test_a_layout_of_before_may_be_any(alive, data):
     """One that is not of `choose`, with groups across nodes and slots that never were."""
     everywhere = [Slot(name, local) for name in "abcxyz" for local in range(6)]

@@ -17,7 +17,7 @@ from resilient.core.model import Phase, ResumeKind, ResumePoint, Status
 from resilient.core.ranks import iterate
 from tests.core import walk
 
-NUM_SEEDS, NUM_SHORT = 1000, 200  # all; in every run of the tests, the others in the long form
+NUM_SEEDS, NUM_SHORT = 1000, 100  # all; in every run of the tests, the others in the long form
 BATCH = 50
 
 

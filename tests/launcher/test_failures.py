@@ -123,6 +123,13 @@ FAILURES = {
         'loading state_dict for Linear: Missing key(s) in state_dict: "weight", "bias". '
         'Unexpected key(s) in state_dict: "w".', "main", "load a checkpoint of this model",
     ),
+    "memory of a tensor": Failure("torch.empty(1 << 50)", 1, "", "main", "smaller batch"),
+    "label out of range": Failure(
+        "torch.nn.functional.cross_entropy(x, torch.full((4,), 9))", 1,
+        "rank 1 raised IndexError: Target 9 is out of bounds.", "main", "the script",
+    ),
+    "samples of different sizes": Failure("return torch.ones(5)", 1, "", "main", "the script",
+                                          in_sample=True, num_tracebacks=0),
     "killed data worker": Failure("os.kill(os.getpid(), 9)", 1, "", "main", "or /dev/shm was full",
                                   in_sample=True, num_tracebacks=0),
     "hang": Failure("time.sleep(99)", 137, r"rank 1 has been in main (script.py:N) for N s; rank 0 "
@@ -159,6 +166,31 @@ def test_the_last_lines_of_a_failed_job(launch: Launcher, name: str) -> None:
 
 def _hide(number: re.Match[str]) -> str:
     return ":N)" if number[0].endswith(")") else "N s"
+
+
+WRAPPED = "DistributedDataParallel(torch.nn.Linear(4, 1)"
+MISTAKES = {
+    "ranks differ": ("lr=1e-6", "lr=0.1 + job.rank", 2, "differs between the ranks"),
+    "no DDP": (WRAPPED, "(torch.nn.Linear(4, 1)", 2, "DistributedDataParallel"),
+    "mixed precision": (WRAPPED, f"{WRAPPED}, mixed_precision=object()", 2, "mixed_precision="),
+    "process group": (
+        WRAPPED, f"{WRAPPED}, process_group=torch.distributed.new_subgroups(1)[0]", 2,
+        "process_group= that does not contain all ranks",
+    ),
+    "never called": ("\nmain()", "", 0, "main() is never called"),
+}  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MISTAKES)
+def test_a_mistake_on_several_ranks_is_named_once(launch: Launcher, name: str) -> None:
+    right, wrong, exit_code, message = MISTAKES[name]
+    text = MANAGED.replace("torch.ones(64, 4)", "torch.arange(256.0).view(64, 4)")
+    launch.script(text.replace("STEP", "pass").replace("AFTER", "pass").replace(right, wrong))
+    run = launch("--nproc-per-node", 2, "script.py")
+    assert run.wait() == exit_code and "Traceback" not in run.stderr, run.stderr
+    (line,) = (line for line in run.stderr.splitlines() if message in line)
+    assert re.search(r"script\.py:\d+", line), line
 
 
 def test_the_traceback_of_an_error_that_the_job_survives(launch: Launcher) -> None:

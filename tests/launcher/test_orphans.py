@@ -30,6 +30,7 @@ print("no zombies, below process", os.getppid(), flush=True)
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="a process-number namespace of its own needs root")
+@pytest.mark.slow
 def test_process_1_leaves_no_zombies(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)

@@ -240,7 +240,7 @@ REFUSED = {
 @pytest.mark.parametrize(
     ("habit", "exact", "num_workers", "is_refused"),
     [
-        ("forgets-everything", False, 0, True),
+        slow("forgets-everything", False, 0, True),
         slow("forgets-batches", False, 0, True),
         ("forgets-optimizer", False, 0, True),
         slow("two-tasks", False, 0, True),
@@ -250,7 +250,7 @@ REFUSED = {
         ("trained-loss", True, 0, True),
         slow("trained-loss", False, 0, False),
         slow("own-generator", True, 0, True),
-        ("own-generator", True, 2, True),
+        slow("own-generator", True, 2, True),
         slow("own-generator", False, 0, False),
         slow("own-generator", False, 2, False),
     ],

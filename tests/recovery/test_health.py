@@ -155,6 +155,7 @@ def test_a_check_that_hangs_does_not_outlive_the_job(launcher):
     wait_until(lambda: not any(map(is_alive, pids)), "it has been killed", lambda: pids)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_not_fit_any_more_leaves_and_nothing_is_lost(
     launcher, etcd, exact_unbroken, tmp_path
 ):

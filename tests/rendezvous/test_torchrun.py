@@ -129,6 +129,7 @@ def start(etcd: etcd_server.EtcdCluster, tmp_path: Path) -> Iterator[Callable[..
         agent.process.wait(WAIT_S)
 
 
+@pytest.mark.slow
 def test_two_agents_train_after_a_worker_was_killed_beside_another_job(start) -> None:
     agents = [start("a", "2", TRAIN) for _ in range(2)]
     other = start("b", "1", "import os; print('alone of', os.environ['WORLD_SIZE'])")

@@ -15,6 +15,7 @@ from torch import nn
 from resilient.core.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
 from resilient.state.rollback import STEPS_WITH_ROLLBACK
+from tests.forms import slow
 
 LATE = STEPS_WITH_ROLLBACK + 3
 
@@ -153,7 +154,7 @@ SCRIPTS = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("num_before", [0, 1, 2, LATE])
+@pytest.mark.parametrize("num_before", [slow(0), 1, slow(2), LATE])
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_what_is_held_is_what_was_committed(name, num_before):
     """At every moment: either nothing is held, or the bits; and late nothing is lost but in the

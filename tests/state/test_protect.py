@@ -30,6 +30,7 @@ from resilient.state.protect import Protected
 from resilient.state.registry import ProtectedObjects
 from resilient.state.rng import RandomState
 from resilient.state.rollback import STEPS_WITH_ROLLBACK
+from tests.forms import slow
 from tests.waiting import wait_until
 
 
@@ -191,8 +192,17 @@ BUILDS = {
 
 
 @pytest.mark.parametrize("name", BUILDS)
-@pytest.mark.parametrize("where", ["clean", "dirty", "in backward"])
-@pytest.mark.parametrize("reuse", [False, True], ids=["new module", "same module"])
+@pytest.mark.parametrize(
+    ("where", "reuse"),
+    [
+        slow("clean", False),
+        slow("clean", True),
+        slow("dirty", False),
+        ("dirty", True),
+        ("in backward", False),
+        slow("in backward", True),
+    ],
+)
 def test_interrupted_and_entered_again(name, where, reuse):
     """Three steps, an interruption somewhere in the fourth, four more: as if nothing had been."""
     build = BUILDS[name]

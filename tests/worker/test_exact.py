@@ -323,7 +323,7 @@ def scaled(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
         slow(accumulated_in_the_loop, ()),
         slow(checkpointed, (False,)),
         slow(kept_gradients, ()),
-        (scaled, ()),
+        slow(scaled, ()),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )

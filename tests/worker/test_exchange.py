@@ -183,7 +183,7 @@ def gradient_by_microbatches(
 @pytest.mark.parametrize("set_to_none", [True, False])
 @pytest.mark.parametrize(
     ("world_size", "num_microbatches"),
-    [(1, 1), (1, 4), (2, 4), (3, 4), (4, 4), (4, 2), (3, 1)],
+    [slow(1, 1), (1, 4), slow(2, 4), (3, 4), slow(4, 4), slow(4, 2), (3, 1)],
     ids=lambda value: str(value),
 )
 def test_weighted_by_samples_whatever_the_world(

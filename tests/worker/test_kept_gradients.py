@@ -232,10 +232,10 @@ def compare(results: list[list[Seen]], num_microbatches: int) -> None:
 
 @pytest.mark.parametrize("exact", [False, slow(True)], ids=["usual", "exact"])
 @pytest.mark.parametrize("world_size", [slow(1), 2, slow(4)])
-def test_gradients_that_are_kept_or_cleared(tmp_path, world_size, exact):
-    for num_microbatches in (1, 2, 3, 4, 12):
-        args = (world_size, num_microbatches, exact, None)
-        compare(run_ranks(tmp_path, world_size, run_all, *args), num_microbatches)
+@pytest.mark.parametrize("num_microbatches", [1, slow(2), 3, slow(4), slow(12)])
+def test_gradients_that_are_kept_or_cleared(tmp_path, world_size, exact, num_microbatches):
+    args = (world_size, num_microbatches, exact, None)
+    compare(run_ranks(tmp_path, world_size, run_all, *args), num_microbatches)
 
 
 @pytest.mark.parametrize(
