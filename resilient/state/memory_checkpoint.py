@@ -242,7 +242,8 @@ class MemoryCheckpoints:
         self._pending: tuple[int, int] | None = None  # the version that is not known to be whole
         self._whole: tuple[int, int] | None = None  # the version that must stay until then
         self._is_strict = False  # the training waits if a checkpoint cannot begin in time
-        self._sending_s = 0.0  # the processor time for this
+        self._has_arrived = True  # the last checkpoint. If not, waiting would be in vain.
+        self._sending_s = 0.0  # the processor time for sending the last checkpoint
 
     # ------------------------------------------------------------ when
 
@@ -378,7 +379,7 @@ class MemoryCheckpoints:
             self._due = sys.maxsize  # in this generation, on all ranks
         elif not self._role.is_sharded or not (is_late or self._pending):
             self._due = self._next
-        elif step == self._first_step or (is_late and self._is_strict):
+        elif step == self._first_step or (is_late and self._is_strict and self._has_arrived):
             self._due = step
         else:
             self._due = soon if is_late else min(soon, self._next)
@@ -401,7 +402,7 @@ class MemoryCheckpoints:
             return
         self._pending = None
         if progress != _FAILED:
-            self._whole = version
+            self._whole, self._has_arrived = version, progress == _DONE
             if self._role.pair == 0:
                 self._memory.free_except(self._role.used)
             if self._role.pair == 0 and self._role.is_sharded:

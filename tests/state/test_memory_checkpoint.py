@@ -267,6 +267,17 @@ def test_a_step_stays_until_the_next_one_has_arrived_on_all_nodes(copy_every):
     assert ring.step(5) and ring.safe_step() == 2
 
 
+def test_the_training_waits_only_once_for_a_node_that_does_not_answer():
+    ring = Ring([0, 1], copy_every=2)
+    ring.send(0)
+    ring.memories[1].end_sending(*ring.memories[1].unsent(), None)
+    assert ring.step(2)
+    assert not ring.step(4) and not ring.ranks[0].is_due(4)
+    ring.send(0, 1)
+    assert ring.step(5)
+    assert not ring.step(7) and ring.ranks[0].is_due(7), "it waits again after a copy has arrived"
+
+
 def test_a_new_mesh_keeps_the_safe_step_and_then_frees_unused_slots():
     ring = Ring([0, 0, 1, 1])
     ring.send(0, 1)
