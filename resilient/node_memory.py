@@ -38,7 +38,7 @@ _RECORD_WORDS = 8  # the fields of a `MemoryCheckpoint`, with a checksum in plac
 
 # Indexes of the words in the header. Single words are followed by arrays, which have one entry for
 # each slot. _TO_SEND and _SENT contain numbers of checkpoints.
-_PERSISTED, _STALE_NS, _HEARTBEAT_NS, _GENERATION, _WHOLE, _WHOLE_ON_PEERS, _ARRAYS = range(7)
+_PERSISTED, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _WHOLE, _WHOLE_ON_PEERS, _ARRAYS = range(8)
 _SUBMITTED, _RESERVED, _TO_SEND, _SENT, _SEND_US, _RECORDS = (
     _ARRAYS + index * MAX_SLOTS for index in range(6)
 )
@@ -261,9 +261,15 @@ class NodeMemory:
         """Return whether `mark_stale` was called after this value of `time.monotonic_ns()`."""
         return self._words[_STALE_NS] > began_ns
 
-    def heartbeat(self) -> None:
-        """Record a sign of life of the writer process."""
+    def heartbeat(self, pid: int = 0) -> None:
+        """Record a sign of life of the writer process. Only this process passes a pid."""
         self._words[_HEARTBEAT_NS] = time.monotonic_ns()
+        self._words[_PID] = pid
+
+    @property
+    def writer_pid(self) -> int:
+        """The pid of the writer process, or 0 while it starts."""
+        return self._words[_PID]
 
     @property
     def is_writer_alive(self) -> bool:

@@ -162,6 +162,9 @@ class ZygoteChannel:
             self._send(zg.ForkWriter(), [theirs.fileno(), memory_fd])
             return ours.dup()
 
+    def kill_writer(self, pid: int) -> None:
+        self.signal_group(-pid, signal.SIGKILL)
+
     def signal_group(self, number: int, signum: int) -> None:
         self._send(zg.SignalGroup(number, signum))
 

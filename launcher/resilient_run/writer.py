@@ -23,6 +23,8 @@ MAX_ATTEMPTS = 3
 PATIENCE_S = 5.0
 """If the last checkpoint takes longer, one line says that the job waits for it."""
 POLL_S = 0.01
+SILENT_POLLS = 5
+"""A silent process is killed only after this many polls, in case the whole node was suspended."""
 
 
 class WriterProcess:
@@ -46,6 +48,7 @@ class WriterProcess:
         self._tasks: set[asyncio.Task[None]] = set()
         self._unwritten: list[int] = []  # the submitted or unsent steps at the last death
         self._num_attempts = 0  # to write these steps
+        self._num_silent_polls = 0
         self._is_cancelled = False
 
     def start(self) -> None:
@@ -58,13 +61,24 @@ class WriterProcess:
                 asyncio.get_running_loop().add_reader(self._channel, self._on_readable)
 
     def poll(self) -> None:
-        """Replace a process that has died, if there is work for it."""
+        """Replace a process that has died or hangs, if there is work for it."""
         if self._channel is not None:
-            return
-        if self._memory.submitted() or self._memory.unsent():
+            self._kill_if_silent()
+        elif self._memory.submitted() or self._memory.unsent():
             self.start()
         else:
             self._memory.heartbeat()  # the ranks can count on a new process when they need one
+
+    def _kill_if_silent(self) -> None:
+        """Kill a process that hangs, because it blocks the peer checkpoints of two nodes."""
+        pid = self._memory.writer_pid
+        if not pid or self._memory.is_writer_alive:
+            self._num_silent_polls = 0
+        elif self._memory.unsent():
+            self._num_silent_polls += 1
+            if self._num_silent_polls == SILENT_POLLS:
+                self._say("the checkpoint writer does not respond, and is killed")
+                self._zygote.kill_writer(pid)
 
     def receive(self, fd: int) -> None:
         """Pass on a connection on which another node sends a checkpoint."""

@@ -9,12 +9,14 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from resilient import Parallel
+from resilient.node_memory import NodeMemory
 from resilient.state.checkpoint_reader import scan
 from resilient.state.writer_process import TITLE
 from tests.forms import slow
@@ -106,6 +108,13 @@ class MeshJob(Nodes):
         pids = {pid: rank for pid, generation, rank, _ in self.entries() if generation == newest}
         from_agent = [pids[pid] for pid in self._below(agent) if pid in pids]
         return min(from_agent, default=-1)
+
+    def writer(self, agent: Run) -> int:
+        """Return the pid of the writer process of this agent."""
+        (writer,) = (
+            pid for pid in self._below(agent) if TITLE in Path(f"/proc/{pid}/cmdline").read_text()
+        )
+        return writer
 
     def strike(self, event: str) -> None:
         if event == "rank":
@@ -431,10 +440,7 @@ def test_a_node_is_lost_together_with_all_ranks_of_the_other_one(
     """Both writer processes were killed before. The new node gets the lost random numbers, too."""
     job = held_job(launcher, etcd, tmp_path / "out", toy="hold:before:0:10 hold:before:1:10")
     for agent in job.agents:
-        (writer,) = (
-            pid for pid in job._below(agent) if TITLE in Path(f"/proc/{pid}/cmdline").read_text()
-        )
-        os.kill(writer, signal.SIGKILL)
+        os.kill(job.writer(agent), signal.SIGKILL)
     release(job, 6)
     wait_held(job, 10)
     lost, left = sorted(job.agents, key=job.rank_of)
@@ -447,6 +453,34 @@ def test_a_node_is_lost_together_with_all_ranks_of_the_other_one(
     entries = (job.out / "entries").read_text().splitlines()[2:]
     assert {line.split()[4] for line in entries} in ({"8"}, {"10"}), job.seen()
     compare(job.out, with_noise, exactly=True)
+
+
+@pytest.mark.slow
+def test_a_frozen_writer_process_is_replaced(launcher, etcd, with_noise, tmp_path):
+    """Afterwards, the job survives the loss of this node again."""
+    job = held_job(launcher, etcd, tmp_path / "out", toy="hold:before:0:10 hold:before:1:10")
+    frozen, left = job.agents
+    os.kill(job.writer(frozen), signal.SIGSTOP)
+    release(job, 6)
+    wait_until(lambda: "writer does not respond" in frozen.stderr, "the kill", job.seen)
+    wait_until(lambda: len(list(job.out.glob("struck-hold-*-10"))) == 2, "step 10", job.seen)
+    wait_until(lambda: has_all_shards(left), "a copy from the new process", job.seen)
+    job.kill(frozen)
+    release(job, 10)
+    job.start()
+    assert job.finish() == [0, 0], job.seen()
+    compare(job.out, with_noise, exactly=True)
+
+
+def has_all_shards(agent: Run) -> bool:
+    """Return whether the memory of this agent has both shards of a step."""
+    for path in Path(f"/proc/{agent.pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if "resilient-checkpoints" in os.readlink(path):
+                with closing(NodeMemory(os.open(path, os.O_RDWR))) as memory:
+                    steps = [its.step for its in memory.checkpoints()]
+                return len(set(steps)) < len(steps)
+    return False
 
 
 @pytest.mark.slow
