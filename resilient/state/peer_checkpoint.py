@@ -34,6 +34,7 @@ MAX_SHARE_OF_MEMORY = 0.5
 """The largest part of the free memory that the received shards of one step may take."""
 
 _RETRY_S = 0.02
+_MAX_WORLD_SIZE = 1 << 20
 _CHUNK_BYTES = 1 << 20
 _RECORD = struct.Struct(f"!{len(MemoryCheckpoint._fields)}q")
 _CONTINUE, _STORED, _NO_MEMORY = b"c", b"s", b"m"
@@ -102,11 +103,10 @@ class PeerReceiver:
         memory, record = self._memory, _read(connection, _RECORD.size)
         sent = MemoryCheckpoint._make(_RECORD.unpack(record))
         index = sent.slot // SLOTS_PER_SHARD
-        if (
-            not 0 <= index < MAX_SHARDS
-            or sent.num_bytes < 1
-            or sent.generation != memory.generation
-        ):
+        is_shard = 1 < sent.num_shards <= _MAX_WORLD_SIZE and 0 <= sent.shard < sent.num_shards
+        if not (is_shard and 0 <= index < MAX_SHARDS and sent.num_bytes > 0 and sent.step >= 0):
+            raise ConnectionError("the record is malformed")
+        if sent.generation != memory.generation:
             raise ConnectionError("the checkpoint does not belong to this generation")
         pair = slots_of(index).received
         with self._lock:

@@ -317,6 +317,21 @@ def test_a_broken_transfer_is_repeated(fault):
     assert not faults and ring.safe_step() == 0
 
 
+@pytest.mark.parametrize(
+    "wrong", [{"num_shards": 1}, {"num_shards": 1 << 62}, {"shard": -1}, {"shard": 2}, {"step": -1}]
+)
+def test_a_malformed_record_is_refused(wrong):
+    """A job without `parallel=` would continue from a checkpoint with one shard."""
+    ring = Ring([0, 1])
+    (checkpoint,) = ring.memories[0].unsent()
+    ours, theirs = socket.socketpair()
+    with ours:
+        ours.sendall(peer_checkpoint._RECORD.pack(*checkpoint._replace(**wrong)))
+        ours.shutdown(socket.SHUT_WR)
+        peer_checkpoint.PeerReceiver(ring.memories[1]).receive(theirs)
+        assert ours.recv(1) == b""
+
+
 def test_checkpoints_continue_if_the_next_node_has_no_memory(monkeypatch):
     monkeypatch.setattr(peer_checkpoint, "free_memory_bytes", lambda: 1 << 20)
     ring = Ring([0, 1])
