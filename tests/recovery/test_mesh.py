@@ -466,7 +466,7 @@ def test_a_frozen_writer_process_is_replaced(launcher, etcd, with_noise, tmp_pat
     wait_until(lambda: len(list(job.out.glob("struck-hold-*-10"))) == 2, "step 10", job.seen)
     wait_until(lambda: has_all_shards(left), "a copy from the new process", job.seen)
     job.kill(frozen)
-    release(job, 10)
+    (job.out / f"struck-hold-before-{job.rank_of(left)}-10").unlink()
     job.start()
     assert job.finish() == [0, 0], job.seen()
     compare(job.out, with_noise, exactly=True)
