@@ -45,7 +45,7 @@ _SUBMITTED, _RESERVED, _TO_SEND, _SENT, _SEND_US, _RECORDS = (
 
 
 class ShardSlots(NamedTuple):
-    """The slots for the first, second or a further shard of a node.
+    """The slots that a node has for one of its shards.
 
     Attributes:
         own: the pair to which a rank of this node copies.

@@ -242,7 +242,7 @@ class MemoryCheckpoints:
         self._pending: tuple[int, int] | None = None  # the version that is not known to be whole
         self._whole: tuple[int, int] | None = None  # the version that must stay until then
         self._is_strict = False  # the training waits if a checkpoint cannot begin in time
-        self._has_arrived = True  # the last checkpoint. If not, waiting would be in vain.
+        self._has_arrived = True  # whether the last checkpoint has reached the next nodes
         self._sending_s = 0.0  # the processor time for sending the last checkpoint
 
     # ------------------------------------------------------------ when

@@ -29,7 +29,7 @@ from resilient.node_memory import (
 )
 
 TIMEOUT_S = 10.0
-"""A transfer fails after this time without progress. It is also repeated for this long."""
+"""A transfer fails after this time without progress. Retries also end after this time."""
 MAX_SHARE_OF_MEMORY = 0.5
 """The largest part of the free memory that the received shards of one step may take."""
 
