@@ -65,7 +65,8 @@ def _scrubbed(value: Any, node: str) -> Any:
 def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
         lines = run_job(Path(directory)).read_text().splitlines()
-    node = json.loads(lines[1])["event"]["node"]
+    events = [json.loads(line).get("event", {}) for line in lines]
+    node = next(event["node"] for event in events if "num_slots" in event)
     RECORDED.write_text("".join(f"{scrub(line, node)}\n" for line in lines))
     print(f"{RECORDED}: {len(lines)} lines")
 

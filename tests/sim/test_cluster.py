@@ -16,6 +16,7 @@ from resilient.core.model import Outcome, ResumeKind, ResumePoint
 from resilient.sim import faults as fl
 from resilient.sim.run import Result, run
 from resilient.sim.state_lineage import ROOT, StateLineage
+from tests.forms import slow
 
 NUM_SEEDS, NUM_SHORT = 300, 25  # all; in every run of the tests, the others in the long one
 SEEDS_A_TEST = 25
@@ -73,8 +74,9 @@ def test_no_promise_breaks(first: int) -> None:
 
 
 @pytest.mark.parametrize("num_nodes", [1, 2, 3])
-def test_no_promise_breaks_in_small_clusters(num_nodes: int) -> None:
-    for seed in range(40):
+@pytest.mark.parametrize("seeds", [range(12), slow(range(12, 40))], ids=str)
+def test_no_promise_breaks_in_small_clusters(num_nodes: int, seeds: range) -> None:
+    for seed in seeds:
         result = run(seed, num_nodes=num_nodes)
         assert result.violation is None, describe(result, num_nodes)
 
@@ -192,7 +194,7 @@ def test_a_resume_point_that_forgets_a_step_is_noticed(monkeypatch: pytest.Monke
 
 def test_a_node_that_enters_without_a_lease_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node, "may_enter", lambda state, now_s: True)
-    assert "lease" in {broken(run(seed, num_nodes=4)) for seed in range(20)}
+    assert "lease" in (broken(run(seed, num_nodes=4)) for seed in range(20))
 
 
 def test_two_worlds_at_once_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
