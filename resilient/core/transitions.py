@@ -519,6 +519,10 @@ def _try_plan(draft: DecisionDraft) -> None:
         in_memory = memory_checkpoints_for(state, chosen)
         needs_checkpoint = needs_checkpoint or is_newer_with(held, (what for _, what in in_memory))
         held += in_memory if needs_checkpoint else []
+    if whole is not None and last.mesh is not None:
+        # A mesh continues from the peer checkpoints of its last generation at once. Older shards
+        # count like a checkpoint on disk: unreachable nodes get time to return with newer ones.
+        needs_checkpoint |= whole.step < last.resume_point.step
     resume_point = newest_resume_point(
         held,
         # If the state was corrupted before the first checkpoint, the job begins again.
