@@ -417,7 +417,7 @@ class WorkerPool:
         copies, step = process.left.state_copies, self.plan.resume_point.step
         # The same choice as in `Protected.take_out`.
         taken = [copy for copy in copies if copy.step == step] or copies
-        state_copies = tuple(replace(copy, ready=False) for copy in taken[:1])
+        state_copies = tuple(taken[:1])
         persisted_step = process.left.persisted_step
         report = wire.LeftAfterAbort(generation, process.left.step, state_copies, persisted_step)
         self._see(_report_of(process.worker, report))

@@ -232,14 +232,7 @@ class DecisionDraft:
         """Return the copies that a worker has reported, without those of steps that the job has
         given up."""
         named = (state_copy.of(generation) for state_copy in state_copies)
-        state = self.state
-        return tuple(
-            state_copy
-            if state_copy.ready == state.may_replay(state_copy)
-            else replace(state_copy, ready=False)
-            for state_copy in named
-            if state.is_continued(state_copy)
-        )
+        return tuple(filter(self.state.is_continued, named))
 
     def know(self, committed_step: int = 0, persisted_step: int | None = None) -> None:
         """Note the newest committed step and the newest step on disk, if these are newer than what

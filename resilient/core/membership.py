@@ -330,7 +330,7 @@ def _source_nodes(state: State, *, waits: bool) -> tuple[frozenset[str], frozens
     if newest is None or newest.step <= known_step:
         return _NO_SOURCES
     needed = 0
-    for places in sorted([*newest.source_ranks.values(), *newest.reach.values()], key=count):
+    for places in sorted(newest.source_ranks.values(), key=count):
         if not places & needed:
             needed |= bit(next(iterate(places)))
     sources = frozenset(nodes[i] for i in iterate(needed))

@@ -153,7 +153,7 @@ def resume_point_with_donors(
     """
     size = len(placed.members)
     giving = [
-        (bit(size + i), tuple(replace(h, ready=False) for h in state_copies if h.sharding_id))
+        (bit(size + i), tuple(h for h in state_copies if h.sharding_id))
         for i, (_, state_copies) in enumerate(placed.others)
     ]
     everyone = [*placed.held, *giving]

@@ -221,9 +221,6 @@ class ResumePoint:
         source_ranks: ranks of the new generation that have the state of this step in memory,
             ascending. Empty unless kind is MEMORY. All other ranks receive the state from them;
             `resume_point.source_of` and `resume_point.sources` say who sends to whom.
-        replay_ranks: ranks that have the state of the step before and the gradients of this step.
-            They replay the step, and then have its state too. They are only used for shards that no
-            source rank has.
         lost: shards that no rank has any more. This is why an older step has to do.
         num_shards: the number of shards that `lost` counts in.
         sharding_id: the sharding metadata of the copies; see StateCopy. If it is set, a rank that
@@ -234,7 +231,6 @@ class ResumePoint:
     kind: ResumeKind
     step: int
     source_ranks: tuple[int, ...] = ()
-    replay_ranks: tuple[int, ...] = ()
     lost: tuple[int, ...] = ()
     num_shards: int = 1
     sharding_id: int = 0
@@ -375,8 +371,6 @@ class StateCopy:
             that contains this copy.
         shard, num_shards: which part of the state the copy has. Ranks with the same part are
             replicas.
-        ready: the rank also has the complete gradients of the next step, and has voted for this
-            step. So it can replay the step, if another rank has committed it.
         sharding_id: identifies the sharding metadata (state/sharding.py) that says which elements
             each shard has. Only shards with the same metadata make a complete state. 0: there is
             none, and then the copy is useless for a rank that gets another shard.
@@ -387,7 +381,6 @@ class StateCopy:
     generation: int = -1
     shard: int = 0
     num_shards: int = 1
-    ready: bool = False
     sharding_id: int = 0
 
     def of(self, generation: int) -> StateCopy:
@@ -758,22 +751,12 @@ class State:
         A later generation may have resumed from an older step. Then the copy is of a branch that
         the job has given up, and mixing both would corrupt the parameters.
         """
-        return self._continues(state_copy.generation, state_copy.step)
+        step, generation = state_copy.step, state_copy.generation
+        return all(step <= resumed for later, resumed in self.resume_steps if later > generation)
 
     def memory_of(self, node: str) -> tuple[StateCopy, ...]:
         """Return the memory checkpoints of the node, without those that the job has given up."""
         return tuple(filter(self.is_continued, self.in_memory.get(node, ())))
-
-    def may_replay(self, state_copy: StateCopy) -> bool:
-        """Return whether the rank with this copy may still replay the next step.
-
-        It may not if a later generation has resumed from the step of the copy, and has made the
-        next step again.
-        """
-        return state_copy.ready and self._continues(state_copy.generation, state_copy.step + 1)
-
-    def _continues(self, generation: int, step: int) -> bool:
-        return all(step <= resumed for later, resumed in self.resume_steps if later > generation)
 
     def member_state(self, rank: int) -> WorkerState | None:
         """Return what is known of the member with that rank; None if its process has ended."""

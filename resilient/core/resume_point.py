@@ -4,11 +4,8 @@ After an interruption, every surviving rank reports which copies of the state it
 that some ranks are one step ahead of others: a collective that was aborted may have completed on
 one rank and not on another. So the step is computed from the reported copies, and never assumed.
 
-If the state is sharded, a step can be used only if it is *whole*: every shard of it can be had, and
-all shards belong to the same sharding metadata. A shard can be had in two ways. Either a rank has
-it at this step. Or a rank has it at the step before, with the complete gradients of this step, and
-replays the step. Replaying also needs one rank that has committed the step, with any shard, because
-it has the values that all shards share, such as the learning rate and the position in the data.
+If the state is sharded, a step can be used only if it is *whole*: every shard of it exists, and all
+shards belong to the same sharding metadata. Ranks that are ahead have a rollback copy for this.
 """
 
 from __future__ import annotations
@@ -27,20 +24,13 @@ class Whole(NamedTuple):
 
     Attributes:
         source_ranks: for each shard, the ranks that have it at this step.
-        reach: for each other shard, the ranks that can reach this step by replaying it.
         sharding_id: the sharding metadata; see StateCopy.
     """
 
     step: int
     source_ranks: Mapping[int, Ranks]
-    reach: Mapping[int, Ranks]
     num_shards: int
     sharding_id: int = 0
-
-    @property
-    def replay_ranks(self) -> Ranks:
-        """All ranks that have to replay the step."""
-        return union(self.reach.values())
 
 
 def newest_resume_point(
@@ -67,7 +57,6 @@ def newest_resume_point(
             ResumeKind.MEMORY,
             newest.step,
             tuple(iterate(union(newest.source_ranks.values()))),
-            tuple(iterate(newest.replay_ranks)),
             sharding_id=newest.sharding_id,
         )
     if persisted_step is not None:
@@ -78,17 +67,18 @@ def newest_resume_point(
     return None
 
 
-def newest_whole(held: Iterable[Group], *, may_replay: bool = True) -> Whole | None:
+def newest_whole(held: Iterable[Group]) -> Whole | None:
     """Return the newest step of which every shard can be had.
 
     Copies of interrupted steps are used only if there is no other whole step.
-
-    Args:
-        may_replay: also use shards that a rank would have to replay.
     """
     held = list(held)
-    whole = _newest_whole(_by_step(held), may_replay)
-    return whole or _newest_whole(_by_step(held, interrupted=True), may_replay)
+    for interrupted in (False, True):
+        there = _by_step(held, interrupted=interrupted)
+        if whole := [key for key, shards in there.items() if len(shards) == key.num_shards]:
+            key = max(whole, key=_age)
+            return Whole(key.step, there[key], key.num_shards, key.sharding_id)
+    return None
 
 
 def is_newer_with(held: list[Group], in_memory: Iterable[tuple[StateCopy, ...]]) -> bool:
@@ -104,17 +94,6 @@ def is_newer_with(held: list[Group], in_memory: Iterable[tuple[StateCopy, ...]])
     return alone is None or alone.step < together.step
 
 
-def _newest_whole(by_step: tuple[_ByStep, _ByStep], may_replay: bool) -> Whole | None:
-    """Return the newest whole step among these copies, or None."""
-    there, ahead = by_step
-    for key, source_ranks in sorted(there.items(), key=lambda item: _age(item[0]), reverse=True):
-        ahead_of = ahead.get(key, {}) if may_replay else {}
-        reach = {shard: ranks for shard, ranks in ahead_of.items() if shard not in source_ranks}
-        if len(source_ranks) + len(reach) == key.num_shards:
-            return Whole(key.step, source_ranks, reach, key.num_shards, key.sharding_id)
-    return None
-
-
 def lost_shards(held: Iterable[Group]) -> tuple[tuple[int, ...], int]:
     """Return the shards that no rank has any more, and the number of shards.
 
@@ -122,11 +101,11 @@ def lost_shards(held: Iterable[Group]) -> tuple[tuple[int, ...], int]:
     it at any step. If there is no such shard, the result has the shards that are missing at this
     step.
     """
-    there, ahead = _by_step(held)
+    there = _by_step(held)
     if not there:
         return (), 1
     key = max(there, key=_age)
-    found = there[key].keys() | ahead.get(key, {}).keys()
+    found = there[key].keys()
     anywhere = set(found)
     for other, shards in there.items():
         if (other.sharding_id, other.num_shards) == (key.sharding_id, key.num_shards):
@@ -165,14 +144,13 @@ def _age(key: _StepKey) -> tuple[int, int, int]:
 _ByStep = dict[_StepKey, dict[int, Ranks]]
 
 
-def _by_step(held: Iterable[Group], *, interrupted: bool = False) -> tuple[_ByStep, _ByStep]:
-    """Return who has each shard of each step, and who can reach it by replaying the step.
+def _by_step(held: Iterable[Group], *, interrupted: bool = False) -> _ByStep:
+    """Return the ranks that have each shard of each step.
 
     Args:
         interrupted: use only the copies of interrupted steps, instead of all others.
     """
     there: _ByStep = {}
-    ahead: _ByStep = {}
     for ranks, state_copies in held:
         for state_copy in state_copies:
             if not 0 <= state_copy.shard < state_copy.num_shards:
@@ -180,13 +158,9 @@ def _by_step(held: Iterable[Group], *, interrupted: bool = False) -> tuple[_BySt
             if (state_copy.source == INTERRUPTED) != interrupted:
                 continue
             key = _StepKey(state_copy.sharding_id, state_copy.num_shards, state_copy.step)
-            keys = [(there, key)]
-            if state_copy.ready:
-                keys.append((ahead, key._replace(step=state_copy.step + 1)))
-            for found, key in keys:
-                shards = found.setdefault(key, {})
-                shards[state_copy.shard] = shards.get(state_copy.shard, 0) | ranks
-    return there, ahead
+            shards = there.setdefault(key, {})
+            shards[state_copy.shard] = shards.get(state_copy.shard, 0) | ranks
+    return there
 
 
 # ---------------------------------------------------------------- who gives it to whom
@@ -211,21 +185,10 @@ def source_of(resume_point: ResumePoint, rank: int, world_size: int) -> int | No
     return resume_point.source_ranks[receiver % len(resume_point.source_ranks)]
 
 
-class Sources(NamedTuple):
-    """The transfers of a sharded state, each as receiving rank -> sending rank.
-
-    Attributes:
-        states: transfers of a whole shard. A rank that replays the step sends afterwards.
-        rests: for each rank that replays the step, a rank that has committed it. It sends the
-            values that all shards share.
-    """
-
-    states: Mapping[int, int]
-    rests: Mapping[int, int]
-
-
-def sources(resume_point: ResumePoint, wanted: Sequence[int], held: Sequence[int]) -> Sources:
-    """Return the transfers after which every rank has its shard of the resume point.
+def sources(
+    resume_point: ResumePoint, wanted: Sequence[int], held: Sequence[int]
+) -> dict[int, int]:
+    """Return the sender for each rank that lacks its shard of the resume point.
 
     Args:
         wanted: for each rank, the shard that it must have.
@@ -237,19 +200,11 @@ def sources(resume_point: ResumePoint, wanted: Sequence[int], held: Sequence[int
 
     Raises:
         CheckpointMissing: a rank needs a shard that no rank with the same shard has.
-    Invariant: no two ranks wait for each other. Ranks with the state only send. Ranks that replay
-    the step first receive from them, and then send. All other ranks only receive.
     """
-    own = [rank for rank, shard in enumerate(wanted) if held[rank] == shard]
-    whole = sorted(set(resume_point.source_ranks).intersection(own))
-    replaying = sorted(set(resume_point.replay_ranks).intersection(own))
-    if replaying and not whole:
-        raise CheckpointMissing(
-            f"no rank that has committed step {resume_point.step} still has its state"
-        )
     givers: dict[int, list[int]] = {}
-    for rank in (*whole, *replaying):
-        givers.setdefault(wanted[rank], []).append(rank)
+    for rank in resume_point.source_ranks:
+        if held[rank] == wanted[rank]:
+            givers.setdefault(wanted[rank], []).append(rank)
     states: dict[int, int] = {}
     num_receivers: dict[int, int] = {}
     for rank, shard in enumerate(wanted):
@@ -266,5 +221,4 @@ def sources(resume_point: ResumePoint, wanted: Sequence[int], held: Sequence[int
         number = num_receivers.get(shard, 0)
         num_receivers[shard] = number + 1
         states[rank] = givers[shard][number % len(givers[shard])]
-    rests = {rank: whole[index % len(whole)] for index, rank in enumerate(replaying)}
-    return Sources(states, rests)
+    return states

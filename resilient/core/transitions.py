@@ -992,7 +992,7 @@ def _newest_held(draft: DecisionDraft) -> tuple[Whole | None, list[Worker]]:
                 for i, its in enumerate(in_memory.values(), len(members) + len(outside))
             ]
             outside += in_memory.items()
-    newest = newest_whole(held, may_replay=False)
+    newest = newest_whole(held)
     if newest is None:
         return None, []
     inside = full(len(members))

@@ -66,7 +66,7 @@ class _PlanRecord(msgspec.Struct, frozen=True, array_like=True):
     store: tuple[str, int]
     resume_point: tuple[ResumeKind, int, tuple[tuple[int, int], ...]]
     first_world_size: int
-    shards: tuple[tuple[tuple[int, int], ...], tuple[int, ...], int] = ((), (), 1)
+    shards: tuple[tuple[()], tuple[int, ...], int] = ((), (), 1)  # the first value is unused
     mesh: _MeshRecord | None = None
     mismatch: Mismatch | None = None
 
@@ -258,7 +258,7 @@ def _encode_plan(plan: Plan) -> _PlanRecord:
         runs.append([slot_node, worker_node, local_rank, number, 1])
     known = plan.resume_point
     resume_point = (known.kind, known.step, spans(from_ranks(known.source_ranks)))
-    more = (spans(from_ranks(known.replay_ranks)), known.lost, known.num_shards)
+    more = ((), known.lost, known.num_shards)
     made: tuple[Any, ...] = tuple(map(tuple, runs))
     donors = tuple((*worker, rank) for worker, rank in plan.donors)
     mesh = _MeshRecord(plan.mesh, plan.idle, plan.parallel, known.sharding_id, donors)
@@ -293,13 +293,12 @@ def _decode_plan(plan: _PlanRecord) -> Plan:
             slot = Slot(slots, local_rank + offset)
             members.append(Member(len(members), slot, Worker(workers, number + offset)))
     kind, step, source_ranks = plan.resume_point
-    replay_ranks, lost, num_shards = plan.shards
+    _, lost, num_shards = plan.shards
     mesh = plan.mesh or _MeshRecord(None, (), None)
     resume_point = ResumePoint(
         kind,
         step,
         _decode_ranks(source_ranks),
-        _decode_ranks(replay_ranks),
         lost,
         num_shards,
         mesh.sharding_id,

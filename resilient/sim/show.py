@@ -26,18 +26,13 @@ def show(value: object) -> str:
         case StateCopy():
             rollback = "u" if value.source == "rollback" else ""
             part = f"/{value.shard}of{value.num_shards}" if value.num_shards > 1 else ""
-            return f"{value.step}{rollback}{part}{'+' * value.ready}@{value.generation}"
+            return f"{value.step}{rollback}{part}@{value.generation}"
         case Plan():
             ranks = " ".join(f"{show(m.worker)}:{m.slot.local_rank}" for m in value.members)
             resume_point = value.resume_point
             source_ranks = (
                 f" from {','.join(map(str, resume_point.source_ranks))}"
                 if resume_point.source_ranks
-                else ""
-            )
-            source_ranks += (
-                f" rolled {','.join(map(str, resume_point.replay_ranks))}"
-                if resume_point.replay_ranks
                 else ""
             )
             source_ranks += f" mesh {show(value.mesh)}" if value.mesh else ""

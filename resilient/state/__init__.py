@@ -4,8 +4,7 @@
   does the same in jobs with a mesh.
 * `registry` and `optimizers` read and write the objects that the user protects. `generators` and
   `rng` do this for the random number generators.
-* `rollback`, `snapshot` and `step_replay` make it possible to return to a committed step, or to
-  reach the next one.
+* `rollback` and `snapshot` make it possible to return to a committed step.
 * `transfer` sends the whole state to other ranks. `reshard` moves parts of it to a new mesh, which
   `sharding` describes and `shard_checks` checks.
 * `memory_checkpoint` and `peer_checkpoint` keep copies in host memory. `checkpoint_writer` and

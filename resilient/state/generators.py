@@ -91,10 +91,6 @@ class Generators:
         if self.by_step.get(step):
             self._random.write(self.by_step[step])
 
-    def write(self, rng: bytes) -> None:
-        """Set the generators to this state, which can belong to any step."""
-        self._random.write(rng)
-
     def restore(
         self,
         step: int,

@@ -25,10 +25,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
-from resilient.core.resume_point import Sources, source_of, sources
+from resilient.core.resume_point import source_of, sources
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.page import Activity, Page
-from resilient.state import step_replay, transfer
+from resilient.state import transfer
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node, encode, pack
 from resilient.state.generators import Generators
@@ -148,14 +148,12 @@ class Protected:
         self._generation = -1  # the generation that has restored the state
         self._shard = Shard()  # the shard of this state
         self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
-        self._voted: step_replay.Voted | None = None
         # The current generation.
         self._num_stepped = 0  # optimizer steps since the last commit
         self._scalers_seen: list[Any] = []
         self._sequence: int | None = None  # `_collectives()` after the first of these steps
         self._writes = False  # this rank writes its shard of each checkpoint
         self._publishes = False  # this rank publishes the complete checkpoints
-        self._may_roll = False  # ranks can replay a step
         self._tensor_cache: tuple[Tensors, Tensors, list[Tensor]] | None = None
         self._tensor_sources: list[Tensors] = []
         self._buffer_copies = AlternatingCopies()
@@ -177,7 +175,6 @@ class Protected:
         group: Any = None,
         predecessor: Page | None = None,
         shard: Shard = WHOLE,
-        shared: frozenset[str] = frozenset(),
     ) -> int:
         """Restore the objects to the resume point of a new generation. All ranks of the group call
         this.
@@ -189,7 +186,6 @@ class Protected:
             group: the process group of all ranks, or None if there is only one rank.
             predecessor: the progress page of the process that had this rank before.
             shard: the part of the state that these objects have.
-            shared: names of objects that are equal on all ranks, whatever their shard.
 
         Returns:
             The number of committed steps.
@@ -215,9 +211,9 @@ class Protected:
             shard.index,
             is_supported=shard.num_shards == 1,
         )
-        wanted, transfers = self._agree(registry, resume_point, shard, shared, group)
-        replay_source, course = transfers.rests.get(rank), []
-        source = transfers.states.get(rank)
+        wanted, transfers = self._agree(registry, resume_point, shard, group)
+        course: list[bytes] = []
+        source = transfers.get(rank)
         has_own_variables = resume_point.kind is ResumeKind.MEMORY and source is None
         if resume_point.kind is not ResumeKind.MEMORY:
             self._shard = shard
@@ -230,12 +226,12 @@ class Protected:
         elif source is not None:
             course = self._receive(registry, source, group)
         else:
-            is_held = self.has_step(resume_point.step - (replay_source is not None))
+            is_held = self.has_step(resume_point.step)
             if not is_held and shard.num_shards == 1:
                 has_own_variables = not self._read_memory_checkpoint(resume_point.step)
-            self._keep_own(registry, resume_point.step - (replay_source is not None))
+            self._keep_own(registry, resume_point.step)
         if resume_point.kind is ResumeKind.MEMORY:
-            step = resume_point.step - (replay_source is not None)
+            step = resume_point.step
             self._generators.restore(step, rank, predecessor, self._rng_on_disk)
             self._generators.follow(step, course)
             if self.checkpoint_directory is not None:
@@ -251,16 +247,8 @@ class Protected:
             variables.adopt(variables_in(self._generators.by_step.get(resume_point.step, b"")))
         self._generation, self._shard = generation, shard
         self._tensor_state.needs_peers = shard.num_shards > 1
-        if replay_source is None:
-            self._voted = None
-            self._adopt(registry, resume_point.step)
-        else:
-            self._adopt(registry, resume_point.step - 1)
-            self._roll(registry, resume_point.step, replay_source, group)
-        replaying = [other for other, sender in transfers.rests.items() if sender == rank]
-        if replaying:
-            transfer.send(self._rest(resume_point.step), replaying, group, self._progress)
-        receivers = [other for other, sender in transfers.states.items() if sender == rank]
+        self._adopt(registry, resume_point.step)
+        receivers = [other for other, sender in transfers.items() if sender == rank]
         if receivers:
             snapshot = self._snapshot(resume_point.step)
             snapshot.tree = {
@@ -276,17 +264,16 @@ class Protected:
         registry: ProtectedObjects,
         resume_point: ResumePoint,
         shard: Shard,
-        shared: frozenset[str],
         group: Any,
-    ) -> tuple[list[int], Sources]:
+    ) -> tuple[list[int], dict[int, int]]:
         """Agree with the other ranks on the shard of each rank, and on who sends which state to
         whom.
 
         If the state is not sharded, the ranks exchange nothing. Otherwise this is one all-gather of
-        six numbers, and the result is the same on all ranks.
+        four numbers, and the result is the same on all ranks.
 
         Returns:
-            The shard of each rank, and the transfers.
+            The shard of each rank, and the sender for each rank that receives a state.
 
         Raises:
             ConfigError: the ranks have declared shards that do not fit together.
@@ -294,7 +281,7 @@ class Protected:
         """
         rank, world_size = self._rank, self._world_size
         in_memory = resume_point.kind is ResumeKind.MEMORY
-        self._tensor_state.votes = self._may_roll = False
+        self._tensor_state.votes = False
         if shard.num_shards == 1:
             if in_memory and self._shard.num_shards > 1 and self.holds_anything:
                 raise ConfigError(
@@ -305,28 +292,14 @@ class Protected:
             source = source_of(resume_point, rank, world_size) if in_memory else None
             if source is not None:
                 states[rank] = source
-            return [0] * world_size, Sources(states, {})
+            return [0] * world_size, states
         own_copy = -1
-        if in_memory and (rank in resume_point.source_ranks or rank in resume_point.replay_ranks):
+        if in_memory and rank in resume_point.source_ranks:
             # -2: this rank has a copy, but with another number of shards.
             own_copy = self._shard.index if self._shard.num_shards == shard.num_shards else -2
-        can_replay = not step_replay.what_cannot_be_derived(registry, shared)
-        tree, _ = registry.read_metadata()
-        for entry in registry.optimizers:
-            tree[entry.name] = entry.read()
-        for name in shared:
-            tree.pop(name, None)
-        digest = step_replay.digest_of(tree, {}, registry) if can_replay else 0
-        words = [
-            shard.index,
-            shard.num_shards,
-            own_copy,
-            len(registry.hooked),
-            int(can_replay),
-            digest,
-        ]
+        words = [shard.index, shard.num_shards, own_copy, len(registry.hooked)]
         reports = _all_gather(words, group, world_size)
-        for other, (_, num_shards, other_copy, num_hooked, *_) in enumerate(reports):
+        for other, (_, num_shards, other_copy, num_hooked) in enumerate(reports):
             if num_shards != shard.num_shards or num_hooked != reports[0][3] or other_copy == -2:
                 raise ConfigError(
                     f"rank {other} has {num_shards} shards and {num_hooked} protected optimizers, "
@@ -343,11 +316,8 @@ class Protected:
                 "ranks"
             )
         self._tensor_state.votes = min(wanted.count(index) for index in range(shard.num_shards)) < 2
-        self._may_roll = can_replay and len({tuple(words[4:]) for words in reports}) == 1
         transfers = (
-            sources(resume_point, wanted, [words[2] for words in reports])
-            if in_memory
-            else Sources({}, {})
+            sources(resume_point, wanted, [words[2] for words in reports]) if in_memory else {}
         )
         if (
             self._tensor_state.votes
@@ -530,78 +500,7 @@ class Protected:
         self._tensor_state.is_split, self._tensor_state.is_moved_early = is_split, is_moved_early
         self._metadata[step] = _Metadata(snapshot.tree, snapshot.buffers, snapshot.others)
 
-    # ------------------------------------------------------------ voting, and replaying a step
-
-    def begin_vote(self, optimizer: Any, unsound: bool) -> None:
-        """Keep what this rank needs to replay the step in progress. Call this before the rank votes
-        that its gradients are complete.
-
-        Args:
-            optimizer: the optimizer that steps next, or None if the step is skipped.
-            unsound: the gradients may be incomplete after all, or `optimizer.step()` has arguments.
-                Then the step cannot be replayed.
-        """
-        live, registry = self._tensor_state.live, self._registry
-        if live is None or registry is None:
-            return
-        step = live.step + 1
-        self.tentative(step)
-        if self._voted is None or self._voted.step != step:
-            self._metadata.pop(step - 2, None)  # the memory of its buffers is used again
-            buffers = registry.read_buffers()
-            copies = self._buffer_copies.take(
-                step, buffers, registry.always, compare=self._tensor_state.is_early
-            )
-            rng = self._generators.by_step[step]
-            self._voted = step_replay.Voted(step, copies, rng)
-        if optimizer is not None:
-            self._voted.add(registry.name_of(optimizer), optimizer, unsound)
-
-    def _is_ready(self, step: int) -> bool:
-        """Return whether this process, which has the state of a step, can replay the next step."""
-        voted = self._voted
-        return self._may_roll and voted is not None and voted.step == step + 1 and voted.is_intact()
-
-    def _roll(self, registry: ProtectedObjects, step: int, source: int, group: Any) -> None:
-        """Replay a step.
-
-        Args:
-            registry: the objects, which have the state of the step before.
-            step: the step to which the replay leads.
-            source: a rank that has committed this step. It sends the values that all shards share.
-        """
-        voted = self._voted
-        shared = transfer.receive(source, transfer.new_memory, group, self._progress)
-        if voted is None or voted.step != step or not voted.is_intact():
-            raise CheckpointMissing(
-                f"rank {self._rank} does not have its gradients of step {step - 1} any more",
-                rank=self._rank,
-                step=step,
-            )
-        before = self._metadata[step - 1]
-        digest = step_replay.digest_of(before.tree, before.others, registry)
-        if shared.tree[".digest"] not in (digest, None):
-            raise ConfigError(
-                f"rank {self._rank} and rank {source} had different learning rates, schedulers or "
-                f"batches at step {step - 1}. These must stay equal on all shards, so keep values "
-                "that differ between shards elsewhere"
-            )
-        if voted.rng:
-            self._generators.write(voted.rng)
-        voted.apply(registry)  # the hooks of the optimizers also make the rollback copy
-        step_replay.adopt_rest(registry, shared, voted)
-        self._record(step)
-        self._tensor_state.num_commits = 0
-
-    def _rest(self, step: int) -> StateSnapshot:
-        """Return the values that a rank with another shard needs to replay this step."""
-        assert self._registry is not None
-        metadata, before = self._metadata[step], self._metadata.get(step - 1)
-        digest = None
-        if before is not None:
-            digest = step_replay.digest_of(before.tree, before.others, self._registry)
-        snapshot = StateSnapshot(step, metadata.tree, others=metadata.others)
-        return step_replay.rest_of(snapshot, digest)
+    # ------------------------------------------------------------ code that runs again
 
     def rewind_rng(self) -> None:
         """Set the random number generators back to the committed step, when the first batch is
@@ -820,8 +719,6 @@ class Protected:
         versions = versions_of(tensors)
         live = TensorState(step, self._generation, parameters, states, tensors, versions)
         self._tensor_state.record(live, registry)
-        if self._voted is not None and self._voted.step <= step:
-            self._voted = None
         self._num_stepped = 0
         self._sequence = None
         self._scalers_seen = _scaler_marks(registry)
@@ -974,14 +871,12 @@ class Protected:
         return any(param.grad is not None for entry in optimizers for param in entry.params)
 
     def _state_copy(self, tensor_state: TensorState, source: str) -> StateCopy:
-        ready = self._is_ready(tensor_state.step)
         return StateCopy(
             tensor_state.step,
             source,
             tensor_state.generation,
             self._shard.index,
             self._shard.num_shards,
-            ready,
         )
 
     def snapshot(self) -> StateSnapshot | None:

@@ -99,10 +99,6 @@ class ProtectedObjects:
     def has_extra_state(self) -> bool:
         return bool(self._extra)
 
-    def name_of(self, optimizer: Any) -> str | None:
-        """Return the name of a plain protected optimizer, or None if it manages its own state."""
-        return next((e.name for e in self.optimizers if e.optimizer is optimizer), None)
-
     # ------------------------------------------------------------ registering
 
     def _add_module(self, name: str, module: nn.Module) -> list[str]:
@@ -377,14 +373,6 @@ class ProtectedObjects:
             node = snapshot.tree[entry.name]
             entry.write_groups(node)
             entry.write_state(node, snapshot.states)
-        self.restore_others(snapshot)
-
-    def restore_rest(self, snapshot: StateSnapshot) -> None:
-        """Restore everything except the parameters and the optimizer state, which are in place."""
-        slots = self._slots_for(snapshot.buffers)
-        with torch.no_grad():
-            for key, slot in slots.items():
-                _write_buffer(slot, snapshot.buffers[key])
         self.restore_others(snapshot)
 
     def restore_others(self, snapshot: StateSnapshot) -> None:

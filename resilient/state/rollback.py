@@ -111,7 +111,7 @@ class RollbackState:
     @property
     def is_copied_each_step(self) -> bool:
         """Whether a rollback copy is taken before each step, also after the first ones."""
-        return self.is_split or self.votes or self.needs_peers
+        return self.is_split or self.needs_peers
 
     @property
     def may_be_moved_early(self) -> bool:
@@ -144,6 +144,9 @@ class RollbackState:
 
     def record(self, live: TensorState, registry: ProtectedObjects) -> None:
         """Record the state of a step that was committed, or restored (then num_commits is 0)."""
+        if self.needs_peers and self.num_commits and not (self.is_dirty or self.is_moved_early):
+            # No optimizer has stepped, but a rank that is behind still needs the step before.
+            self._take_rollback(registry)
         self.live = live
         self.is_dirty = False
         self._before_sections = None
@@ -189,7 +192,7 @@ class RollbackState:
     def begin_section(self, registry: ProtectedObjects) -> None:
         """Copy the state, because the section may change parameters and then be interrupted."""
         live = self.live
-        if self.votes or self.needs_peers:
+        if self.needs_peers:
             return  # the copy of the step before may still be needed
         if live is None or self.is_dirty or not live.is_unchanged():
             return

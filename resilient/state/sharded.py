@@ -136,11 +136,10 @@ class ShardedState(Protected):
         group: Any = None,
         predecessor: Page | None = None,
         shard: Shard = WHOLE,
-        shared: frozenset[str] = frozenset(),
     ) -> int:
         """Fill the objects with this rank's part of the resume point. Collective.
 
-        The arguments are those of `Protected.protect`. `shard` and `shared` are ignored.
+        The arguments are those of `Protected.protect`. `shard` is ignored.
 
         Raises:
             ConfigError: an object cannot be sharded, or has other names or shapes than before.

@@ -1,9 +1,8 @@
 """The vote of all ranks before each optimizer step, for jobs in which a shard has no replica.
 
-If one rank made a step that another rank cannot make, there would be no step that both have. A
-replica could give its state to the other rank, but here there is none. So before any rank changes
-its state, each rank votes that its gradients are complete. The vote is an all-reduce of one number.
-When it is complete, every rank can make the step, even if a fault delays it.
+Each rank keeps only one rollback copy. If a rank were two steps ahead of another one, no step would
+have all of its shards. So before any rank changes its state, each rank votes that its gradients are
+complete. The vote is an all-reduce of one number.
 
 The number also shows what the rank is about to do. If the ranks do different things, the vote
 raises an error, and the ranks do not wait for each other.
@@ -16,7 +15,6 @@ from typing import Any
 import torch
 
 from resilient.errors import ConfigError
-from resilient.torch_private.gloo import ConnectionWatch
 
 
 class CommitBarrier:
@@ -27,18 +25,15 @@ class CommitBarrier:
 
     Attributes:
         num_votes: number of votes since the last commit.
-        connections: shows whether a collective may have failed although the script has caught its
-            error.
     """
 
     def __init__(self, group: Any, world_size: int, device: torch.device) -> None:
         self._group, self._world_size = group, world_size
         self._vote = torch.zeros(1, dtype=torch.int64, device=device)
         self.num_votes = 0
-        self.connections = ConnectionWatch()
 
     def __call__(self, *, skips: bool = False) -> None:
-        """CommitBarrier, and wait until every rank has voted.
+        """Vote, and wait until every rank has voted.
 
         If this rank raises an exception before it has voted, no other rank makes the step.
 

@@ -702,7 +702,7 @@ class Job:
         with the same index must have the same state, and every index must belong to a rank.
 
         If an index belongs to a single rank, all ranks vote before each optimizer step, and copy
-        their state. So a rank that raises an error loses nothing. If its process dies, all ranks
+        their state. So an error on one rank costs at most one step. If its process dies, all ranks
         return to the newest checkpoint.
 
         Args:
@@ -859,13 +859,6 @@ class Job:
             group=dist.group.WORLD if dist.is_initialized() else None,
             predecessor=generation_context.predecessor,
             shard=self._shard,
-            shared=frozenset(
-                name
-                for name, value in objects.items()
-                if value is self._sections.recurring
-                or value is self._sections.epochs
-                or any(value is hooks.batches for hooks in self._batch_hooks)
-            ),
         )
 
     # ------------------------------------------------------------ in the loop
@@ -1208,7 +1201,7 @@ class Job:
         self._has_waited_for_device = False
         if self._vote is not None:
             if not self._vote.num_votes:
-                self._hold_vote(None)
+                self._hold_vote(skips=True)
             self._vote.num_votes = 0
         context = self._context
         step = context.step + 1
@@ -1387,14 +1380,14 @@ class Job:
         """
         closure = kwargs.get("closure") or next(iter(args[1:]), None)
         if closure is None or isinstance(optimizer, torch.optim.LBFGS):
-            self._prepare_step(optimizer, args, kwargs)
+            self._prepare_step(optimizer)
             return None
         with torch.enable_grad():
             result = ClosureResult(closure(), type(optimizer).__name__)
-        self._prepare_step(optimizer, args[:1], {})
+        self._prepare_step(optimizer)
         return args[:1], {"closure": result}
 
-    def _prepare_step(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+    def _prepare_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Make sure that all gradients of the step are complete and averaged."""
         if any(loader.hooks.is_peek for loader in self._loaders):
             raise ConfigError(
@@ -1409,8 +1402,6 @@ class Job:
                     "commit. Read the training data from a protected job.loader() instead of a "
                     "DataLoader, or call job.commit() after each step"
                 )
-        if not self._restored and self._shard is not WHOLE:
-            return  # `protect` repeats a step, for which the ranks voted in the last generation
         if self._gradients.are_exchanged:
             self._gradients.flush(optimizer)
             self._wait_device()
@@ -1422,7 +1413,7 @@ class Job:
             self._others_may_commit()
         self._clock.end_wait()
         if self._vote is not None:
-            self._hold_vote(optimizer, any(arg is not None for arg in args[1:]) or bool(kwargs))
+            self._hold_vote(skips=False)
 
     def _wait_device(self) -> None:
         """Wait until the device has completed the collectives of this step.
@@ -1439,25 +1430,11 @@ class Job:
         torch.accelerator.current_stream(self.device).synchronize()
         self._check()
 
-    def _hold_vote(self, optimizer: torch.optim.Optimizer | None, arguments: bool = False) -> None:
-        """Vote for the step, and wait for the votes of all ranks.
-
-        Other ranks may make the step as soon as they have this vote. So this rank must be able to
-        make it, too.
-
-        Args:
-            optimizer: the optimizer that is about to step; None: the step is skipped.
-            arguments: `optimizer.step()` has arguments, so the gradients alone do not determine the
-                step.
-        """
+    def _hold_vote(self, *, skips: bool) -> None:
+        """Wait until all ranks are ready to make the step, or to skip it."""
         assert self._vote is not None
         self._check()
-        # The train function may have caught the error of a collective, and then the gradients are
-        # incomplete.
-        self._vote.connections.update()
-        unsound = arguments or not self._vote.connections.are_open()
-        self._context.protected.begin_vote(optimizer, unsound)
-        self._vote(skips=optimizer is None)
+        self._vote(skips=skips)
 
     # ------------------------------------------------------------ around the train function
 

@@ -17,7 +17,7 @@ A file is one scenario. Lines:
 Events: see EVENTS below; a worker is w<number> on node n0, w<number>@<node> elsewhere; the
 generation is the current plan's unless gen= says otherwise. Whoever leaves a generation holds the
 state of step=; or instead nothing ("dirty"), or what live= and rollback= say, as STEP or
-STEP@GENERATION; of shard=1/3, where that is given, and "ready" for the step after it. Two short
+STEP@GENERATION; of shard=1/3, where that is given. Two short
 forms, of members of the plan: `enter`, joined and restored of each; `out n1 step=40`, interrupted
 of each that is inside on these nodes (on all, if none is named).
 
@@ -89,17 +89,12 @@ def show_resume_point(resume_point: ResumePoint) -> str:
         if resume_point.source_ranks
         else ""
     )
-    replay_ranks = (
-        f" rolled by {','.join(map(str, resume_point.replay_ranks))}"
-        if resume_point.replay_ranks
-        else ""
-    )
     lost = (
         f" lost {','.join(map(str, resume_point.lost))}/{resume_point.num_shards}"
         if resume_point.lost
         else ""
     )
-    return f"{resume_point.kind.value} {resume_point.step}{source_ranks}{replay_ranks}{lost}"
+    return f"{resume_point.kind.value} {resume_point.step}{source_ranks}{lost}"
 
 
 def show_fault(fault: Fault | None) -> str:
@@ -216,7 +211,7 @@ def parse_report(word: str) -> WorkerReport:
 def _state_copies(line: Line, step: int) -> tuple[StateCopy, ...]:
     """The state of that step, unless the line says otherwise."""
     shard, _, num_shards = line.options.get("shard", "0/1").partition("/")
-    part = {"shard": int(shard), "num_shards": int(num_shards), "ready": "ready" in line.words}
+    part = {"shard": int(shard), "num_shards": int(num_shards)}
     return tuple(replace(state_copy, **part) for state_copy in _copies(line, step))
 
 

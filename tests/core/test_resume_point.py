@@ -9,24 +9,23 @@ import pytest
 
 from resilient.core import resume_point
 from resilient.core.model import INTERRUPTED, Group, ResumeKind, ResumePoint, StateCopy
-from resilient.core.ranks import bit, iterate
+from resilient.core.ranks import bit
 from resilient.errors import CheckpointMissing
 
 
 def held(*told: str) -> list[Group]:
-    """By rank: "0/2:41,40" holds steps 41 and 40 of shard 0 of 2; "1/2:40+" is ready for 41; a
-    fault has interrupted "0/1:41?"."""
+    """By rank: "0/2:41,40" holds steps 41 and 40 of shard 0 of 2; a fault
+    has interrupted "0/1:41?"."""
     groups = []
     for rank, text in enumerate(told):
         part, _, steps = text.partition(":")
         shard, _, num_shards = part.partition("/")
         state_copies = tuple(
             StateCopy(
-                int(s.rstrip("+?")),
+                int(s.rstrip("?")),
                 INTERRUPTED if s.endswith("?") else "live",
                 shard=int(shard),
                 num_shards=int(num_shards),
-                ready=s.endswith("+"),
             )
             for s in steps.split(",")
             if s
@@ -36,34 +35,27 @@ def held(*told: str) -> list[Group]:
 
 
 @pytest.mark.parametrize(
-    ("told", "step", "source_ranks", "replay_ranks"),
+    ("told", "step", "source_ranks"),
     [
-        (["0/2:40", "1/2:40"], 40, (0, 1), ()),
-        (["0/2:41,40", "1/2:40"], 40, (0, 1), ()),
-        (["0/2:41", "1/2:40+"], 41, (0,), (1,)),
-        (["0/2:41,40", "1/2:40+"], 41, (0,), (1,)),
-        (["0/2:40+", "1/2:40+"], 40, (0, 1), ()),  # nobody has committed 41
-        (["0/3:41", "1/3:40+", "2/3:40"], None, (), ()),
-        (["0/3:41,40", "1/3:40+", "2/3:40"], 40, (0, 1, 2), ()),
-        (["0/3:40+", "1/3:41", "2/3:40+"], 41, (1,), (0, 2)),
-        (["0/2:41", "1/2:39+"], None, (), ()),  # two apart: cannot be, and is not made up
-        (["0/2:40+", "1/2:41", "0/2:41"], 41, (1, 2), ()),  # the twin gives it
-        (["0/2:40+", "1/2:41", "0/2:40+"], 41, (1,), (0, 2)),
-        (["0/2:41"], None, (), ()),
-        (["0/1:41", "0/1:40"], 41, (0,), ()),
-        (["0/2:41", "2/2:41"], None, (), ()),  # no such shard
-        (["0/1:41?", "0/1:40", "0/1:41?"], 40, (1,), ()),
-        (["0/1:41?", "0/1:41", "0/1:41?"], 41, (1,), ()),
-        (["0/1:41?", "0/1:", "0/1:41?"], 41, (0, 2), ()),  # better than none
+        (["0/2:40", "1/2:40"], 40, (0, 1)),
+        (["0/2:41,40", "1/2:40"], 40, (0, 1)),
+        (["0/3:41", "1/3:40", "2/3:40"], None, ()),
+        (["0/3:41,40", "1/3:40", "2/3:40"], 40, (0, 1, 2)),
+        (["0/2:41,40", "1/2:39"], None, ()),
+        (["0/2:40", "1/2:41", "0/2:41"], 41, (1, 2)),  # the replica gives it
+        (["0/2:41"], None, ()),
+        (["0/1:41", "0/1:40"], 41, (0,)),
+        (["0/2:41", "2/2:41"], None, ()),  # no such shard
+        (["0/1:41?", "0/1:40", "0/1:41?"], 40, (1,)),
+        (["0/1:41?", "0/1:41", "0/1:41?"], 41, (1,)),
+        (["0/1:41?", "0/1:", "0/1:41?"], 41, (0, 2)),  # better than none
     ],
 )
 def test_the_newest_step_that_is_whole(
-    told: list[str], step: int | None, source_ranks: tuple[int, ...], replay_ranks: tuple[int, ...]
+    told: list[str], step: int | None, source_ranks: tuple[int, ...]
 ) -> None:
     found = resume_point.newest_resume_point(held(*told), committed_step=41, persisted_step=None)
-    expected = (
-        None if step is None else ResumePoint(ResumeKind.MEMORY, step, source_ranks, replay_ranks)
-    )
+    expected = None if step is None else ResumePoint(ResumeKind.MEMORY, step, source_ranks)
     assert found == expected
 
 
@@ -83,38 +75,32 @@ def test_a_shard_that_is_a_step_behind_is_not_lost() -> None:
 
 
 @pytest.mark.parametrize(
-    ("source_ranks", "replay_ranks", "wanted", "mine", "states", "rests"),
+    ("source_ranks", "wanted", "mine", "senders"),
     [
-        ((0, 1), (), [0, 1], [0, 1], {}, {}),
-        ((0,), (1,), [0, 1], [0, 1], {}, {1: 0}),
-        ((1,), (0,), [0, 1, 0, 0], [0, 1, -1, -1], {2: 0, 3: 0}, {0: 1}),
-        ((0, 1, 2), (), [0, 1, 0, 0, 0], [0, 1, 0, -1, -1], {3: 0, 4: 2}, {}),
-        ((0, 3), (1, 2), [0, 1, 2, 0], [0, 1, 2, 0], {}, {1: 0, 2: 3}),
+        ((0, 1), [0, 1], [0, 1], {}),
+        ((0, 1), [0, 1, 0, 0], [0, 1, -1, -1], {2: 0, 3: 0}),
+        ((0, 1, 2), [0, 1, 0, 0, 0], [0, 1, 0, -1, -1], {3: 0, 4: 2}),
     ],
 )
-def test_who_gives_what_to_whom(source_ranks, replay_ranks, wanted, mine, states, rests) -> None:
-    found = resume_point.sources(
-        ResumePoint(ResumeKind.MEMORY, 5, source_ranks, replay_ranks), wanted, mine
-    )
-    assert (found.states, found.rests) == (states, rests)
+def test_each_rank_gets_its_shard_from_a_replica(source_ranks, wanted, mine, senders) -> None:
+    point = ResumePoint(ResumeKind.MEMORY, 5, source_ranks)
+    assert resume_point.sources(point, wanted, mine) == senders
 
 
 def test_a_shard_that_is_wanted_elsewhere_is_not_there() -> None:
     with pytest.raises(CheckpointMissing, match="shard 1"):
         resume_point.sources(ResumePoint(ResumeKind.MEMORY, 5, (0, 1)), [1, 0], [0, 1])
-    with pytest.raises(CheckpointMissing, match="committed"):
-        resume_point.sources(ResumePoint(ResumeKind.MEMORY, 5, (0,), (1,)), [1, 1], [0, 1])
 
 
 class Protocol:
     """Ranks of one shard each that vote and step, cut short anywhere.
 
     A rank moves from "computes" to "has voted" (its word is out), past the vote once every word is
-    out, and to the commit. `copies`: it keeps its state before a step, until the next one's.
+    out, and to the commit. It keeps the state before a step until it makes the next one.
     """
 
-    def __init__(self, num_ranks: int, *, copies: bool) -> None:
-        self.num_ranks, self.copies = num_ranks, copies
+    def __init__(self, num_ranks: int) -> None:
+        self.num_ranks = num_ranks
         self.step = [0] * num_ranks
         self.stage = ["computes"] * num_ranks
 
@@ -136,58 +122,35 @@ class Protocol:
 
     def state_copies(self, rank: int) -> tuple[StateCopy, ...]:
         step, stage = self.step[rank], self.stage[rank]
-        ready = stage != "computes"
         part = (0, rank, self.num_ranks)
         if stage == "steps":  # cut in its middle
-            return (StateCopy(step, "rollback", *part, True),) if self.copies else ()
-        found = [StateCopy(step, "live", *part, ready)]
-        if self.copies and step and stage != "steps":
+            return (StateCopy(step, "rollback", *part),)
+        found = [StateCopy(step, "live", *part)]
+        if step:
             found.append(StateCopy(step - 1, "rollback", *part))
         return tuple(found)
 
 
 @pytest.mark.parametrize("num_ranks", [2, 3, 5])
-@pytest.mark.parametrize("copies", [True, False])
-def test_wherever_ranks_are_cut_short_no_committed_step_is_lost(
-    num_ranks: int, copies: bool
-) -> None:
-    seen = set()
+def test_an_interruption_repeats_at_most_one_step(num_ranks: int) -> None:
+    num_repeated = set()
     for seed in range(300):
         draw = random.Random(seed)
-        protocol = Protocol(num_ranks, copies=copies)
+        protocol = Protocol(num_ranks)
         for _ in range(draw.randrange(40)):
             able = [rank for rank in range(num_ranks) if protocol.may_move(rank)]
             protocol.move(draw.choice(able))
-        if not copies:  # then nobody is cut in the middle of an optimizer's step
-            for rank in range(num_ranks):
-                if protocol.stage[rank] == "steps":
-                    protocol.move(rank)
         told = [(bit(rank), protocol.state_copies(rank)) for rank in range(num_ranks)]
         newest = max(protocol.step)
         found = resume_point.newest_resume_point(told, committed_step=newest, persisted_step=None)
-        assert found is not None and found.step == newest, (seed, protocol.step, protocol.stage)
-        ahead = {rank for rank, step in enumerate(protocol.step) if step == newest}
-        assert ahead | set(found.replay_ranks) == set(range(num_ranks)), seed
-        assert ahead <= set(found.source_ranks) and not ahead & set(found.replay_ranks), seed
-        seen.add(len(found.replay_ranks))
-    assert seen == set(range(num_ranks)), "not every mixture came about"
+        assert found == ResumePoint(ResumeKind.MEMORY, min(protocol.step), tuple(range(num_ranks)))
+        num_repeated.add(newest - found.step)
+    assert num_repeated == {0, 1}
 
 
 def test_against_a_search_through_all_steps() -> None:
-    """Three ranks, each with any two of these: the definition, word for word."""
-    options = [("41", "40"), ("41",), ("40+",), ("40",), ("41", "40+"), ()]
-    for told in itertools.product(options, repeat=3):
+    for told in itertools.product([("41", "40"), ("41",), ("40",), ()], repeat=3):
         groups = held(*(f"{rank}/3:{','.join(steps)}" for rank, steps in enumerate(told)))
-        whole = [
-            step
-            for step in (40, 41, 42)
-            if any(str(step) in (s.rstrip("+") for s in steps) for steps in told)
-            and all(
-                any(s.rstrip("+") == str(step) or s == f"{step - 1}+" for s in steps)
-                for steps in told
-            )
-        ]
+        whole = [step for step in (40, 41) if all(str(step) in steps for steps in told)]
         found = resume_point.newest_whole(groups)
         assert (found.step if found else None) == max(whole, default=None), told
-        if found is not None:
-            assert set(iterate(found.replay_ranks)) | found.source_ranks.keys() == {0, 1, 2}

@@ -114,6 +114,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--shards", type=int, default=2)
     parser.add_argument("--fault", action="append", default=[], help="KIND:AT:RANK:STEP")
     parser.add_argument("--average", action="store_true")
+    parser.add_argument("--skip", type=int, help="this step has no optimizer step")
     return parser.parse_args()
 
 
@@ -158,6 +159,14 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
     raise OSError(f"struck {at}")
 
 
+def skip(job: resilient.Job) -> None:
+    """Skip the step. A fault can strike between the vote and the commit."""
+    vote = job._hold_vote
+    job._hold_vote = lambda skips: (vote(skips=skips), fault(job, "voted"))
+    job.skip()
+    del job._hold_vote
+
+
 @resilient.train
 def main(job: resilient.Job) -> None:
     global GROUP, ASIDE
@@ -194,6 +203,10 @@ def main(job: resilient.Job) -> None:
         loss.backward()
         note(f"steps-{job.rank}", f"{job.generation} {job.step} {loss.item().hex()}")
         fault(job, "before")
+        if job.step == ARGS.skip:
+            optimizer.zero_grad()
+            skip(job)
+            continue
         optimizer.step()
         fault(job, "after")
         scheduler.step()

@@ -83,27 +83,16 @@ def test_a_rank_is_cut_short_around_the_vote(launch, whole, num_ranks, kind):
     run = broken(launch, whole, num_ranks, *faults)
     for number, (at, resume_point) in enumerate(zip(moments, resume_points_of(run), strict=True)):
         step = 1 + 2 * number
-        if at in ("batch", "before"):  # nobody can be past the vote
-            assert (resume_point["step"], resume_point["replay_ranks"]) == (step, []), (
-                at,
-                resume_point,
-            )
-            assert resume_point["source_ranks"] == list(range(num_ranks)), (at, resume_point)
-        elif kind == "raise":  # the others have made the step, and this one makes it too
-            assert (resume_point["step"], resume_point["replay_ranks"]) == (step + 1, [1]), (
-                at,
-                resume_point,
-            )
+        assert resume_point["source_ranks"] == list(range(num_ranks)), (at, resume_point)
+        if at in ("batch", "before") or kind == "raise":  # rank 1 has not committed the step
+            assert resume_point["step"] == step, (at, resume_point)
 
 
 def test_every_rank_at_once(launch, whole):
     """Nobody has committed the step: it is made again from the copy."""
     steps = {"before": 2, "voted": 5, "middle": 8, "after": 11}
     run = broken(launch, whole, 2, *(f"raise:{at}:all:{step}" for at, step in steps.items()))
-    assert [
-        (resume_point["step"], resume_point["replay_ranks"])
-        for resume_point in resume_points_of(run)
-    ] == [(step, []) for step in steps.values()]
+    assert [point["step"] for point in resume_points_of(run)] == list(steps.values())
 
 
 @pytest.mark.parametrize("at", [slow("voted"), "middle", slow("after")])
@@ -112,13 +101,16 @@ def test_in_the_first_step_and_in_the_last(launch, whole, at):
 
 
 @pytest.mark.slow
-def test_what_cannot_be_worked_out_is_made_again(launch, whole):
+def test_an_average_returns_to_the_older_step(launch, whole):
     """An average of the shard: no other rank has it, and no optimizer makes it."""
     run = broken(launch, whole, 2, "raise:after:1:6", more=("--average",))
-    assert [
-        (resume_point["step"], resume_point["replay_ranks"])
-        for resume_point in resume_points_of(run)
-    ] == [(6, [])]
+    assert [point["step"] for point in resume_points_of(run)] == [6]
+
+
+@pytest.mark.slow
+def test_a_skipped_step_that_only_one_rank_has_committed_is_repeated(launch, whole):
+    run = broken(launch, whole, 2, "raise:voted:1:6", more=("--skip=6",))
+    assert [point["step"] for point in resume_points_of(run)] == [6]
 
 
 def test_a_killed_shard_ends_the_job_with_a_clear_word(launch):

@@ -92,9 +92,7 @@ class Job:
             held = [self.held.get(w.pid, ()) for w in [*ranks, *idle]]
             # An idle worker gives the memory checkpoints, as it does on a node without ranks.
             held[-1] += tuple(
-                StateCopy(
-                    it.step, "memory", it.generation, it.shard, it.num_shards, False, it.sharding_id
-                )
+                StateCopy(it.step, "memory", it.generation, it.shard, it.num_shards, it.sharding_id)
                 for it in self.agent.memory.checkpoints()
             )
             resume_point, by_shard = resume_point_of(held)
