@@ -5,9 +5,11 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -127,7 +129,7 @@ def test_the_command_that_a_page_begins_with(tmp_path: Path, page: str, printed:
         command.chmod(0o700)
     path = [str(ROOT), str(ROOT / "launcher"), os.environ.get("PYTHONPATH", "")]
     text = blocks_of(f"docs/{page}.md")[0].replace("29400", str(free_port()))
-    done = subprocess.run(
+    done = subprocess.Popen(
         ["bash", "-c", text],
         cwd=tmp_path,
         env={
@@ -135,11 +137,18 @@ def test_the_command_that_a_page_begins_with(tmp_path: Path, page: str, printed:
             "PATH": f"{tmp_path}:{os.environ['PATH']}",
             "PYTHONPATH": os.pathsep.join(filter(None, path)),
         },
-        capture_output=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
         text=True,
-        timeout=100,
+        # Linux may divide the processors among sessions, and each other job has its own session.
+        start_new_session=True,
     )
-    output = done.stdout + done.stderr
+    try:
+        output, _ = done.communicate(timeout=100)
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(done.pid, signal.SIGKILL)
+        done.wait()
     assert done.returncode == 0 and printed in output, output
 
 

@@ -53,16 +53,11 @@ def with_unwritten_checkpoint(launch, directory: Path, *options: str) -> tuple[L
     return job, writer
 
 
-@pytest.mark.parametrize(
-    ("signum", "start_method"), [(signal.SIGKILL, "fork"), slow(signal.SIGCONT, "spawn")]
-)
-def test_a_checkpoint_is_completed_after_all_ranks_have_died(
-    launch, unbroken, tmp_path, signum, start_method
-):
+@pytest.mark.parametrize("signum", [signal.SIGKILL, slow(signal.SIGCONT)])
+def test_a_checkpoint_is_completed_after_all_ranks_have_died(launch, unbroken, tmp_path, signum):
     """No rank is replaced, so the job ends. With SIGKILL, the first writer process dies, too."""
     directory = tmp_path / "checkpoints"
-    options = ("--replace=no", f"--start-method={start_method}")
-    job, writer = with_unwritten_checkpoint(launch, directory, *options)
+    job, writer = with_unwritten_checkpoint(launch, directory, "--replace=no")
     os.kill(writer, signal.SIGTERM)  # as a scheduler does. The writer ignores it.
     kill_at_once(job, 0, 1)
     job.wait_until(lambda: job.process.effects("Finish"), "the decision to end the job")
@@ -76,6 +71,15 @@ def test_a_checkpoint_is_completed_after_all_ranks_have_died(
     assert run.code == 0, run.text()
     assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 12
     assert_same_state(run, unbroken(num_ranks=2))
+
+
+@pytest.mark.slow
+def test_a_writer_process_that_is_spawned_writes_a_checkpoint(launch, tmp_path):
+    """Each spawned process imports torch, so this job has only one rank and no spare."""
+    directory = tmp_path / "checkpoints"
+    options = (f"--checkpoint-dir={directory}", "--checkpoint-every=8", "--spares=0")
+    job = at_gate(launch, *options, "--start-method=spawn", num_ranks=1)
+    job.wait_until(lambda: list(complete_steps(directory)) == [8], "the checkpoint")
 
 
 @pytest.mark.slow
