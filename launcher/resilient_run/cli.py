@@ -204,7 +204,7 @@ def make_parser() -> argparse.ArgumentParser:
         "one")  # fmt: skip
     add("memory-checkpoint-every", type=int, default=None, metavar="STEPS", help="steps between "
         "two checkpoints in the memory of the node, from which the job continues if all ranks die "
-        "at once; 0: none (default: as few as cost about 1 %% of the time)")  # fmt: skip
+        "at once; 0 turns them off (default: they cost about 0.5 %% of the time)")  # fmt: skip
     add("fingerprint-every", type=int, default=0, metavar="STEPS", help="steps between two "
         "records of the state's checksums, for `resilient verify` (default: none)")  # fmt: skip
     add("verify-every", type=int, default=0, metavar="STEPS", help="steps between two comparisons "

@@ -61,7 +61,7 @@ class Options:
         checkpoint_copy_to: the URL in an object storage to which the checkpoints are copied. "":
             none.
         memory_checkpoint_every: the number of steps between two checkpoints in the memory of the
-            node. 0: there are none. None: they cost about 1 % of the time.
+            node. 0: there are none. None: they cost about 0.5 % of the time.
         signals_to_handle: the value of torchrun's option `--signals-to-handle`.
         signals: the numbers of these signals.
         error_file: the file for the first failure of the job. "": none.

@@ -7,7 +7,7 @@ state. A checkpoint on disk begins as such a copy, too, which the writer process
 
 All ranks agree on the steps of these checkpoints, because each rank must keep its own random number
 generators and local variables of exactly these steps. For this, they exchange a few numbers at each
-checkpoint. The interval follows from these numbers, so that the checkpoints cost about 1 % of the
+checkpoint. The interval follows from these numbers, so that the checkpoints cost about 0.5 % of the
 time.
 
 A checkpoint of a sharded state is useful only if it is *whole*: all nodes have their shards of the
@@ -47,7 +47,10 @@ from resilient.state.sharding import dtype_of
 from resilient.state.snapshot import StateSnapshot, Tensors, ToHost, local_of, versions_of
 
 AUTOMATIC = -1
-"""Instead of a number of steps: as few steps as cost about 1 % of the time."""
+"""Stands for the smallest number of steps with which the checkpoints cost SHARE_OF_TIME."""
+
+SHARE_OF_TIME = 0.005
+"""All work of `resilient` should take less than 1 % of the time. The checkpoints get half of it."""
 
 MIN_INTERVAL = 4
 """The smallest number of steps between two checkpoints, unless the user asks for less."""
@@ -390,8 +393,9 @@ class MemoryCheckpoints:
         if self._is_automatic and step > self._first_step:
             cost_s = max(its.cost_us for its in reports) / 1e6
             step_s = max(min(its.step_us for its in reports), 1) / 1e6
-            bounds = MIN_INTERVAL, 1000
-            self._interval = interval(cost_s, step_s, last=self._interval, bounds=bounds)
+            self._interval = interval(
+                cost_s, step_s, SHARE_OF_TIME, last=self._interval, bounds=(MIN_INTERVAL, 1000)
+            )
         self._agreed = (step, time.monotonic())
         self._next = step + self._interval
 

@@ -21,7 +21,6 @@ from operator import is_
 from typing import Any, NamedTuple
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
@@ -31,6 +30,7 @@ from resilient.page import Activity, Page
 from resilient.state import transfer
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node, encode, pack
+from resilient.state.gather import gather_words
 from resilient.state.generators import Generators
 from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness
 from resilient.state.registry import VARIABLES, ProtectedObjects
@@ -1159,11 +1159,7 @@ def _all_gather(words: list[int], group: Any, world_size: int) -> list[list[int]
     """Return the numbers of every rank, in the order of the ranks."""
     if group is None or world_size == 1:
         return [words]
-    device = transfer.device_of(group)
-    mine = torch.tensor(words, dtype=torch.int64, device=device)
-    gathered = [torch.empty_like(mine) for _ in range(world_size)]
-    dist.all_gather(gathered, mine, group=group)
-    return [other.tolist() for other in gathered]
+    return gather_words(words, group)
 
 
 def _no_group() -> None:

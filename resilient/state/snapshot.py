@@ -155,14 +155,22 @@ def checksum(tensor: Tensor) -> int:
     after a write through `.data`."""
     kinds = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
     flat = local_of(tensor).contiguous().view(-1)
-    return int(flat.view(kinds.get(flat.element_size(), torch.uint8)).sum(dtype=torch.int64))
+    words = flat.view(kinds.get(flat.element_size(), torch.uint8))
+    # torch first converts the whole input of a sum to int64, which needs up to eight times the
+    # memory. numpy does not, and a GPU gets the tensor in pieces.
+    if words.is_cpu:
+        return int(words.numpy().sum(dtype="int64"))
+    return int(sum(piece.sum(dtype=torch.int64) for piece in words.split(1 << 24)))
 
 
 def same_bits(a: Tensor, b: Tensor) -> bool:
     """Return whether two tensors are equal bit by bit. Unlike in `torch.equal`, a NaN is equal to
     itself."""
-    a, b = local_of(a).contiguous().view(-1), local_of(b).contiguous().view(-1)
-    return torch.equal(a.view(torch.uint8), b.view(torch.uint8))
+    a, b = (local_of(t).contiguous().view(-1).view(torch.uint8) for t in (a, b))
+    # `torch.equal` takes the same time for an element of any size, so compare long words.
+    positions = len(a) | len(b) | int(a.storage_offset()) | int(b.storage_offset())
+    word = torch.int64 if positions % 8 == 0 else torch.int32 if positions % 4 == 0 else torch.uint8
+    return torch.equal(a.view(word), b.view(word))
 
 
 class Copies:

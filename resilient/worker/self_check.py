@@ -21,6 +21,7 @@ import torch.distributed as dist
 
 from resilient.errors import ConfigError
 from resilient.state.rng import set_seed
+from resilient.state.snapshot import same_bits
 from resilient.state.transfer import device_of
 from resilient.torch_private import tensors
 from resilient.torch_private.tensors import tree_leaves, tree_map
@@ -206,7 +207,4 @@ def _copy(value: Any) -> Any:
 
 
 def _same_bits(a: torch.Tensor | None, b: torch.Tensor | None) -> bool:
-    if a is None or b is None:
-        return a is b
-    views = [t.detach().contiguous().reshape(-1).view(torch.uint8) for t in (a, b)]
-    return torch.equal(*views)
+    return a is b if a is None or b is None else same_bits(a, b)

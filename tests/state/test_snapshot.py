@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from resilient.state import snapshot
-from resilient.state.snapshot import ToHost
+from resilient.state.snapshot import ToHost, checksum, same_bits
 
 
 class Device:
@@ -85,3 +85,16 @@ def test_the_order_of_streams_and_threads(device: Device) -> None:
     copying.wait()
     copying.wait_for_copies()  # there is nothing any more
     assert len(device.log) == 4
+
+
+@pytest.mark.parametrize("dtype", [torch.bool, torch.bfloat16, torch.float32, torch.complex128])
+@pytest.mark.parametrize(("start", "length"), [(0, 0), (0, 1), (1, 8), (0, 24), (3, 1005)])
+def test_one_changed_element_is_found_at_any_alignment(
+    dtype: torch.dtype, start: int, length: int
+) -> None:
+    view = torch.ones(start + length, dtype=dtype)[start:]
+    copy = view.clone()
+    assert same_bits(view, copy) and checksum(view) == checksum(copy)
+    if length:
+        copy[-1] = 0
+        assert not same_bits(view, copy) and checksum(view) != checksum(copy)
