@@ -1,4 +1,4 @@
-"""Measures how much smaller checkpoints become with compression, and as differences.
+"""Measures how much smaller checkpoints become with compression, and with delta encoding.
 
     python bench/compression.py
 

@@ -6,11 +6,11 @@ copies is killed. The record of a slot says which checkpoint the slot contains. 
 the slot is written, and written when the checkpoint is complete.
 
 A rank *submits* a slot to have it written to disk. The writer process of the node writes the slot,
-and then *releases* it. No rank changes the slot in between. The submission is one word in this
-memory, so it survives the death of the rank and of the writer process.
+and then *releases* it. No rank changes a submitted slot. The submission is one word in this memory,
+so it survives the death of the rank and of the writer process.
 
-A sharded state has three more slots for each shard; see `ShardSlots`. A rank can ask the writer
-process to send a checkpoint to the next node. This request is one word, too.
+If the state is sharded, each shard has three more slots; see `ShardSlots`. A rank can ask the
+writer process to send a checkpoint to the next node. This request is one word, too.
 
 The agent only reads the records and never maps the slots. Otherwise the kernel would count the
 checkpoints as memory of the agent when it looks for a process to kill.
@@ -49,9 +49,11 @@ class ShardSlots(NamedTuple):
 
     Attributes:
         own: the pair to which a rank of this node copies.
-        received: the pair for the shard with the same position on the previous node.
-        disk: one slot for checkpoints on disk, if the state is sharded. The pairs of all nodes
-            must keep the same step, however long each node needs for its files.
+        received: the pair for a peer checkpoint. It receives the shard that has the same position
+            among the shards of the previous node.
+        disk: one slot for checkpoints on disk, if the state is sharded. A separate slot is needed
+            because the pairs of all nodes must keep the same step, even if one node writes its
+            files slowly.
     """
 
     own: range
@@ -69,9 +71,9 @@ class MemoryCheckpoint(NamedTuple):
     """A complete checkpoint of one shard in the memory of a node.
 
     Attributes:
-        number: grows with each checkpoint.
-        step: committed steps.
-        generation: the one that committed the step.
+        number: a sequence number, which is larger for each newer checkpoint.
+        step: the number of committed steps.
+        generation: the generation that committed the step.
         num_bytes: size of the checkpoint.
         shard, num_shards, sharding_id: see `StateCopy`.
         slot: index of its slot.
@@ -93,7 +95,7 @@ class MemoryCheckpoint(NamedTuple):
 
 
 class NodeMemory:
-    """The memory behind a file descriptor, which this object owns."""
+    """The checkpoint memory of a node. The object owns the file descriptor of this memory."""
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
@@ -211,7 +213,7 @@ class NodeMemory:
         ]
 
     def end_sending(self, checkpoint: MemoryCheckpoint, cost_s: float | None) -> None:
-        """Record the processor time of a transfer, or None if the transfer was given up."""
+        """Record the processor time of a transfer, or None if the transfer was abandoned."""
         self._words[_SEND_US + checkpoint.slot] = -1 if cost_s is None else int(1e6 * cost_s)
         self._words[_SENT + checkpoint.slot] = checkpoint.number
 
@@ -227,7 +229,7 @@ class NodeMemory:
         self._words[_WHOLE_ON_PEERS] = step + 1 if is_on_peers else 0
 
     def whole_steps(self) -> dict[str, int]:
-        """Return the step of `set_whole` for each place that has it."""
+        """Return the step that `set_whole` has recorded, by place ("memory" and "peer")."""
         words = {"memory": self._words[_WHOLE], "peer": self._words[_WHOLE_ON_PEERS]}
         return {place: word - 1 for place, word in words.items() if word}
 
@@ -254,7 +256,10 @@ class NodeMemory:
         self._words[_PERSISTED] = step
 
     def mark_stale(self) -> None:
-        """Record that files which are missing in the checkpoints begun so far may never come."""
+        """Record that the checkpoints in progress may never get their missing files.
+
+        The publisher then waits only briefly for these files.
+        """
         self._words[_STALE_NS] = time.monotonic_ns()
 
     def is_stale(self, began_ns: int) -> bool:

@@ -131,7 +131,7 @@ class DrainRequest(Message, frozen=True):
 
 
 class CollectiveFound(Message, frozen=True):
-    """The answer to `FindCollective`. name: such as "all_reduce"; "" if none is known."""
+    """The answer to `FindCollective`: a name such as "all_reduce", or "" if none is known."""
 
     name: str
 
@@ -226,7 +226,7 @@ class FindCheckpoint(Message, frozen=True):
 
 
 class FindCollective(Message, frozen=True):
-    """Say which collective of this generation has begun but not ended, because the job hangs."""
+    """The job hangs. Report which collective of this generation has begun but not ended."""
 
 
 class MayPersist(Message, frozen=True):

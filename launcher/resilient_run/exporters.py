@@ -1,8 +1,8 @@
 """Exports the progress of the job to TensorBoard and to Kubeflow Trainer.
 
-The ranks do nothing for this. The agent already knows their steps, and `job.log` already writes its
-values to the log directory. Each exporter has a thread of its own, so a disk or a server that hangs
-delays neither the event loop of the agent nor the other exporter.
+The ranks have no additional work. The agent already knows their steps, and `job.log` already writes
+its values to the log directory. Each exporter has a thread of its own, so a disk or a server that
+hangs delays neither the event loop of the agent nor the other exporter.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ class TensorBoard(Exporter):
         self._unwritten += record
 
     def _flush(self) -> None:
-        """Append the new records. If a full disk takes only a part, the rest follows later."""
+        """Append the new records. If the disk is full, a later call writes the rest."""
         while self._unwritten:
             with open(self._path, "ab", buffering=0) as file:
                 del self._unwritten[: file.write(self._unwritten)]
@@ -177,7 +177,7 @@ class TensorBoard(Exporter):
 class Kubeflow(Exporter):
     """Posts the progress, the remaining time and the loss to the status of a TrainJob.
 
-    A post replaces the one before it. So only the node with rank 0 posts.
+    Each post replaces the previous status. So only the node with rank 0 posts.
     """
 
     name, interval_s = "the status of the Kubeflow TrainJob", 5.0  # Kubeflow asks for this interval

@@ -162,7 +162,8 @@ class Listener:
             return False
         hello = await _receive(reader)
         if hello.sends_checkpoint:
-            # The other end waits for the hello, so this process has read no byte of the checkpoint.
+            # The sender waits for the hello below, so the agent has not consumed any byte of the
+            # checkpoint yet.
             cast(asyncio.Transport, writer.transport).pause_reading()
             self._receive(writer.get_extra_info("socket").fileno())
         await _send(writer, self._me())

@@ -113,7 +113,7 @@ class WorkerPool:
         self._memory = NodeMemory.create()
         self.writer = WriterProcess(zygote, self._memory, say, connect)
         self._reported_checkpoints: tuple[StateCopy, ...] = ()
-        self._persisted_by_ended = 0  # the newest step on disk that an ended worker has known of
+        self._persisted_by_ended = 0  # the newest step on disk that dead workers have reported
         self.work = WorkSummary()
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
         self._see, self._say, self._resume = see, say, resume
@@ -430,7 +430,8 @@ class WorkerPool:
             self.loop.create_task(self._read_stacks(workers, self.plan))
 
     async def _read_stacks(self, workers: list[WorkerProcess], plan: Plan) -> None:
-        # The abort waits for this, while the time in which the ranks must leave is already running.
+        # The abort waits for the stacks, but the interrupt timeout is already running. So the
+        # flight recorders get only a tenth of this timeout.
         found = await stacks.read(workers, plan, self.options.config.interrupt_timeout_s / 10)
         self.is_holding = False
         self._see(ev.StacksRead(plan.generation, found))
@@ -588,13 +589,14 @@ class WorkerPool:
                 self._check_reentry_error(message.error)
             report = _report_of(worker, message)
             # A train function that has returned may have changed the model after the checkpoint of
-            # its last step. Only the worker knows this, so it must be asked to write this step.
+            # its last step. Only the worker knows this, so the leader must ask the worker to write
+            # this step.
             if not isinstance(report, ev.WorkerFinished):
                 report = replace(report, persisted_step=self._newest_on_disk(report.persisted_step))
             self._see(report)
 
     def _newest_on_disk(self, known: int | None) -> int | None:
-        """Return this step, or a newer one that the writer process has published."""
+        """Return `known`, or a newer step that the writer process has published."""
         written = self._memory.persisted_step
         return written if written > (known or 0) else known
 
@@ -603,7 +605,7 @@ class WorkerPool:
         if self._is_closed:
             return
         found = self._memory.checkpoints()
-        if self.options.memory_checkpoint_every == 0:  # use only what the disk does not have
+        if self.options.memory_checkpoint_every == 0:  # report only steps that are not on disk
             found = [its for its in found if its.step > (self._memory.persisted_step or -1)]
         state_copies = tuple(
             StateCopy(

@@ -19,9 +19,9 @@ from resilient_run.peers import Connection
 from resilient_run.workers import ZygoteChannel
 
 MAX_ATTEMPTS = 3
-"""A checkpoint is given up when so many writer processes have died with it."""
+"""The agent abandons a checkpoint after this many writer processes have died while writing it."""
 PATIENCE_S = 5.0
-"""If the last checkpoint takes longer, one line says that the job waits for it."""
+"""If writing the last checkpoint takes longer than this, the agent says that it is waiting."""
 POLL_S = 0.01
 SILENT_POLLS = 5
 """A silent process is killed only after this many polls, in case the whole node was suspended."""
@@ -47,7 +47,7 @@ class WriterProcess:
         self._connect = connect
         self._tasks: set[asyncio.Task[None]] = set()
         self._unwritten: list[int] = []  # the submitted or unsent steps at the last death
-        self._num_attempts = 0  # to write these steps
+        self._num_attempts = 0  # how many processes have died with these steps
         self._num_silent_polls = 0
         self._is_cancelled = False
 
@@ -67,7 +67,7 @@ class WriterProcess:
         elif self._memory.submitted() or self._memory.unsent():
             self.start()
         else:
-            self._memory.heartbeat()  # the ranks can count on a new process when they need one
+            self._memory.heartbeat()  # a process starts on demand, so it counts as alive
 
     def _kill_if_silent(self) -> None:
         """Kill a process that hangs, because it blocks the peer checkpoints of two nodes."""
@@ -81,7 +81,7 @@ class WriterProcess:
                 self._zygote.kill_writer(pid)
 
     def receive(self, fd: int) -> None:
-        """Pass on a connection on which another node sends a checkpoint."""
+        """Give the process a connection on which another node sends a checkpoint."""
         self.start()
         if self._channel is not None:
             with suppress(OSError):  # the other node tries again
@@ -101,7 +101,8 @@ class WriterProcess:
 
         Args:
             has_failed: the job has failed, so these checkpoints may be all that is left of it.
-                Then also wait for a process that shows no sign of life. It may still be starting.
+                In this case, also wait for a process without a heartbeat, because it may still be
+                starting.
         """
         memory, began_s, has_said = self._memory, time.monotonic(), False
         memory.mark_stale()
@@ -133,7 +134,7 @@ class WriterProcess:
             self._channel = None
 
     def _on_readable(self) -> None:
-        """Print a line of the process, or handle its request or its end."""
+        """Handle a line for the user, a request for a connection, or the exit of the process."""
         assert self._channel is not None
         try:
             line, fds, *_ = socket.recv_fds(self._channel, 4096, 1)
@@ -152,7 +153,7 @@ class WriterProcess:
         slots = self._memory.submitted().keys() or {its.slot for its in unsent}
         if not slots:
             return
-        self._memory.mark_stale()  # the process may have taken shards that nobody writes again
+        self._memory.mark_stale()  # shards that the dead process has collected are lost
         steps = sorted({its.step for its in self._memory.checkpoints() if its.slot in slots})
         self._num_attempts = self._num_attempts + 1 if steps == self._unwritten else 1
         self._unwritten = steps

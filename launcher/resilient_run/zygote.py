@@ -652,8 +652,11 @@ class _Zygote:
     # ------------------------------------------------------------ in the new process
 
     def _become_writer(self, fds: list[int]) -> NoReturn:
-        """Run the writer process. It ignores signals like the zygote, so that it can complete its
-        checkpoint when a scheduler signals all processes of the job."""
+        """Run the writer process.
+
+        Like the zygote, the process ignores signals, so that it can complete its checkpoint when a
+        scheduler signals all processes of the job.
+        """
         try:
             die_with_parent(self.pid)
             os.setsid()

@@ -16,13 +16,12 @@ def interval(
     last: int | None = None,
     bounds: tuple[int, int] = (1, 1000),
 ) -> int:
-    """Return after how many steps to copy again, so that copies take at most this share of the
-    time.
+    """Return an interval in steps with which copies take at most this share of the time.
 
     Args:
         copy_s: the time that one set of copies adds to the steps, in seconds.
         step_s: the time of a step without copies.
-        last: the interval until now. It is kept if it is long enough, and at most twice as long as
+        last: the current interval. It is kept if it is long enough, and at most twice as long as
             needed. If it is too short, it becomes a tenth longer than needed. So noise in the times
             does not change the interval all the time.
         bounds: the lowest and the highest result. The upper bound limits how many steps may have to

@@ -12,7 +12,7 @@ from collections import Counter
 from resilient.core.model import Mismatch
 
 MAX_SUSPECTS = 64
-"""If more ranks than this differ, the cause is the script or the type of the devices."""
+"""If more ranks than this differ, the cause is the script or a mix of device types."""
 
 
 def find_mismatch(
@@ -42,7 +42,7 @@ def find_mismatch(
 
 
 def is_caused_by_script(mismatch: Mismatch, earlier: Mismatch | None) -> bool:
-    """Return whether the same rank is wrong in the same way, although it has another device now."""
+    """Return whether the same ranks differ at the same step and tensor, now on other devices."""
     return (
         earlier is not None
         and (mismatch.step, mismatch.tensor) == (earlier.step, earlier.tensor)

@@ -244,8 +244,8 @@ class DecisionDraft:
         self.set(committed_step=newest)
 
     def know_progress(self, joined: ev.NodeJoined) -> None:
-        """Note the newest step that a node knows of. If no other node has reported this step, the
-        job does make progress."""
+        """Note the newest step that a node knows of. If no other node has reported this step, it
+        counts as progress of the job."""
         step = max([joined.committed_step, *(report.step for report in joined.workers)])
         if step > self.state.committed_step:
             self.set(num_without_progress=0)

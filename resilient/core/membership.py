@@ -56,9 +56,9 @@ class Membership:
         coming: standby nodes that could join, but are not ready yet.
         idle: slots that had no place in the last mesh, on nodes that keep a rank, with their ready
             workers.
-        source_nodes: nodes without which the newest step would be lost. It is empty if the
+        source_nodes: nodes without which the newest step would be lost. The set is empty if the
             surviving ranks or the disk have this step.
-        late_sources: those of them that have no ready worker yet.
+        late_sources: the source nodes that have no ready worker yet.
     """
 
     filled: Ranks = field(repr=False)
@@ -229,7 +229,8 @@ def choose_members(
     Args:
         give_up_waiting: drop the slots that have no ready worker, because the time to wait for them
             is over.
-        adds_sources: give ranks to the nodes with the newest step, even in place of other nodes.
+        adds_sources: give ranks to the nodes with the newest step, even if other nodes lose their
+            ranks for this.
     """
     config = state.config
 
@@ -272,7 +273,8 @@ def choose_members(
         chosen.add_slots(returned, waits=False)
     chosen.come_in(ready)
     if chosen.is_few() and replaces:
-        # Slots that an earlier plan has left out, for example because they were late, are needed.
+        # The job is too small, so reuse the slots that an earlier plan has left out, for example
+        # because their workers were late.
         nodes = chosen.nodes()
         others = sorted((chosen.last.nodes - nodes) & set(usable_nodes(state)))
         others = others[: max(config.max_nodes - len(nodes) - len(late), 0)]
@@ -406,7 +408,7 @@ def memory_checkpoints_for(state: State, chosen: Membership) -> list[Group]:
     """Return the checkpoints that the ranks of the next generation can read from the memory of
     their nodes.
 
-    They are used only if they complete a newer step than the copies of the ranks.
+    These checkpoints are used only if they make a newer step available than the ranks have.
     """
     assert state.plan is not None
     if not any(state.in_memory.values()):
@@ -417,7 +419,8 @@ def memory_checkpoints_for(state: State, chosen: Membership) -> list[Group]:
         for rank in iterate(chosen.filled | chosen.waiting)
         if (held := state.memory_of(chosen.slot_of(rank, state.plan).node))
     ]
-    # The workers of idle slots can read them too. Their ranks are only known with the next mesh.
+    # The workers of idle slots can read memory checkpoints, too. They get their ranks only when the
+    # next mesh is chosen, so they share a placeholder rank here.
     groups += [(bit(chosen.world_size), state.memory_of(slot.node)) for slot in chosen.idle]
     return groups
 

@@ -103,7 +103,7 @@ class Mismatch:
         tensor: name of a tensor that differs.
         wrong_ranks: the ranks that have a wrong state. Empty if they are not known.
         checksums: the checksum of each rank, if repeating the step can show which rank was wrong.
-        verified_step: copies of later steps than this one must not be used.
+        verified_step: the newest step whose copies may still be used.
         verified_checksum: the checksum on which the ranks agreed at that step, if it is known.
     """
 
@@ -364,8 +364,8 @@ class StateCopy:
     Attributes:
         step: number of committed steps in the copy.
         source: "live" (the parameters as they are now), "rollback" (the rollback copy from before a
-            step), "copy" (a part that an idle worker has given), "memory" (a checkpoint
-            in the memory of the node) or INTERRUPTED.
+            step), "copy" (a shard that a donor has sent), "memory" (a checkpoint in the memory of
+            the node) or INTERRUPTED.
         generation: the generation that restored or committed this state. A copy is useless if a
             later generation continued from an older step. -1 means the generation of the report
             that contains this copy.

@@ -5,7 +5,8 @@ that some ranks are one step ahead of others: a collective that was aborted may 
 one rank and not on another. So the step is computed from the reported copies, and never assumed.
 
 If the state is sharded, a step can be used only if it is *whole*: every shard of it exists, and all
-shards belong to the same sharding metadata. Ranks that are ahead have a rollback copy for this.
+shards belong to the same sharding metadata. A rank that is one step ahead provides its shard from
+its rollback copy.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ def newest_resume_point(
 
 
 def newest_whole(held: Iterable[Group]) -> Whole | None:
-    """Return the newest step of which every shard can be had.
+    """Return the newest step of which every shard is available.
 
     Copies of interrupted steps are used only if there is no other whole step.
     """
@@ -82,7 +83,7 @@ def newest_whole(held: Iterable[Group]) -> Whole | None:
 
 
 def is_newer_with(held: list[Group], in_memory: Iterable[tuple[StateCopy, ...]]) -> bool:
-    """Return whether these memory checkpoints complete a newer step than the workers have.
+    """Return whether the newest whole step is newer with these memory checkpoints than without.
 
     At the same step, the state of the workers is better: it includes all sections after the step.
     """

@@ -40,8 +40,8 @@ REPEAT_S = 60.0
 REPLACE_AGAIN_S = 3600.0
 """If a new process is slow within this time, the cause is somewhere else."""
 VERY_SLOW = 2.5
-"""A slot is excluded only if it is slower by this factor. Without it, the other ranks may have up
-to twice as much work."""
+"""A slot is excluded only if its rank is slower by this factor. A smaller factor would not pay off,
+because the remaining ranks may get up to twice as much work."""
 
 
 class WorkTimes(NamedTuple):

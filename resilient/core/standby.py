@@ -17,9 +17,9 @@ class Standby(NamedTuple):
     """A node without a rank.
 
     Attributes:
-        ready: the slots that have a ready worker, in order, each with this worker. It is empty
-            while any slot of the node has none. If the last mesh had no place for the node and it
-            has kept its state, some slots are enough.
+        ready: the slots that have a ready worker, in order, each with this worker. The tuple is
+            empty while any slot of the node lacks a ready worker. The exception is a node that the
+            last mesh has left idle, and that has kept its state.
         num_slots: the number of slots that are not excluded.
         held_step: the newest step of which one of its workers has a copy; -1 if none has any.
     """

@@ -714,7 +714,8 @@ def _may_hold_more(
     """
     state = draft.state
     leaving = [k for k in state.unranked.values() if k.status in INSIDE and not k.killed]
-    # A rank reports only its first step until it leaves, so it may be far ahead of a checkpoint.
+    # A rank reports only its first step while it is in a generation. So a rank that is still
+    # leaving may be far ahead of the checkpoint.
     is_old = needs_checkpoint or resume_point is None or resume_point.kind is ResumeKind.DISK
     if is_old and not draft.expired and any(draft.current(k.generation) for k in leaving):
         return True
@@ -871,8 +872,11 @@ def _publish(draft: DecisionDraft, plan: Plan, newcomers: Iterable[Worker]) -> N
 
 
 def continue_from(draft: DecisionDraft, generation: int, step: int) -> None:
-    """Drop all copies of later steps from earlier generations, because the job has given up these
-    steps. A rank that used such a copy later would have different parameters."""
+    """Drop the copies that earlier generations have made of steps after this one.
+
+    The job has abandoned these steps. A rank that used such a copy would have different
+    parameters.
+    """
     kept = tuple(pair for pair in draft.state.resume_steps if pair[1] < step)[-MAX_RESUME_STEPS:]
     draft.set(resume_steps=(*kept, (generation, step)))
     held = [(w, known) for w, known in draft.state.unranked.items() if known.state_copies]

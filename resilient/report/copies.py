@@ -16,7 +16,7 @@ _SURVIVORS = {
 
 
 def setbacks(step: int, copies: Mapping[str, int | None], world_size: int) -> dict[str, str]:
-    """Return for each kind of fault a text that says how many steps would be lost.
+    """Return a text for each kind of fault, which says how many steps would be lost.
 
     Args:
         step: the number of committed steps.

@@ -282,8 +282,10 @@ class Checks:
         )
 
     def continued(self, copies: Iterable[SimulatedCopy], base: int | None) -> list[int]:
-        """Return the states in the history of the job of which the copies have every shard, all
-        with the same sharding."""
+        """Return the states that are in the history of the job, and are complete in these copies.
+
+        A state is complete if the copies have all of its shards with the same sharding.
+        """
         shards = {(c.content, c.sharding_id, c.num_shards, c.shard) for c in copies}
         return sorted(
             content

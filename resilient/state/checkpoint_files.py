@@ -63,7 +63,7 @@ class DiskRequest(NamedTuple):
 
     Attributes:
         world_size: the number of ranks whose random number generators belong to the checkpoint.
-        shard, num_shards: the shard. Whoever writes shard 0 also publishes the checkpoint.
+        shard, num_shards: the shard. The process that writes shard 0 also publishes the checkpoint.
         attempt: see `checkpoint_writer.leave_shard`.
         keep, keep_every: see `checkpoint_writer.prune`.
         compress: see `checkpoint_writer.save`.

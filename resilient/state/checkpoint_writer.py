@@ -9,7 +9,7 @@ the writer process of that node writes the shard (writer_process.py). A worker w
 checkpoint of a job itself.
 
 Each rank puts its random number generators into a hidden file next to the checkpoints. The process
-that writes shard 0 is the *publisher*. It takes these files and the other shards into the
+that writes shard 0 is the *publisher*. The publisher adds these files and the other shards to the
 checkpoint. So no other process ever writes to the directory of a checkpoint.
 
 `torch.distributed.checkpoint` (DCP) writes the tensors, so that other tools can read them. It also
@@ -76,7 +76,7 @@ warnings.filterwarnings("ignore", message="torch.distributed is disabled, unavai
 RANKS_TIMEOUT_S = 30.0
 """How long the publisher waits for the files of the other ranks."""
 STALE_TIMEOUT_S = 1.0
-"""The same after the end of the generation. Files that are already being written still arrive."""
+"""How long the publisher waits after the generation has ended, for files that are being written."""
 
 NUM_HELD_STEPS = 2
 """A rank can be asked to write a step that is up to so many steps older than the newest committed
@@ -356,7 +356,7 @@ def _sync(path: Path) -> None:
 
 
 def _exchange(first: Path, second: Path) -> bool:
-    """Exchange the names of two directories at once. Return False if the file system cannot."""
+    """Swap the names of two directories atomically. Return False if the file system cannot."""
     rename = getattr(ctypes.CDLL(None), "renameat2", None)
     at_cwd, exchange = -100, 2
     names = (at_cwd, os.fsencode(first.absolute()), at_cwd, os.fsencode(second.absolute()))

@@ -60,7 +60,7 @@ _FACTORIES: dict[str | None, Any] = {
 
 
 class PrepackedDict(dict[str, Any]):
-    """A dict that is packed faster, because most of its items were packed before.
+    """A dict for which `pack` can reuse an earlier result for the items that do not change.
 
     Args:
         changing: the items that are packed each time.

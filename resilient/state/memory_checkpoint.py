@@ -3,17 +3,18 @@
 Every few steps, the first rank of each shard on a node copies the committed state into memory that
 the agent holds (see resilient/node_memory.py). A thread makes the copy while the next forward and
 backward passes run. `wait_for_copies` waits for the end of the copy before anything changes the
-state. A checkpoint on disk begins as such a copy, too, which the writer process then writes.
+state. A checkpoint on disk also begins as such a copy. The writer process then writes the copy to
+disk.
 
 All ranks agree on the steps of these checkpoints, because each rank must keep its own random number
-generators and local variables of exactly these steps. For this, they exchange a few numbers at each
-checkpoint. The interval follows from these numbers, so that the checkpoints cost about 0.5 % of the
-time.
+generators and local variables of exactly these steps. To agree, the ranks exchange their
+`Readiness` at each checkpoint. They compute the interval from the times in these reports, so that
+the checkpoints cost about 0.5 % of the time.
 
 A checkpoint of a sharded state is useful only if it is *whole*: all nodes have their shards of the
 same step. The writer process also sends each shard that only one node has to the next node (see
-peer_checkpoint.py). So the ranks also tell each other how far the last checkpoint is. They erase
-the checkpoint before it only when all shards have arrived, and begin no other one until then.
+peer_checkpoint.py). So the ranks also report the progress of the last checkpoint to each other.
+Until all of its shards have arrived, the ranks keep the previous checkpoint, and begin no new one.
 """
 
 from __future__ import annotations
@@ -59,14 +60,14 @@ MAX_SHARE_OF_MEMORY = 0.5
 """The largest part of the free memory that the checkpoints may use."""
 
 MAX_SHARE_FOR_DISK = 0.9
-"""The same for the single slot that checkpoints on disk need."""
+"""The largest part of the free memory that the single slot for checkpoints on disk may use."""
 
 _LENGTH_BYTES = 8  # at the end of a checkpoint: the size of its metadata
 _SMALL_BYTES = 64 << 20
 _SPARE_BYTES = 1 << 20  # for metadata that grows
 _ABORT_CHECK_S = 0.05
 _NOT_READY, _READY, _IMPOSSIBLE = range(3)
-_SENDING, _FAILED, _NOT_SENT, _DONE = range(4)  # the lowest value of all ranks counts
+_SENDING, _FAILED, _NOT_SENT, _DONE = range(4)  # the minimum over all ranks decides
 _ALIGNMENT = 16
 
 
@@ -75,7 +76,7 @@ Spec = tuple[str, str, tuple[int, ...], int]
 
 
 def lay_out(tensors: Mapping[str, Tensor]) -> tuple[list[Spec], int]:
-    """Return where these tensors are in a flat memory, and the size of the memory in bytes."""
+    """Return the positions of these tensors in a flat buffer, and its size in bytes."""
     specs, end = [], 0
     for name, t in tensors.items():
         specs.append((name, str(t.dtype).removeprefix("torch."), tuple(t.shape), end))
@@ -84,7 +85,7 @@ def lay_out(tensors: Mapping[str, Tensor]) -> tuple[list[Spec], int]:
 
 
 def views_of(data: mmap.mmap, specs: Iterable[Spec]) -> Tensors:
-    """Return the tensors in a flat memory, by name."""
+    """Return views of the tensors in a flat buffer, by name."""
     tensors: Tensors = {}
     for name, dtype_name, shape, start in specs:
         # Each tensor gets a storage of its own, because DCP would clone a view of a larger one.
@@ -124,10 +125,10 @@ class Readiness(NamedTuple):
     """The report of a rank to the other ranks, before they agree on a checkpoint.
 
     Attributes:
-        status: whether it could write a checkpoint now.
+        status: whether the rank could write a checkpoint now.
         cost_us: what the last checkpoint has cost on this rank.
         step_us: the time of a step.
-        progress: how far its shard of the last checkpoint is.
+        progress: the progress of its shard of the last checkpoint, from _SENDING to _DONE.
     """
 
     status: int
@@ -140,9 +141,10 @@ class CopyRole(NamedTuple):
     """The part that a rank plays in the memory checkpoints of a generation.
 
     Attributes:
-        pair: the position of its shard among those of its node. None: another rank copies it.
+        pair: the position of the rank's shard among the shards of its node. None: another rank
+            copies this shard.
         num_pairs: the number of shards on its node.
-        own, disk: the slots to which it copies; see `ShardSlots`.
+        own, disk: the slots to which the rank copies; see `ShardSlots`.
         used: all slots that its node uses.
         is_needed: a single fault would lose a shard without these checkpoints.
         has_peers: some node sends a shard to the next one.
@@ -207,7 +209,7 @@ class MemoryCheckpoints:
     Args:
         memory: memory of the node.
         note: is called with each line that the user should read.
-        is_aborted: tells whether the generation is being aborted, so that the copy is worthless.
+        is_aborted: returns True if the generation is being aborted. A copy in progress then stops.
         persists: the job writes checkpoints to disk while it trains.
     """
 
@@ -230,20 +232,20 @@ class MemoryCheckpoints:
         self._status = _NOT_READY
         self._role = CopyRole()
         self._slots: dict[int, _MappedSlot] = {}  # once their memory is reserved
-        self._num_bytes = 0  # that a slot needs
+        self._num_bytes = 0  # the size that a slot needs
         self._num_bytes_refused = 0  # size of the last checkpoint that was too large
         self._reserving: threading.Thread | None = None
-        self._has_warned = False  # that checkpoints on disk stop the training
+        self._has_warned = False  # the user knows that the training waits for the disk
         self._copies: dict[range, _Copy] = {}  # the last copy to the pair, and to the disk slot
         self._interval = MIN_INTERVAL
         self._is_automatic = True
-        self._due = sys.maxsize  # until `enter`
+        self._due = sys.maxsize  # the step of the next call of `agree`
         self._next = 0  # the step of the next checkpoint
         self._agreed = (0, 0.0)  # step and time when the last checkpoint was due
         self._generation = -1
         self._first_step = 0  # of the generation
         self._pending: tuple[int, int] | None = None  # the version that is not known to be whole
-        self._whole: tuple[int, int] | None = None  # the version that must stay until then
+        self._whole: tuple[int, int] | None = None  # kept until `_pending` is whole
         self._is_strict = False  # the training waits if a checkpoint cannot begin in time
         self._has_arrived = True  # whether the last checkpoint has reached the next nodes
         self._sending_s = 0.0  # the processor time for sending the last checkpoint
@@ -262,11 +264,12 @@ class MemoryCheckpoints:
         """Begin a generation that continues from this step.
 
         Args:
-            every: the number on which the ranks have agreed; 0: there are no checkpoints.
+            every: the interval in steps on which the ranks have agreed. 0: there are no
+                checkpoints.
             places: the node and the shard of each rank.
-            copy_every: the same as `every`, for shards that a single fault would lose.
+            copy_every: the interval that applies if a single fault would lose a shard.
         """
-        # While this process was idle, another one may have freed its slots.
+        # While this process was idle, another process may have freed the mapped slots.
         was_idle = generation > self._generation + 1
         role = role_of(rank, places, has_copies=copy_every != 0)
         if was_idle or (role.own, role.disk) != (self._role.own, self._role.disk):
@@ -292,10 +295,10 @@ class MemoryCheckpoints:
     ) -> None:
         """Keep only one checkpoint of older generations, the same one on all nodes. Collective.
 
-        This is the newest one among those that survive the most faults.
+        The ranks prefer a checkpoint that would survive more faults, and then the newest one.
 
         Args:
-            gather: returns the bytes of all ranks.
+            gather: an all-gather of bytes over all ranks.
             needed: the step and the sharding id of a checkpoint that must stay.
         """
         found = self._memory.checkpoints() if self._role.pair == 0 else []
@@ -341,7 +344,7 @@ class MemoryCheckpoints:
         return Readiness(self._status, int(1e6 * cost_s), int(1e6 * step_s), progress)
 
     def _progress(self) -> int:
-        """Return how far this rank's shard of the last checkpoint is."""
+        """Return the progress of this rank's shard of the last checkpoint."""
         if self._pending is None or self._role.pair is None:
             return _DONE
         if self._role.is_sharded:
@@ -364,7 +367,7 @@ class MemoryCheckpoints:
         If the training has to wait, `is_due` stays True for this step.
 
         Args:
-            reports: of all ranks, in their order.
+            reports: the results of `report` on all ranks, in the order of the ranks.
         """
         if self._role.pair is not None:
             self._prepare()
@@ -420,7 +423,7 @@ class MemoryCheckpoints:
     def _erase_up_to(self, version: tuple[int, int]) -> None:
         """Erase this version and all older ones from the pairs, except for the whole one.
 
-        Only one rank erases each slot. A second one could be late, and erase the next checkpoint.
+        Only one rank erases each slot. A second rank could be late, and erase the next checkpoint.
         """
         has_whole = False  # the pair of an unsharded state can have the same version twice
         for its in self._memory.checkpoints():
@@ -451,7 +454,7 @@ class MemoryCheckpoints:
     # ------------------------------------------------------------ memory
 
     def _fitting(self, slots: range, num_bytes: int) -> set[int]:
-        """Return those of the slots that are mapped and large enough."""
+        """Return the slots in this range that are mapped and large enough."""
         mapped = self._slots
         return {its for its in slots if its in mapped and mapped[its].flat.numel() >= num_bytes}
 
@@ -470,7 +473,7 @@ class MemoryCheckpoints:
         self._reserving = None
 
     def _reserve_for_disk(self, num_bytes: int) -> None:
-        """Get one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
+        """Reserve one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
         if self._status == _READY and not self._role.is_sharded:
             self._status = _NOT_READY
         problem = self._reserve(
@@ -484,7 +487,7 @@ class MemoryCheckpoints:
             )
 
     def _reserve(self, slots: range, num_bytes: int, share: float, device: int | None) -> str:
-        """Get the memory of slots of this rank. Return why this has failed, or "".
+        """Reserve and map slots of this rank. Return the reason for a failure, or "".
 
         Args:
             share: the largest part of the free memory that the slots of all pairs may take. The
@@ -518,7 +521,7 @@ class MemoryCheckpoints:
             thread.join()
 
     def _unmap(self, slots: Iterable[int]) -> None:
-        """Remove the slots from this process. Their content stays."""
+        """Unmap the slots in this process. Their content stays in the memory of the node."""
         self._wait_copied()
         for slot in self._slots.keys() & slots:
             self._slots.pop(slot).close()
@@ -540,7 +543,7 @@ class MemoryCheckpoints:
         """Start to copy a state into the memory of the node.
 
         Args:
-            label: the generation and the shard of the state.
+            label: says to which generation and shard the state belongs.
             snapshot: the state. Its tensors must not change before `wait_for_copies`.
             extra, request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
 
@@ -600,13 +603,15 @@ class MemoryCheckpoints:
                 copy.join()
 
     def is_writing_to_disk(self) -> bool:
-        """Return whether the writer process still has a slot of this rank."""
+        """Return whether the writer process is still writing a slot of this rank to disk."""
         self._wait_copied(self._role.disk)
         return any(slot // SLOTS_PER_SHARD == self._role.pair for slot in self._memory.submitted())
 
     def wait_for_writer(self, timeout_s: float = math.inf) -> None:
-        """Wait until the writer process has written all checkpoints, or has given them up. Call
-        this only while no rank trains."""
+        """Wait until the writer process has written or abandoned all checkpoints.
+
+        Call this only while no rank trains.
+        """
         self._wait_copied()
         memory, deadline_s = self._memory, time.monotonic() + timeout_s
         memory.mark_stale()
@@ -620,14 +625,16 @@ class MemoryCheckpoints:
             self.must_wait |= copy.is_torn
 
     def stop(self) -> None:
-        """End the copy in progress, because the state is about to be replaced. The writer
-        process then waits only briefly for the files of other ranks."""
+        """Stop the copy in progress, because the state is about to be replaced.
+
+        The writer process then waits only briefly for the files of other ranks.
+        """
         self._memory.mark_stale()
         for copy in self._copies.values():
             copy.stop()
 
     def erase_after(self, step: int) -> None:
-        """Remove the steps that the job has given up, so that their slots are used first."""
+        """Erase the checkpoints after this step, so that their slots are reused first."""
         for checkpoint in self._memory.checkpoints():
             if checkpoint.step > step:
                 self._memory.erase(checkpoint.slot)
@@ -681,23 +688,23 @@ class _MappedSlot:
                 torch.cuda.check_error(error)
 
     def views(self, specs: list[Spec]) -> Tensors:
-        """Return the tensors at these places. They are cached, because the training waits."""
+        """Return views of the slot. They are cached, because creating them delays the training."""
         if specs != self._specs:
             self._specs, self._views = specs, views_of(self.data, specs)
         return self._views
 
     def close(self) -> None:
-        """Make the GPU forget the addresses, because the next mapping may get the same ones."""
+        """Unregister the pinned memory, because the next mapping may get the same addresses."""
         if self._device is not None:
             with torch.cuda.device(self._device):
                 torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(self.flat.data_ptr()))
 
 
 class _Copy:
-    """Copy of a state, which a thread makes.
+    """A copy of the state that a background thread is making.
 
-    Tensors on a GPU are copied by the GPU, after what its current stream does now. So their copies
-    are started by the training thread.
+    The copies of GPU tensors must follow the work that is queued on the current stream. So the
+    training thread starts these copies.
 
     Attributes:
         cost_s: processor time of the thread, and the time that the training thread has waited.
@@ -714,9 +721,9 @@ class _Copy:
         self._sources = list(sources.values())
         self._versions = versions_of(self._sources)
         self._lock = threading.Lock()
-        self._may_change = False  # the tensors, since `wait_for_copies` was called
+        self._may_change = False  # True after `wait_for_copies`: the sources may change
         self._is_stopped = False
-        self._is_read = threading.Event()  # what is on the CPU
+        self._is_read = threading.Event()  # set when the CPU tensors have been copied
         pairs = list(zip(copies.values(), self._sources, strict=True))
         self._on_cpu = [pair for pair in pairs if pair[1].device.type == "cpu"]
         self._to_host = ToHost()

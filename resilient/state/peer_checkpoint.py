@@ -5,8 +5,8 @@ to the next one. So a shard is lost only if two neighbours fail at the same time
 and authenticate one connection for each checkpoint, and pass it to their writer processes.
 
 The sender sends the record, the content and a checksum. The receiver confirms the record and the
-checksum with one byte each. It only fills empty slots. The ranks decide which checkpoints are
-erased, because only they know which step is complete on all nodes; see memory_checkpoint.py.
+checksum with one byte each. The receiver only fills empty slots. The ranks decide which checkpoints
+are erased, because only they know which step is complete on all nodes; see memory_checkpoint.py.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _CONTINUE, _STORED, _NO_MEMORY = b"c", b"s", b"m"
 def send(
     memory: NodeMemory, checkpoint: MemoryCheckpoint, connect: Callable[[], socket.socket]
 ) -> str:
-    """Send a checkpoint to the next node. Return why it was given up, or ""."""
+    """Send a checkpoint to the next node. Return the reason for a failure, or ""."""
     deadline_s, began_s = time.monotonic() + TIMEOUT_S, time.thread_time()
     while checkpoint in memory.unsent():
         try:
@@ -113,7 +113,7 @@ class PeerReceiver:
             self._owners[pair] = connection
         held = {its.slot: its.version for its in memory.checkpoints() if its.slot in pair}
         if sent.version in held.values():
-            return _STORED  # the sender has not got the last answer
+            return _STORED  # the sender has missed the earlier confirmation
         slot = next((slot for slot in pair if slot not in held), None)
         if slot is None:
             raise ConnectionError("the ranks of this node have not erased the older checkpoint yet")

@@ -925,9 +925,10 @@ class Protected:
         is_supported: bool = True,
         copy_every: int = 0,
     ) -> None:
-        """Begin a generation with memory checkpoints if every rank has them. Collective.
+        """Agree on the options of this generation, and prepare its memory checkpoints. Collective.
 
-        The nodes may have been started with different options. The same holds for `rebalances`.
+        The nodes may have been started with different options. Memory checkpoints and rebalancing
+        are on only if every rank has them. The largest `verify_every` applies to all ranks.
 
         Args:
             shard: the shard of this rank.
@@ -949,7 +950,7 @@ class Protected:
         checkpoints.erase_after(step)
         places = list(zip(nodes, shards, strict=True))
         if self.verify_every and 0 not in intervals:
-            # Each call of `checkpoint_in_memory` makes one.
+            # With an interval of 1, each call of `checkpoint_in_memory` makes a checkpoint.
             checkpoints.enter(step - 1, 1, self._rank, places, generation)
         else:
             every, copy_every = (0 if 0 in its else max(its) for its in (intervals, copy_intervals))
@@ -1055,11 +1056,11 @@ class Protected:
         With wait=False, all ranks call this at the same commit. The first rank of each shard copies
         its state to the memory of the node, and the writer process writes the copy. If there is no
         memory for a copy, the rank writes the state itself before it returns. The other ranks only
-        leave their random number generators.
+        write their random number generators.
 
         With wait=True, only one rank of each shard is asked, and this can be any rank. The call
-        returns when the checkpoint, or its shard of it, is on disk. Generators that a rank has not
-        left in time are missing in the checkpoint.
+        returns when the checkpoint, or its shard of it, is on disk. If a rank has not written its
+        generators in time, the checkpoint lacks them.
 
         Args:
             sharding_id: identifies the sharding metadata of the state; see `StateCopy`. Only with

@@ -348,7 +348,8 @@ def drawn_on(step: int, state: bytes, course: list[bytes]) -> bytes:
 
     Local variables are updated in the same way, unless this rank has read them at the same point as
     the other rank. For example, a counter that is equal on all ranks advances, but a sum that
-    belongs to one rank stays. The key "behind" of the variables then has the name of this sum.
+    belongs to one rank stays. The name of such a sum is stored with the variables, under the key
+    "behind".
 
     Args:
         step: the step that the other rank has completed.

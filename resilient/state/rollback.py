@@ -145,7 +145,7 @@ class RollbackState:
     def record(self, live: TensorState, registry: ProtectedObjects) -> None:
         """Record the state of a step that was committed, or restored (then num_commits is 0)."""
         if self.needs_peers and self.num_commits and not (self.is_dirty or self.is_moved_early):
-            # No optimizer has stepped, but a rank that is behind still needs the step before.
+            # No optimizer has stepped, but a rank that is behind still needs the previous step.
             self._take_rollback(registry)
         self.live = live
         self.is_dirty = False

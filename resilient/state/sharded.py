@@ -235,7 +235,7 @@ class ShardedState(Protected):
             own_rank, last = old_rank, self._placement
             if self._reads_memory:
                 # A part has only the generators of the rank that has copied it. Each rank has also
-                # kept its own ones in its page.
+                # kept its own generators in its page.
                 is_same = last is not None and last.name == resume_point.sharding_id
                 own_rank = last.rank if last is not None and is_same else self._rank
                 rng = (self.page and self.page.kept(resume_point.step)) or kept
@@ -301,9 +301,10 @@ class ShardedState(Protected):
     ) -> dict[int, _HeldPart]:
         """Return the parts from which this rank restores. Collective.
 
-        These are its own parts, if the ranks have every shard that a memory checkpoint has.
-        Otherwise the memory checkpoint provides all of its shards, because the parts of the ranks
-        may include a section that has run after the checkpoint.
+        If the ranks together have every shard that the memory checkpoint has, this rank uses its
+        own parts. Otherwise the ranks read all shards that the memory checkpoint has. They must not
+        mix both kinds, because their own parts may include a section that has run after the
+        checkpoint.
         """
         checkpoints, step = self._memory_checkpoints, resume_point.step
         found = [] if checkpoints is None else checkpoints.find(step, resume_point.sharding_id)
@@ -647,8 +648,10 @@ class ShardedState(Protected):
     def _finish(
         self, request: DiskRequest, step: int, sharding_id: int, shards: Sequence[int]
     ) -> None:
-        """Write shards that this process or its node has. Shard 0 comes last,
-        because whoever writes it waits for all others."""
+        """Write shards that this process or its node has.
+
+        Shard 0 comes last, because the publisher waits for all other shards.
+        """
         by_shard = self._shards_of(ResumePoint(ResumeKind.MEMORY, step, sharding_id=sharding_id))
         for shard in sorted(shards, reverse=True):
             if shard not in by_shard:

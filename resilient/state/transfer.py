@@ -117,7 +117,7 @@ class _Wire:
 
     def __init__(self, group: Any) -> None:
         self._group = group
-        # torch.distributed does not know the group of an idle process and its receiver.
+        # The group of a donor and its receiver is not registered with torch.distributed.
         self._is_bare = isinstance(group, dist.ProcessGroupGloo)
         self._device = torch.device("cpu") if self._is_bare else device_of(group)
 

@@ -4,11 +4,12 @@ The zygote starts this process, and no code of the user runs in it. So a checkpo
 even if all ranks die, and writing it does not compete with the training for the GIL.
 
 The process looks for slots that the ranks have submitted (see resilient/node_memory.py). It writes
-each slot in a thread, because the shards of a node should be written at the same time. It has no
-state of its own. If it is killed, the agent starts another one, which finds the same slots.
+each slot in a thread, because the shards of a node should be written at the same time. The process
+has no state of its own. If it is killed, the agent starts a new process, which finds the same
+slots.
 
-It also sends checkpoints to the next node, and receives those of the previous one; see
-peer_checkpoint.py.
+The process also sends checkpoints to the next node, and receives checkpoints from the previous
+node; see peer_checkpoint.py.
 """
 
 from __future__ import annotations
@@ -46,8 +47,8 @@ class SlotWriter:
     Args:
         channel: the socket to the agent. A datagram to the agent is a line for the user, or carries
             a socket on which the agent returns a connection to the next node. A datagram from the
-            agent carries a connection from the previous node. The agent shuts its side when the
-            job has ended.
+            agent carries a connection from the previous node. The agent shuts down its end of the
+            socket when the job has ended.
     """
 
     def __init__(self, channel: socket.socket, memory: NodeMemory) -> None:
@@ -57,7 +58,7 @@ class SlotWriter:
         self._published: DiskRequest | None = None  # of the last checkpoint
         self._receiver = peer_checkpoint.PeerReceiver(memory)
         self._sending: set[MemoryCheckpoint] = set()
-        self._warned_generation = -1  # the last one in which a checkpoint was not sent
+        self._warned_generation = -1  # the last generation in which a transfer has failed
 
     def run(self) -> None:
         """Write slots until the job has ended and no slot is left."""
@@ -82,7 +83,7 @@ class SlotWriter:
                     )
                     self._threads[slot].start()
         if request := self._published:
-            with suppress(OSError):  # remove the files that ranks have left since
+            with suppress(OSError):  # remove files that ranks have written after the last pruning
                 checkpoint_writer.prune(request.directory, request.keep, request.keep_every)
 
     def _accept(self) -> bool:
@@ -133,11 +134,11 @@ class SlotWriter:
             self._memory.set_persisted(step)
 
         def is_stale() -> bool:
-            # A shard that another thread is writing will come, whatever has happened to the ranks.
+            # If another thread is writing a shard, this shard arrives even if the ranks are dead.
             return self._memory.is_stale(content.began_ns) and len(self._running()) == 1
 
         if request.shard == 0:
-            # The first call finds damaged checkpoints, which must not count among those that stay.
+            # The first call finds damaged checkpoints, so that `prune` does not count them as kept.
             checkpoint_writer.newest_complete(request.directory)
         if problem := checkpoint_writer.try_write(request, content.snapshot, published, is_stale):
             self._say(problem)

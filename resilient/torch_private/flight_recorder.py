@@ -1,9 +1,10 @@
 """Reads the flight recorder, in which torch notes the newest collectives of this process.
 
 The recorder of NCCL asks the CUDA driver for the state of each collective, and the driver may hang.
-If that thread held the GIL, the rank could no longer leave its generation. So this module
-does not call the recorder from Python. It starts the debug server of torch for a moment, whose
-threads need no GIL, and asks it through a Unix socket in a private directory.
+If the calling thread held the GIL during such a hang, the rank could no longer leave its
+generation. So this module does not call the recorder from Python. Instead, it briefly starts the
+debug server of torch, whose threads do not need the GIL. It queries this server through a Unix
+socket in a private directory.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ class BatchHooks:
         self.end_loop()
 
     def verify(self) -> None:
-        """Compare the ranks at the end of the batches, because scripts save the model there."""
+        """Verify the state after the last batch, because scripts often save the model there."""
         if self.protected:
             self._job._check()
             self._job._verify()

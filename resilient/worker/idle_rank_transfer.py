@@ -2,7 +2,7 @@
 
 If the mesh has no place for a worker, this worker gets no rank. But it may have the only copy of a
 part of the state. So before the ranks create their process groups, each such worker (the *donor*)
-sends its part to one rank. It also sends the parts that are in the memory of its node. For
+sends its part to one rank. The donor also sends the parts that are in the memory of its node. For
 the transfer, the two processes create a process group of their own, in the store of the generation.
 """
 

@@ -25,11 +25,11 @@ tensors are kept at the last step of an epoch, see `MAX_ELEMENTS_OF_BATCH`.
 Variables that are too large to be copied at each step are kept by reference if they live longer
 than one step. The weights of the best epoch are an example. See `LargeVariables`.
 
-Every rank gets its own values back, even if its process was replaced. For this, a commit has to
-read small tensors from the device. But the tensors of the last batch and those of `LargeVariables`
-come from another rank, and a message names them.
+Every rank gets its own values back, even if its process was replaced. To make this possible, each
+commit reads the small tensors from the device. But the tensors of the last batch and those of
+`LargeVariables` come from another rank, and a message names them.
 
-Most steps change the same few variables. They take a `_Shortcut`, which copies only these.
+Most steps change the same few variables. For such steps, a `_Shortcut` copies only these variables.
 """
 
 from __future__ import annotations
@@ -207,7 +207,7 @@ class _EpochStart(NamedTuple):
         variables: the changed variables, by function. They are encoded once for the whole epoch.
         generators: the state of the random number generators; b"" if the code draws nothing.
         step: the value of `job.step`.
-        peeks: the places where the code has read a batch without training on it.
+        peeks: the call sites at which the code has read a batch without training on it.
     """
 
     variables: bytes = b""
@@ -305,12 +305,12 @@ class LargeVariables:
     def checksums(self, function: str, live: Collection[str] | None) -> dict[str, int | None]:
         """Return a checksum for each variable, which shows whether another rank has the same value.
 
-        Reading a tensor waits for the GPU. So a value gets a checksum only if it is still there at
-        the next call, and has None until then.
+        Reading a tensor waits for the GPU. So a new value gets None, and gets a checksum only if
+        the variable still has this value at the next call.
 
         Args:
-            live: the variables that the function may read again. Only they get a checksum. None:
-                all of them.
+            live: the variables that the function may read again. Only these variables get a
+                checksum. None: all variables get one.
         """
         old, new = self._sums.get(function, {}), {}
         for name, value in self._values.get(function, {}).items():
@@ -363,9 +363,10 @@ class LargeVariables:
 class _Shortcut:
     """Computes the state of a step that has changed the same variables as the steps before it.
 
-    Reading all variables takes about half a millisecond. The shortcut copies only those that the
-    loop over the batches is known to change, and checks that all others are the same as before. It
-    skips what each step sets before it reads it. So it does not wait for the loss on a GPU.
+    Reading all variables takes about half a millisecond. The shortcut copies only the variables
+    that the loop over the batches is known to change, and checks that all other variables are
+    unchanged. It skips variables that each step assigns before reading them, such as the loss. So
+    it does not synchronize with the GPU for these variables.
 
     Attributes:
         num_steps: the number of steps for which `take` has returned a state.
@@ -391,7 +392,7 @@ class _Shortcut:
     def add(
         self, function: str, scope: _Scope, now: _Read, before: _Read, state: dict[str, Any]
     ) -> None:
-        """Add the variables of a scope, as they are now and as they were before the batches."""
+        """Add the variables of a scope. `before` has their values from before the batches."""
         changing = set(state["in_batches"][function])
         paths = {path for found in now for path in found}
         owners = {path.rsplit(".", n + 1)[0] for path in paths for n in range(path.count("."))}
@@ -437,7 +438,7 @@ class _Shortcut:
             own.clear()
 
     def begin_at(self, state: dict[str, Any]) -> None:
-        """Use this state for everything that does not change."""
+        """Take the values of all unchanged variables from this state."""
         values = {
             function: {k: v for k, v in its.items() if (function, _root(k)) not in self._skipped}
             for function, its in state["values"].items()
@@ -1029,8 +1030,10 @@ def _tensors_in(value: Any) -> list[Tensor]:
 
 
 def _checksum(value: Any) -> int | None:
-    """Return a checksum of some elements of a dense tensor, list or dict, and None for other
-    values. It depends on their order, so that it distinguishes permutations."""
+    """Return a checksum of some elements of a dense tensor, list or dict, and otherwise None.
+
+    The checksum depends on the order of the elements, so that it distinguishes permutations.
+    """
     with contextlib.suppress(NotKept, ConfigError, NotImplementedError):  # for rare dtypes
         if type(value) is Tensor:
             stride = value.numel() // MAX_MARKED + 1

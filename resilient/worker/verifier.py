@@ -26,8 +26,8 @@ from resilient.state.snapshot import Tensors, local_of
 from resilient.stderr import say
 
 NUM_SUMS = 251
-"""The number of sums in the checksum of a tensor. It is a prime, because faults of the memory often
-repeat at a distance that is a power of two."""
+"""The number of sums in the checksum of a tensor. It is a prime, because memory faults often repeat
+at a distance that is a power of two."""
 
 
 class Verifier:
