@@ -1,7 +1,7 @@
-"""What holds for every test: it forks from one warm server, and leaves no process behind.
+"""Starts the warm server for all tests, and checks that no test leaves a process behind.
 
-Each process under this session inherits a mark in its environment; whatever still carries it at the
-end is a leftover, whoever started it and wherever it was re-parented to, and fails the session.
+Each process that a test starts inherits a mark in its environment. If a process with this mark is
+still alive at the end, pytest fails. The mark also finds processes that have got a new parent.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ LONG_TESTS = {"recovery", "launcher", "worker"}
 
 def pytest_configure(config: pytest.Config) -> None:
     os.environ[MARK] = uuid.uuid4().hex
-    # A shell starts what it runs in the background with SIGINT ignored, and children inherit that.
+    # A background job of a shell ignores SIGINT, and its children would inherit this setting.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    # Several processes a test on few cores: threads of their own would only stand in their way.
+    # A test runs several processes on a few cores, so more threads would only slow it down.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    if not hasattr(config, "workerinput"):  # else this is a process of pytest-xdist, and has one
+    if not hasattr(config, "workerinput"):  # the workers of pytest-xdist share this server
         tempfile.gettempdir()  # pytest's own directories stay where they are
         # Jobs that are killed leave temporary files.
         os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="rt-")
@@ -47,12 +47,12 @@ def warm_server() -> Iterator[WarmServer]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    # Several processes share the files. If a file of long tests came last, the others would wait.
+    # pytest-xdist distributes the files. Long tests come first, so that no worker ends much later.
     items.sort(key=lambda item: not LONG_TESTS & {item.path.parent.name, item.path.name})
     gpu = [item for item in items if item.get_closest_marker("gpu")]
     if not gpu:
         return
-    import torch  # only where a test needs to know
+    import torch  # the import is slow, so it is only done if there are GPU tests
 
     if not torch.cuda.is_available():
         for item in gpu:
@@ -63,7 +63,7 @@ def pytest_collection_finish() -> None:
     prepare_to_fork()
 
 
-@pytest.hookimpl(trylast=True)  # pytest's own ends the fixtures of a test that was interrupted
+@pytest.hookimpl(trylast=True)  # pytest first tears down the fixtures of an interrupted test
 def pytest_sessionfinish(session: pytest.Session) -> None:
     server = getattr(session.config, "warm_server", None)
     if server is not None:
@@ -73,7 +73,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     wait_at_most(LEFTOVER_WAIT_S, lambda: not _leftovers())
     left = _leftovers()
     output = getattr(session.config, "workeroutput", None)
-    if output is not None:  # a process of pytest-xdist: the one that it works for tells
+    if output is not None:  # this is a worker of pytest-xdist, and the controller reports for it
         output["left"] = left
         return
     left += getattr(session.config, "left_by_workers", [])
@@ -87,13 +87,13 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """Of pytest-xdist: one of its processes has ended."""
+    """Collect the leftover processes that a worker of pytest-xdist has found."""
     known = getattr(node.config, "left_by_workers", [])
     node.config.left_by_workers = [*known, *getattr(node, "workeroutput", {}).get("left", [])]
 
 
 def _leftovers() -> list[str]:
-    """Living processes that carry this session's mark, one line each."""
+    """Return one line for each living process that has the mark of this pytest run."""
     mark, found = os.environ[MARK], []
     for process in psutil.process_iter():
         try:
@@ -101,7 +101,7 @@ def _leftovers() -> list[str]:
                 continue
             command = " ".join(process.cmdline())
             if "resource_tracker" in command and process.ppid() == os.getpid():
-                continue  # multiprocessing's own; ends with this process
+                continue  # this helper of multiprocessing exits together with this process
             found.append(f"pid {process.pid}: {command[:200]}")
         except psutil.Error:
             continue  # it has ended, is a zombie, or is not ours

@@ -1,6 +1,7 @@
-"""Cases of tests that only `make test-all` runs, because `make test` has to end within minutes.
+"""Marks test cases that only `make test-all` runs, because `make test` must end within minutes.
 
-`make test` has at least one case of every kind of behaviour. The marker `slow` is on the others.
+`make test` has at least one case of every kind of behaviour. All other cases have the marker
+`slow`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 
 NUM_KILLS = int(os.environ.get("RESILIENT_TEST_KILLS", "20"))
-"""How often a test of checkpoints kills a process at a random moment."""
+"""The number of times that a checkpoint test kills a process at a random moment."""
 
 
 def slow(*values: Any) -> Any:
@@ -22,12 +23,12 @@ def slow(*values: Any) -> Any:
 
 
 def both_forms(name: str, short: int, long: int) -> pytest.MarkDecorator:
-    """Give the test a small number under this name, and in `make test-all` a large one, too."""
+    """Parametrize a test with `short`. `make test-all` also runs the test with `long`."""
     return pytest.mark.parametrize(name, [short, slow(long)])
 
 
 def examples(short: int, long: int, *strategies: Any) -> Callable[[Callable[..., None]], Any]:
-    """Decorate like `hypothesis.given`; `make test-all` runs the test on more examples, too."""
+    """Decorate like `hypothesis.given`, with `short` examples. `make test-all` also runs `long`."""
 
     def decorate(test: Callable[..., None]) -> Any:
         @both_forms("num_examples", short, long)

@@ -1,7 +1,7 @@
-"""What tests run is forked from one process that has torch imported, for all tests of a session.
+"""The client of the warm server, which has imported torch and forks the processes of all tests.
 
-Importing torch takes 5 s of processor time, and a fork hardly any. `tests/conftest.py` starts the
-process; it begins to import when a test connects to it for the first time.
+Importing torch takes 5 s of processor time, but a fork takes almost none. `tests/conftest.py`
+starts the server. The server imports torch when the first test connects to it.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 VARIABLE = "RESILIENT_WARM_SERVER"
-"""The name of this session's server: the processes of pytest-xdist inherit it."""
+"""The environment variable with the socket name of the server, for the workers of pytest-xdist."""
 ANSWER_S = 30.0
 
 
 def start_server() -> subprocess.Popen[bytes]:
-    """It ends when it is killed, or when this process ends, and with it all that it has forked."""
+    """Start the server. It dies with this process, and its children die with the server."""
     os.environ[VARIABLE] = f"resilient-warm-server-{uuid.uuid4().hex}"
     path = [str(ROOT), str(ROOT / "launcher"), os.environ.get("PYTHONPATH", "")]
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
@@ -43,14 +43,14 @@ def start_server() -> subprocess.Popen[bytes]:
 
 
 class WarmServer:
-    """A connection to this session's server. Closing it ends nothing."""
+    """A connection to the warm server. Closing the connection does not end any process."""
 
     def __init__(self) -> None:
         self._statuses: dict[int, int] = {}  # of processes that have ended, by pid
         self._channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.connect(f"\0{os.environ[VARIABLE]}")
-        # The server imports torch before it answers. This takes as long as the machine needs; the
-        # connection ends if the server does.
+        # The server imports torch before it answers. This wait has no timeout, because the machine
+        # may be slow. If the server dies, the connection is closed.
         self._take_in()
         self._channel.settimeout(ANSWER_S)
 
@@ -62,9 +62,10 @@ class WarmServer:
         cwd: Path | str = "/",
         env: Mapping[str, str] | None = None,
     ) -> int:
-        """Has a new process call module:function, and end with what it returns; returns its pid.
+        """Fork a process that calls "module:function" and exits with the result. Return its pid.
 
-        fds: its stdout and stderr, and what the function gets after the other arguments.
+        fds: the stdout and the stderr of the process. Any further descriptors are passed to the
+        function after `arguments`.
         """
         request = {
             "function": function,
@@ -79,13 +80,13 @@ class WarmServer:
         return answer["pid"]
 
     def status_of(self, pid: int) -> int | None:
-        """Its exit code, or minus the signal that ended it; None while it runs."""
+        """Return the exit code, or the negative signal number, or None while the process runs."""
         while select.select([self._channel], [], [], 0)[0]:
             self._take_in()
         return self._statuses.get(pid)
 
     def fileno(self) -> int:
-        """Readable when a process has ended."""
+        """Return a file descriptor that becomes readable when a process has ended."""
         return self._channel.fileno()
 
     def close(self) -> None:

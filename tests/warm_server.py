@@ -1,7 +1,8 @@
-"""The process that `tests.warm` talks to: it has torch imported, and forks what tests run.
+"""The warm server, which imports torch once, and forks the processes that the tests request.
 
-One JSON request a datagram, with the descriptors of the new process; the answers are its pid, and
-later its exit status. The new process calls a function by name, near the bottom of the stack.
+Each request from `tests.warm` is one datagram with JSON, and carries the file descriptors of the
+new process. The server answers with the pid, and later with the exit status. The new process calls
+a function by name, near the bottom of the stack.
 """
 
 from __future__ import annotations
@@ -38,14 +39,14 @@ SCRIPTS_IMPORT = (
 
 
 class Call(NamedTuple):
-    """What a new process does."""
+    """The function that a new process calls, as "module:function", and its arguments."""
 
     function: str
     arguments: list[Any]
 
 
 def import_once() -> None:
-    """Imports what agents, zygotes and most scripts import, so that no job spends time on it."""
+    """Import the modules that agents, zygotes and most scripts need, so that jobs start fast."""
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
@@ -65,19 +66,22 @@ def import_once() -> None:
 
 
 def prepare_to_fork() -> None:
-    """Else each new process copies the objects that its garbage collector visits, and a page table
-    of small pages."""
+    """Make forks cheap: freeze the garbage collector's objects, and move the heap to huge pages.
+
+    Otherwise each new process would copy the objects that its garbage collector visits, and a large
+    page table.
+    """
     gc.collect()
     gc.freeze()
     collapse_heap()
 
 
 def serve(listener: socket.socket) -> Call:
-    """Forks until this process is killed; returns in each new process."""
+    """Serve requests until this process is killed. The call returns only in a new process."""
     server_pid = os.getpid()
     selector = selectors.DefaultSelector()
     selector.register(listener, selectors.EVENT_READ)
-    processes: dict[int, tuple[int, socket.socket]] = {}  # by pidfd: pid, and who has asked for it
+    processes: dict[int, tuple[int, socket.socket]] = {}  # the pid and the client, by pidfd
     while True:
         for key, _ in selector.select():
             if key.fileobj is listener:
@@ -99,7 +103,7 @@ def serve(listener: socket.socket) -> Call:
             channel = key.fileobj  # type: ignore[assignment]
             try:
                 data, fds, _, _ = socket.recv_fds(channel, 100_000, 4)
-            except ConnectionResetError:  # closed with answers unread
+            except ConnectionResetError:  # the client has closed without reading all answers
                 data, fds = b"", []
             if not data:
                 selector.unregister(channel)
@@ -107,7 +111,7 @@ def serve(listener: socket.socket) -> Call:
                 continue
             pid = os.fork()
             if pid == 0:
-                die_with_parent(server_pid)  # a session that is killed leaves nothing behind
+                die_with_parent(server_pid)  # no process may remain if pytest is killed
                 for other in list(selector.get_map().values()):
                     os.close(other.fd)
                 selector.close()
@@ -124,11 +128,11 @@ def _answer(channel: socket.socket, answer: dict[str, Any]) -> None:
     try:
         channel.send(json.dumps(answer).encode())
     except OSError:
-        pass  # nobody asks any more
+        pass  # the client has disconnected
 
 
 def _become(request: dict[str, Any], fds: list[int]) -> Call:
-    """fds: stdout, stderr, and what the function gets after its other arguments."""
+    """Set up a new process, and return its call. For `fds`, see `WarmServer.fork`."""
     for number in (1, 2):
         fd = fds.pop(0)
         os.dup2(fd, number)
@@ -136,14 +140,16 @@ def _become(request: dict[str, Any], fds: list[int]) -> Call:
     os.setsid()
     os.chdir(request["cwd"])
     os.environ.update(request["env"])
-    tempfile.tempdir = None  # torch has asked for it, with our environment
+    tempfile.tempdir = None  # importing torch has cached the directory of the server
     signal.signal(signal.SIGINT, signal.default_int_handler)
     return Call(request["function"], [*request["arguments"], *fds])
 
 
 def end_at_once(code: int | None) -> NoReturn:
-    """As the interpreter ends, without taking its modules apart: with torch, this takes more
-    processor time than a short job does."""
+    """Exit like the interpreter, but do not finalize the modules.
+
+    Finalizing torch takes more processor time than a short job.
+    """
     threading._shutdown()  # waits for threads
     atexit._run_exitfuncs()
     sys.stdout.flush()
@@ -155,7 +161,7 @@ if __name__ == "__main__":
     die_with_parent(int(sys.argv[2]))
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     listener = socket.socket(fileno=int(sys.argv[1]))
-    select.select([listener], [], [])  # a session that forks nothing does without torch
+    select.select([listener], [], [])  # do not import torch unless a test needs the server
     import_once()
     call = serve(listener)
     module, _, name = call.function.partition(":")

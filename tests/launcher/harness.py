@@ -1,4 +1,4 @@
-"""Runs `resilient-run` for real, waits for conditions, and finds what a run left behind."""
+"""Runs the real `resilient-run`, waits for conditions, and finds processes that a run has left."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from tests.warm import WarmServer
 def wait_steps_to_the_end(
     has_ended: Callable[[], bool], out: Path, seen: Callable[[], object]
 ) -> None:
-    """Waits for the end of a job that writes to files there in each step.
+    """Wait for the end of a job that writes to files in the directory `out` in each step.
 
-    The wait for the next step has a bound: how many steps there are, and how busy the machine is,
-    makes no difference.
+    The timeout applies to each step, and not to the whole job. So a long job on a busy machine does
+    not time out.
     """
 
     def num_bytes() -> int:
@@ -33,7 +33,8 @@ def wait_steps_to_the_end(
 
 
 def processes_with(mark: str) -> dict[int, str]:
-    """Living processes that have this text in their environment: pid -> the head of their stat."""
+    """Return the start of /proc/PID/stat, by pid, for living processes with this environment
+    text."""
     found = {}
     for entry in os.listdir("/proc"):
         if not entry.isdigit():
@@ -49,7 +50,11 @@ def processes_with(mark: str) -> dict[int, str]:
 
 
 def descendants_of(pid: int) -> dict[int, str]:
-    """Living descendants: pid -> name. (A forked process keeps the environ it was forked with.)"""
+    """Return the names of the living descendants, by pid.
+
+    A mark in the environment would not find them, because /proc shows the environment of the warm
+    server for a forked process.
+    """
     found = {}
     try:
         text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
@@ -80,7 +85,7 @@ def children_of(pid: int) -> list[int]:
 
 
 def without_state(stderr: str) -> str:
-    """Without warnings about the machine, which may be a busy one: tests are of the command."""
+    """Remove the health warnings about the host, which a busy test machine can cause."""
     lines = stderr.splitlines(keepends=True)
     return "".join(line for line in lines if not line.startswith("resilient-run: warn: host."))
 
@@ -115,7 +120,7 @@ class Run:
         return [json.loads(line) for line in lines[:-1]]  # the last one may be incomplete
 
     def events(self, name: str) -> list[dict[str, Any]]:
-        """Records of the journal with this type of event."""
+        """Return the records of the journal with this type of event."""
         return [record for record in self.journal[1:] if record["event"]["type"] == name]
 
     def effects(self, name: str) -> list[dict[str, Any]]:
@@ -123,7 +128,7 @@ class Run:
         return [effect for effect in every if effect["type"] == name]
 
     def pids(self) -> dict[int, int]:
-        """rank -> pid, by asking as `resilient status` does."""
+        """Return the pid of each rank. This asks the agent, as `resilient status` does."""
         return {int(rank): pid for rank, pid in self.ask_status()["pids"].items()}
 
     def ask_status(self) -> dict[str, Any]:
@@ -139,7 +144,10 @@ class Run:
         os.kill(self.pid, signum)
 
     def wait(self, out: Path | None = None) -> int:
-        """The exit status; minus the signal number. out: see wait_steps_to_the_end."""
+        """Wait for the end, and return the exit code or the negative signal number.
+
+        For `out`, see `wait_steps_to_the_end`.
+        """
         if out is not None:
             wait_steps_to_the_end(self._ended, out, self._seen)
         wait_until(self._ended, "the run ends", self._seen)
@@ -147,7 +155,7 @@ class Run:
         return self.status
 
     def wait_line(self, text: str, count: int = 1) -> None:
-        """Waits until stdout has the text so many times."""
+        """Wait until stdout contains the text at least `count` times."""
         wait_until(lambda: self.stdout.count(text) >= count, f"{count} x {text!r}", self._seen)
 
     def _seen(self) -> str:
@@ -175,9 +183,9 @@ class Launcher:
     def __call__(
         self, *argv: object, env: dict[str, str] | None = None, stderr: int | None = None
     ) -> Run:
-        """Starts resilient-run, with its logs below the run's directory.
+        """Start `resilient-run`, with its logs in the directory of the run.
 
-        stderr: a descriptor to give it instead of the file that `Run.stderr` reads.
+        stderr: a file descriptor that replaces the file that `Run.stderr` reads.
         """
         directory = self.base / f"run{len(self.runs)}"
         directory.mkdir()
@@ -195,20 +203,20 @@ class Launcher:
                 run.status = self._warm.status_of(run.pid)
 
     def left(self) -> dict[int, str]:
-        """Descendants that a run was seen with, and that live although it has ended."""
+        """Return the names of the known descendants of all runs that are still alive, by pid."""
         return {pid: name for pid, name in self._seen.items() if is_alive(pid)}
 
     @property
     def pids(self) -> list[int]:
-        """Of every process that was ever seen below a run."""
+        """The pids of all descendants that were ever seen in a run."""
         return sorted(self._seen)
 
     def note_processes(self) -> None:
-        """Remembers who is there now."""
+        """Record the current descendants of all runs, for `left` and `pids`."""
         self._pump()
 
     def clean_up(self) -> dict[int, str]:
-        """Kills the runs and what is left of them; returns what should not have been there."""
+        """Kill all runs and their descendants. Return the descendants that outlived their run."""
         self._pump()
         for run in self.runs:
             if run.status is None:

@@ -1,4 +1,8 @@
-"""One unbroken run a set of arguments, shared by all the tests that compare with it."""
+"""Fixtures for the recovery tests.
+
+An *unbroken* run is a reference run without faults. The tests share one such run for each set of
+arguments.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ def unbroken(warm: WarmServer, tmp_path_factory: pytest.TempPathFactory) -> Call
 def exact_unbroken(
     warm: WarmServer, tmp_path_factory: pytest.TempPathFactory
 ) -> Callable[..., Run]:
-    """A run on 4 ranks that nothing happens to; one for each set of arguments."""
+    """Return a function that returns the unbroken run of exact_script.py on 4 ranks."""
     launcher = Launcher(warm, tmp_path_factory.mktemp("exact"))
     runs: dict[tuple[str, ...], Run] = {}
 
@@ -60,7 +64,7 @@ def etcd() -> Iterator[etcd_server.EtcdCluster]:
 
 @pytest.fixture
 def launcher(warm: WarmServer, tmp_path: Path) -> Iterator[Launcher]:
-    """Whatever is started by it, nothing is left afterwards."""
+    """Yield a launcher, and check after the test that it has left no process behind."""
     found = Launcher(warm, tmp_path)
     yield found
     assert found.clean_up() == {}
@@ -68,5 +72,5 @@ def launcher(warm: WarmServer, tmp_path: Path) -> Iterator[Launcher]:
 
 @pytest.fixture
 def launch(launcher: Launcher) -> Callable[..., Launch]:
-    """Starts a job."""
+    """Return a function that starts a job."""
     return lambda *options, **keywords: Launch(launcher, *options, **keywords)

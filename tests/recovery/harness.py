@@ -1,4 +1,4 @@
-"""Runs the real command under real faults, and compares with a run that never broke."""
+"""Runs `resilient-run` with real faults, and compares the result with a run without faults."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Run:
 
 
 class Launch:
-    """One `resilient-run` in the making: started at once, finished by `wait()`."""
+    """A running job. The constructor starts `resilient-run`, and `wait` returns the result."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Launch:
         return self.process.status is not None
 
     def wait_until(self, condition: Callable[[], object], what: str) -> None:
-        """Waits for it while the job runs."""
+        """Wait until the condition holds. Fail if the job ends first."""
         wait_until(lambda: condition() or self.ended(), what, self.output)
         assert condition() or not self.ended(), f"ended before {what}\n{self.output()}"
 
@@ -109,7 +109,7 @@ class Launch:
         os.kill(self.process.pid, signum)
 
     def assert_nothing_left(self) -> None:
-        """No process that was ever seen below this job's agent, or any other's of this test."""
+        """Check that all known descendants of the agents of this test have ended."""
         wait_until(lambda: not self._launcher.left(), "nothing is left", self._launcher.left)
 
 
@@ -140,7 +140,7 @@ def open_gate(job: Launch, timeout_s: float = 90) -> Run:
 
 
 def kill_at_once(job, *ranks: int) -> None:
-    """At one moment: all are stopped before the first one is killed."""
+    """Kill these ranks at the same moment, by stopping all of them before the first kill."""
     pids = job.process.pids()
     for rank in ranks:
         os.kill(pids[rank], signal.SIGSTOP)
@@ -155,7 +155,7 @@ def launched(
     arguments: tuple[str, ...] = (),
     num_ranks: int = 4,
 ) -> Run:
-    """A job of exact_script.py that ends well."""
+    """Run exact_script.py, check that the job succeeds, and return the run."""
     job = launch(*options, script=EXACT, arguments=arguments, num_ranks=num_ranks)
     run = job.wait()
     assert run.code == 0, run.text()
@@ -177,7 +177,10 @@ def flatten(state: object, name: str = "") -> dict[str, object]:
 
 
 def assert_same_state(run: Run, unbroken: Run, *, tolerance: float | None = None) -> None:
-    """Final parameters, buffers and optimizer state: bitwise equal, or within the tolerance."""
+    """Check that both runs end with the same parameters, buffers and optimizer state.
+
+    Without a tolerance, the tensors must be bitwise equal.
+    """
     for rank in sorted(int(p.stem.split("-")[1]) for p in run.out.glob("final-*.pt")):
         same_rank = rank if (unbroken.out / f"final-{rank}.pt").exists() else 0
         got = flatten(final_state(run.out, rank))
@@ -195,7 +198,7 @@ def assert_same_state(run: Run, unbroken: Run, *, tolerance: float | None = None
 
 
 def samples_by_step(out: Path) -> dict[int, list[int]]:
-    """What each step was computed from: the indexes of its newest generation, sorted."""
+    """Return the sorted sample indexes of each step, from the last generation that ran the step."""
     seen: dict[int, dict[int, list[int]]] = {}
     for path in out.glob("samples-*.txt"):
         for line in path.read_text().split("\n")[:-1]:

@@ -1,8 +1,8 @@
-"""A small agent for tests: real worker processes, real sockets, pages and TCPStores, no decisions.
+"""A small agent for tests. It has real workers, sockets, pages and stores, but no coordinator.
 
-Workers are forked from a process that has torch imported, as from the launcher's zygote, and run a
-script of the test. The test plays the coordinator: it starts and aborts generations and looks at
-the messages that come back, each with the time at which it came.
+The warm server forks the workers, as the zygote would. Each worker runs a script of the test. The
+test acts as the coordinator: it starts and aborts generations, and checks the messages of the
+workers. Each message is recorded with its arrival time.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def memory(step: int, *source_ranks: int) -> ResumePoint:
 
 @dataclass
 class Worker:
-    """One worker process as the test sees it. messages: (monotonic seconds, message)."""
+    """A worker process. `messages` has its messages, each after its `time.monotonic()`."""
 
     pid: int
     socket: socket.socket
@@ -66,7 +66,7 @@ class Worker:
         )
 
     def told(self) -> str:
-        """What it said, for a message of a failed test."""
+        """Describe the last messages and the errors of the worker, for the output of a failure."""
         said = [type(message).__name__ for _, message in self.messages[-8:]]
         errors = [m.error.text for _, m in self.messages if isinstance(m, wire.Failed)]
         return "\n".join(
@@ -75,7 +75,7 @@ class Worker:
 
 
 class Agent:
-    """Starts workers, tells them things, and collects what they say. A context manager."""
+    """A context manager that starts workers, sends messages to them, and collects theirs."""
 
     def __init__(self, directory: Path, warm: WarmServer) -> None:
         self.directory = directory
@@ -97,10 +97,10 @@ class Agent:
         self.stores.clear()
         self.memory.close()
 
-    # ------------------------------------------------------------ doing
+    # ------------------------------------------------------------ actions
 
     def launch(self, script: Path, count: int = 1, **environment: str) -> list[Worker]:
-        """Starts workers that run the script, and waits until they are at the decorator."""
+        """Start workers that run the script, and wait until they reach the train function."""
         started = [self._launch(script, environment) for _ in range(count)]
         for worker in started:
             self.wait(lambda worker=worker: worker.of(wire.Ready), f"ready: {worker.told()}")
@@ -128,8 +128,11 @@ class Agent:
         mesh: tuple[int, int, int] | None = None,
         donors: Sequence[tuple[Worker, int]] = (),
     ) -> None:
-        """Starts the generation; ranks: workers in rank order; donors: workers without a rank, with
-        the ranks that take what they hold."""
+        """Start a generation.
+
+        `ranks` has the workers in the order of their ranks. `donors` has workers without a rank,
+        each with the rank that receives its state.
+        """
         import torch.distributed as dist
 
         listener = socket.create_server(("127.0.0.1", 0), backlog=512)
@@ -179,7 +182,7 @@ class Agent:
             worker.socket.send(wire.encode(message))
 
     def abort(self, generation: int, *workers: Worker) -> float:
-        """Tells living members to leave the generation; returns when."""
+        """Tell these workers, or all living ones, to leave the generation. Return the time."""
         now = time.monotonic()
         self.tell(wire.Abort(generation, "the test says so"), *workers)
         return now
@@ -190,7 +193,7 @@ class Agent:
             self.wait(lambda: worker.status is not None, f"the end of {worker.told()}")
 
     def close(self) -> None:
-        """Tells all that the job is done, and expects that they end with 0."""
+        """Tell all workers that the job is done, and check that they exit with code 0."""
         self.tell(wire.ReturnFromMain())
         self.wait(lambda: not self.alive, "every worker's end")
         for worker in self.workers:
@@ -204,14 +207,14 @@ class Agent:
         except ProcessLookupError:
             pass
 
-    # ------------------------------------------------------------ seeing
+    # ------------------------------------------------------------ observations
 
     @property
     def alive(self) -> list[Worker]:
         return [worker for worker in self.workers if worker.status is None]
 
     def wait(self, condition: Callable[[], Any], what: str, timeout_s: float = WAIT_S) -> None:
-        """Takes in messages until the condition holds; fails when it does not in time."""
+        """Receive messages until the condition holds. Fail after the timeout."""
         deadline_s = time.monotonic() + timeout_s
         while not condition():
             left_s = deadline_s - time.monotonic()
@@ -220,7 +223,7 @@ class Agent:
             self._take_in(min(left_s, 0.2))
 
     def _evidence(self) -> str:
-        """What each worker said, the end of its log, and its stacks."""
+        """Return the last messages of each worker, the end of its log, and its stacks."""
         for worker in self.alive:
             self._signal(worker, STACKS_SIGNAL)
         time.sleep(0.5)
@@ -231,7 +234,7 @@ class Agent:
         return "\n".join(told)
 
     def wait_all(self, kind: type, generation: int, ranks: Sequence[Worker]) -> list[Any]:
-        """Waits until each has said it about that generation; returns what was said."""
+        """Wait for a message of this type and generation from each rank. Return the messages."""
         self.wait(
             lambda: all(worker.of(kind, generation) for worker in ranks),
             f"{kind.__name__} of generation {generation}",
@@ -253,7 +256,7 @@ class Agent:
                 data = b""
             if data:
                 worker.messages.append((now, wire.decode_from_worker(data)))
-            else:  # its exit comes from the server
+            else:  # the warm server reports the exit status
                 time.sleep(0.001)
         for worker in self.alive:
             worker.status = self._warm.status_of(worker.pid)
@@ -263,7 +266,7 @@ class Agent:
 
 
 def run_script(argv: list[str], *fds: int) -> int:
-    """fds: to the agent, and of the page; without a launcher there are none."""
+    """Run a script. `fds` has the socket and the progress page, or is empty without an agent."""
     if fds:
         os.environ["RESILIENT_WORKER_FDS"] = ",".join(map(str, fds))
         faulthandler.register(STACKS_SIGNAL)
@@ -273,7 +276,7 @@ def run_script(argv: list[str], *fds: int) -> int:
 
 
 def run_alone(warm: WarmServer, log: Path, *argv: object, **environment: str) -> str:
-    """Runs a script to its end without a launcher; returns what it printed."""
+    """Run a script to its end without a launcher, and return its output."""
     with log.open("w") as output:
         fds = [output.fileno(), output.fileno()]
         run = "tests.worker.harness:run_script"
