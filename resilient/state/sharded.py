@@ -165,7 +165,7 @@ class ShardedState(Protected):
             tables = self._reshard(registry, resume_point, parts, predecessor, group)
         else:
             tables = self._load_sharded(registry, resume_point, group)
-        self._generation, self._tensor_state.votes = generation, False
+        self._generation = generation
         self._placement = placement = ShardPlacement.of(tables, self._mesh, rank, world_size)
         self._shard = Shard(placement.shard, placement.num_shards)
         self._enter_disk(resume_point, classes_of(layouts_of(tables), world_size))

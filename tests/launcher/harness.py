@@ -32,23 +32,6 @@ def wait_steps_to_the_end(
         wait_until(lambda: has_ended() or num_bytes() > before, "a step", seen)  # noqa: B023
 
 
-def processes_with(mark: str) -> dict[int, str]:
-    """Return the start of /proc/PID/stat, by pid, for living processes with this environment
-    text."""
-    found = {}
-    for entry in os.listdir("/proc"):
-        if not entry.isdigit():
-            continue
-        try:
-            environment = Path(f"/proc/{entry}/environ").read_bytes()
-            stat = Path(f"/proc/{entry}/stat").read_text()
-        except OSError:
-            continue
-        if mark.encode() in environment and stat.rpartition(")")[2].split()[0] != "Z":
-            found[int(entry)] = stat[:60]
-    return found
-
-
 def descendants_of(pid: int) -> dict[int, str]:
     """Return the names of the living descendants, by pid.
 
