@@ -537,7 +537,7 @@ class Agent:
             self.console.say("most other nodes cannot be reached: it is this one that is cut off")
             self.meeting.abstain()
             return
-        self.console.say(f"node {other.node} cannot be reached: going on without it")
+        self.console.say(f"node {other.node} cannot be reached: continuing without it")
         self.meeting.expel(leading.term, other, certain=False)
 
     # ------------------------------------------------------------ ends that nobody decides

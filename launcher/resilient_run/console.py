@@ -122,7 +122,7 @@ class Console:
             self._shown_errors.add((error.type_name, error.frame))
             # The text may come from another node. With the indentation, it cannot begin a line.
             lines = printable(error.text.rstrip()).replace("\n", "\n  ")
-            self._write(f"the job goes on. This is the traceback of {who}:\n  {lines}")
+            self._write(f"the job continues. This is the traceback of {who}:\n  {lines}")
 
     def tell_plan(self, plan: Plan) -> None:
         """Print that this node enters a generation, if another node has decided it."""
@@ -131,7 +131,7 @@ class Console:
         else:
             self.say(
                 f"generation {plan.generation}: {plan.world_size} ranks on {plan.num_nodes} nodes "
-                f"go on from step {plan.resume_point.step}"
+                f"continue from step {plan.resume_point.step}"
             )
 
     def _tell_effect(
@@ -148,14 +148,17 @@ class Console:
             if cause is not None and cause.hang:  # the text would make the next line too long
                 self.say(f"{cause.hang}, at step {cause.step}")
                 after = ""
+            ranks = f"{plan.world_size} ranks continue"
+            if plan.world_size == 1:
+                ranks = "1 rank continues"
             self.say(
-                f"generation {plan.generation}{after}: {plan.world_size} ranks go on from step "
+                f"generation {plan.generation}{after}: {ranks} from step "
                 f"{plan.resume_point.step} (from {source or _memory_of(plan, last)}{note})"
             )
         elif (
             isinstance(effect, ev.PublishPlan) and effect.plan.resume_point.kind is ResumeKind.DISK
         ):
-            self.say(f"going on from step {effect.plan.resume_point.step}, from disk")
+            self.say(f"continuing from step {effect.plan.resume_point.step}, from disk")
         elif isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
             what = "{} ends" if effect.after_s else "killing {}"
             self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")

@@ -253,7 +253,7 @@ class Loader:
                         f"of step {step}; the last one: {died}. Try num_workers=0 to see what "
                         "happens, and look for a lack of memory"
                     ) from None
-                log.warning("%s; it is replaced, and loading goes on at step %d", str(died), step)
+                log.warning("%s; it is replaced, and loading resumes at step %d", str(died), step)
         raise AssertionError("unreachable")
 
     def _load_here(self, request: LoadRequest, why: Exception) -> Any:

@@ -110,7 +110,7 @@ def test_a_wrong_rank_on_one_of_two_nodes(launcher, etcd, exact_unbroken, tmp_pa
     nodes.start(), nodes.start()
     nodes.wait_steps(40)
     assert [agent.wait() for agent in nodes.agents] == [0, 0], nodes.seen()
-    assert "3 ranks go on from step 10 (from a memory checkpoint" in nodes.seen()
+    assert "3 ranks continue from step 10 (from a memory checkpoint" in nodes.seen()
     assert_same_state(Run(0, "", "", nodes.out, [], 0), exact_unbroken())
 
 

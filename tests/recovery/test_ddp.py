@@ -64,7 +64,7 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, tmp_path, arg
     assert all(torch.equal(exported[name], last[name]) for name in last)  # the best weights
     if "--validate" in arguments:
         # The first validation is not repeated, unless a rank still had the state before the step.
-        said = ("a fault interrupted the code after step 3", "3 ranks go on from step 2 ")
+        said = ("a fault interrupted the code after step 3", "3 ranks continue from step 2 ")
         assert any(text in run.stderr for text in said), run.text()
         return
     assert logged(run, "batch") == logged(unbroken, "batch")

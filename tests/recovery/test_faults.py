@@ -113,7 +113,7 @@ def test_a_slow_rank_is_named_and_gets_a_new_process(launch, unbroken):
     assert run.code == 0 and run.generations == 2, run.text()
     line = r"step 1\d: rank 2 on \S+ is slow: \d+ ms of work in a step, .* \(mostly computing\)\n"
     assert re.search(line, run.stderr), run.text()
-    assert "generation 1, after rank 2 was slow: 4 ranks go on" in run.stderr, run.text()
+    assert "generation 1, after rank 2 was slow: 4 ranks continue" in run.stderr, run.text()
     assert_same_state(run, unbroken())
 
 
