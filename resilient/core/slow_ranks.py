@@ -215,29 +215,27 @@ class SlowRanks:
         is_machine = num_slow > 1 and plan.num_nodes > 1
         if is_machine:
             causes.append(f"{num_slow} ranks of this node are slow, so check the machine")
-        replaced = [
-            rank
-            for rank in ranks
-            if now_s < self._replaced_s.get(rank, -math.inf) + REPLACE_AGAIN_S
-        ]
-        if replaced:
+        # Only the slowest rank is relieved. The others are reported again in the next generation.
+        slowest = max(slow, key=lambda work: work.data_s + work.compute_s)
+        member = plan.members[slowest.rank]
+        was_replaced = now_s < self._replaced_s.get(slowest.rank, -math.inf) + REPLACE_AGAIN_S
+        if was_replaced:
             causes.append("a new process has not helped")
         text = (
             f"{describe(from_ranks(ranks))} on {node} {'is' if len(ranks) == 1 else 'are'} slow: "
             f"{1000 * work_s:.0f} ms of work in a step, the other ranks need "
             f"{1000 * usual_s:.0f} ms" + (f" ({'; '.join(causes)})" if causes else "")
         )
-        # One at a time: the others are reported again in the next generation.
-        replace = () if is_machine or replaced or not self._replaces else ranks[:1]
-        self._replaced_s |= dict.fromkeys(replace, now_s)
-        workers = tuple(plan.members[rank].worker for rank in replace)
-        is_very_slow = _median(slow, "compute_s") > VERY_SLOW * usual_s
+        if self._replaces and not is_machine and not was_replaced:
+            self._replaced_s[slowest.rank] = now_s
+            return SlownessReport(ranks, True, text, replace=(member.worker,))
+        is_very_slow = slowest.compute_s > VERY_SLOW * usual_s
         can_shrink = plan.mesh is None and plan.world_size > self._min_world_size
-        if replaced and is_very_slow and can_shrink and self._excluded_in is None:
+        if was_replaced and is_very_slow and can_shrink and self._excluded_in is None:
             self._excluded_in = plan.generation
-            del self._slow[replaced[0]], self._replaced_s[replaced[0]]
-            return SlownessReport(ranks, True, text, exclude=plan.members[replaced[0]].slot)
-        return SlownessReport(ranks, True, text, workers)
+            del self._slow[slowest.rank], self._replaced_s[slowest.rank]
+            return SlownessReport(ranks, True, text, exclude=member.slot)
+        return SlownessReport(ranks, True, text)
 
 
 def _median(works: Iterable[RankWork], name: str) -> float:

@@ -138,6 +138,15 @@ def test_a_second_slot_is_excluded_only_if_the_first_exclusion_has_helped(has_he
     assert excluded == [None, Slot("n0", 3), None, Slot("n0", 3) if has_helped else None]
 
 
+def test_the_slowest_of_several_slow_ranks_is_replaced_and_excluded() -> None:
+    job, actions = Job(8, replaces=True), []
+    for generation in range(2):
+        job.enter(generation)
+        (_, finding), *_ = job.train(40, lambda rank, _: ms(1, {0: 69, 1: 499}.get(rank, 49)))
+        actions.append((finding.replace, finding.exclude))
+    assert actions == [((Worker("n0", 1),), None), ((), Slot("n0", 1))]
+
+
 def test_no_slot_is_excluded_below_the_minimum_number_of_ranks() -> None:
     job = Job(4)
     job.slow_ranks = SlowRanks(replaces=True, min_world_size=4)
