@@ -48,6 +48,10 @@ class Exporter:
         self.thread = threading.Thread(target=self._run, name="resilient-export", daemon=True)
         self._say = say
 
+    def show(self, status: Mapping[str, Any]) -> None:
+        if status["steps"]:
+            self.status = status
+
     def export(self, *, is_last: bool) -> None:
         raise NotImplementedError
 
@@ -83,8 +87,8 @@ class Exporters:
 
     def show(self, status: Mapping[str, Any]) -> None:
         """Give the exporters a new result of `Agent.describe`."""
-        for exporter in self._all if status["steps"] else ():
-            exporter.status = status
+        for exporter in self._all:
+            exporter.show(status)
 
     async def end(self, *, has_succeeded: bool) -> None:
         """Export for the last time. Wait for at most LAST_EXPORT_S."""
@@ -187,9 +191,15 @@ class Kubeflow(Exporter):
         self._options = options
         self._timer = StepTimer()
 
+    def show(self, status: Mapping[str, Any]) -> None:
+        if 0 in status["states"]:
+            super().show(status)
+        else:
+            self.status = None
+
     def export(self, *, is_last: bool) -> None:
         status = self.status
-        if status is None or 0 not in status["states"]:
+        if status is None:
             return
         step, total = max(status["steps"].values()), status["total_steps"]
         step_s = self._timer.step_s(status)

@@ -153,8 +153,10 @@ def test_mistakes_with_tensorboard_are_one_line(monkeypatch: pytest.MonkeyPatch)
 
 def test_kubeflow_gets_the_progress_with_the_current_token(controller: Any) -> None:
     kubeflow = exporters.Kubeflow(controller.options, print)
-    kubeflow.status = {**STATUS, "states": {1: "training"}}
-    kubeflow.export(is_last=False)
+    for ranks in ({1: "training"}, {}):  # another node takes rank 0
+        kubeflow.show(STATUS)
+        kubeflow.show({**STATUS, "states": ranks, "steps": dict.fromkeys(ranks, 10)})
+        kubeflow.export(is_last=False)
     assert not controller.posts, "only the node with rank 0 posts"
     kubeflow.status, controller.authorization = STATUS, "Bearer second"
     with pytest.raises(OSError, match="403 Forbidden"):
