@@ -564,13 +564,15 @@ class MemoryCheckpoints:
         if not self._fitting(slots, num_bytes):
             self._num_bytes_refused = num_bytes
             return False
-        numbers = {its.slot: its.number for its in self._memory.checkpoints()}
+        # An empty slot is used first, then one with this step, then the oldest one. So a section
+        # that writes its step again leaves an older step for `erase_unsharded`.
+        order = {its.slot: (its.step != step, its.number) for its in self._memory.checkpoints()}
         free = self._fitting(slots, num_bytes) - self._memory.submitted().keys()
         if self._role.is_sharded and request is None:
-            free -= numbers.keys()  # see `_conclude`
+            free -= order.keys()  # see `_conclude`
         if not free:
             return False
-        slot = min(free, key=lambda slot: numbers.get(slot, 0))
+        slot = min(free, key=lambda slot: order.get(slot, (False, 0)))
         self._memory.erase(slot)
         # A section may run between two copies of one step, so a recovery must not mix their shards.
         # Without a sharding id, the copy for the disk is never used for a recovery.

@@ -972,7 +972,9 @@ class Protected:
             if is_sharded and checkpoints.is_aborted():
                 return  # on a GPU, an aborted collective ends without an error
             begins = checkpoints.agree(live.step, [Readiness(*report) for report in reports])
-            if begins:
+            # After a mismatch, the job returns to a step that is divisible by `verify_every`. A
+            # copy of another step could displace the copy of that step.
+            if begins and live.step % (self.verify_every or 1) == 0:
                 self._copy_to_memory(live.step)
             elif checkpoints.is_due(live.step):
                 self._progress()

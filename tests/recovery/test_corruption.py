@@ -91,6 +91,16 @@ def test_a_wrong_state_that_a_replacement_has_copied_is_no_majority(launch, unbr
 
 
 @pytest.mark.slow
+def test_recoveries_between_two_comparisons_keep_the_verified_checkpoint(launch, unbroken):
+    faults = [f"--inject=raise:rank=1,step={step}" for step in (10, 12)]
+    run = launch(
+        "--verify-every=8", *faults, "--inject=flip-bit:rank=0,step=14", num_ranks=2
+    ).wait()
+    assert run.code == 0 and [step for step, _ in generations(run)] == [10, 12, 8], run.text()
+    assert_same_state(run, unbroken(num_ranks=2))
+
+
+@pytest.mark.slow
 def test_a_fault_that_always_returns_ends_the_job_with_a_sound_checkpoint(
     launch, exact_unbroken, tmp_path
 ):

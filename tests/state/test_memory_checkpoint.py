@@ -96,6 +96,14 @@ def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
     assert [its.step for its in memory.checkpoints()] == [14, 13]
 
 
+def test_a_checkpoint_stays_if_the_sections_after_the_newest_one_are_dropped():
+    checkpoints = ready(NodeMemory.create())
+    for step in (4, 8, 8, 8):  # each section writes its step again
+        begin(checkpoints, step)
+    checkpoints.erase_unsharded(8)
+    assert checkpoints.steps() == [4]
+
+
 def test_the_state_may_change_after_the_fence():
     checkpoints = ready(NodeMemory.create())
     state = state_of(1)
