@@ -277,8 +277,13 @@ class NodeMemory:
         return self._words[_PID]
 
     @property
+    def writer_silence_s(self) -> float:
+        """The time since the last sign of life of the writer process."""
+        return (time.monotonic_ns() - self._words[_HEARTBEAT_NS]) / 1e9
+
+    @property
     def is_writer_alive(self) -> bool:
-        return time.monotonic_ns() - self._words[_HEARTBEAT_NS] < 1e9 * WRITER_SILENCE_S
+        return self.writer_silence_s < WRITER_SILENCE_S
 
 
 def _checksum(checkpoint: MemoryCheckpoint) -> int:

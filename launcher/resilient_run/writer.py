@@ -23,6 +23,9 @@ MAX_ATTEMPTS = 3
 PATIENCE_S = 5.0
 """If writing the last checkpoint takes longer than this, the agent says that it is waiting."""
 POLL_S = 0.01
+DISK_SILENCE_S = 60.0
+"""How long a process that only writes to disk may be silent. A new process must begin the
+checkpoint again, so this is longer than WRITER_SILENCE_S."""
 SILENT_POLLS = 5
 """A silent process is killed only after this many polls, in case the whole node was suspended."""
 
@@ -70,11 +73,11 @@ class WriterProcess:
             self._memory.heartbeat()  # a process starts on demand, so it counts as alive
 
     def _kill_if_silent(self) -> None:
-        """Kill a process that hangs, because it blocks the peer checkpoints of two nodes."""
-        pid = self._memory.writer_pid
-        if not pid or self._memory.is_writer_alive:
+        """Kill a process that hangs, because it blocks all further checkpoints."""
+        memory, pid = self._memory, self._memory.writer_pid
+        if not pid or memory.is_writer_alive:
             self._num_silent_polls = 0
-        elif self._memory.unsent():
+        elif memory.unsent() or (memory.submitted() and memory.writer_silence_s > DISK_SILENCE_S):
             self._num_silent_polls += 1
             if self._num_silent_polls == SILENT_POLLS:
                 self._say("the checkpoint writer does not respond, and is killed")

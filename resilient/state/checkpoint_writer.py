@@ -21,13 +21,14 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import itertools
+import math
 import os
 import re
 import secrets
 import shutil
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -157,42 +158,62 @@ def _left_shard(directory: str | os.PathLike[str], step: int, shard: int, attemp
     return Path(directory) / f".shard-step-{step:08d}-{attempt}-{shard:05d}"
 
 
-def _wait_shard(left: Path, target: Path, timeout_s: float, is_stale: Callable[[], bool]) -> bool:
-    """Wait for a shard of another rank, and move it to `target`. Return False after the timeout."""
-    deadline_s = time.monotonic() + timeout_s
+def _polls(
+    timeout_s: float, is_stale: Callable[[], bool], progress: Callable[[], object] = lambda: None
+) -> Iterator[None]:
+    """Yield every few milliseconds, until it is no longer useful to wait for other ranks.
+
+    Args:
+        is_stale: see `save`.
+        progress: if its result has changed at the end of the timeout, the timeout begins again.
+    """
+    deadline_s, stale_deadline_s = time.monotonic() + timeout_s, math.inf
+    seen = progress()
     while True:
+        now_s = time.monotonic()
+        yield
+        if is_stale():
+            stale_deadline_s = min(stale_deadline_s, now_s + STALE_TIMEOUT_S)
+        if now_s > deadline_s and seen != (seen := progress()):
+            deadline_s = now_s + timeout_s
+        if now_s > min(deadline_s, stale_deadline_s):
+            return
+        time.sleep(0.005)
+
+
+def _wait_shard(left: Path, target: Path, is_stale: Callable[[], bool]) -> bool:
+    """Wait for a shard of another rank, and move it to `target`. Return False after the timeout.
+
+    A large shard on slow storage can take much longer than shard 0. So the wait continues as long
+    as the files of the shard grow.
+    """
+
+    def num_bytes() -> int | None:
         try:
+            return sum(path.stat().st_size for path in left.parent.glob(f"{left.name}-*/*"))
+        except OSError:  # the directory has just been renamed
+            return None
+
+    for _ in _polls(RANKS_TIMEOUT_S, is_stale, num_bytes):
+        with contextlib.suppress(FileNotFoundError):
             os.rename(left, target)
             return True
-        except FileNotFoundError:
-            if is_stale():
-                deadline_s = min(deadline_s, time.monotonic() + STALE_TIMEOUT_S)
-                is_stale = _never
-            if time.monotonic() > deadline_s:
-                return False
-        time.sleep(0.005)
+    return False
 
 
 def _wait_ranks(
     directory: Path, step: int, world_size: int, timeout_s: float, is_stale: Callable[[], bool]
 ) -> dict[int, bytes]:
     """Wait for the random number generators of all ranks. Return, by rank, those that have come."""
-    deadline_s = time.monotonic() + timeout_s
     found: dict[int, bytes] = {}
-    while True:
+    for _ in _polls(timeout_s, is_stale):
         for rank in range(world_size):
             if rank not in found:
-                try:
+                with contextlib.suppress(OSError):
                     found[rank] = read_regular(_left_rng(directory, step, rank))
-                except OSError:
-                    continue
-        now_s = time.monotonic()
-        if is_stale():
-            deadline_s = min(deadline_s, now_s + STALE_TIMEOUT_S)
-            is_stale = _never  # the deadline changes only once
-        if len(found) == world_size or now_s > deadline_s:
-            return found
-        time.sleep(0.005)
+        if len(found) == world_size:
+            break
+    return found
 
 
 def _never() -> bool:
@@ -251,7 +272,7 @@ def save(
         for shard in range(1, num_shards):
             left = _left_shard(directory, step, shard, attempt)
             target = shard_dir(pending, shard, num_shards)
-            if not _wait_shard(left, target, RANKS_TIMEOUT_S, is_stale):
+            if not _wait_shard(left, target, is_stale):
                 raise CheckpointMissing(f"shard {shard} of {num_shards} is missing", step=step)
         rngs = _wait_ranks(Path(directory), step, world_size, ranks_timeout_s, is_stale)
         if replace:  # the publisher of the old checkpoint has removed the files of the ranks

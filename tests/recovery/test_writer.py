@@ -16,11 +16,11 @@ import pytest
 from resilient.health.host import memory_cgroups
 from resilient.state.checkpoint_reader import complete_steps, scan
 from resilient.state.writer_process import TITLE
-from resilient_run.writer import MAX_ATTEMPTS
+from resilient_run.writer import DISK_SILENCE_S, MAX_ATTEMPTS
 from tests.forms import NUM_KILLS, slow
 from tests.launcher.harness import descendants_of, is_alive
 from tests.recovery.harness import Launch, assert_same_state, at_gate, kill_at_once
-from tests.waiting import wait_until
+from tests.waiting import WAIT_S, wait_until
 
 
 def writer_of(job: Launch) -> int:
@@ -95,6 +95,14 @@ def test_a_job_continues_from_a_checkpoint_that_is_not_on_disk_yet(launch, unbro
     assert run.effects("PublishPlan")[1]["plan"]["resume_point"]["step"] == 12
     assert_same_state(run, unbroken(num_ranks=2))
     assert sorted(os.listdir(directory)) == ["step-00000012", "step-00000020"]
+
+
+@pytest.mark.slow
+def test_a_frozen_writer_is_replaced_and_its_checkpoint_is_written(launch, tmp_path):
+    directory = tmp_path / "checkpoints"
+    job, writer = with_unwritten_checkpoint(launch, directory, "--hang-timeout=off")
+    wait_until(lambda: not is_alive(writer), "its end", job.output, DISK_SILENCE_S + WAIT_S)
+    job.wait_until(lambda: list(complete_steps(directory)) == [12], "the checkpoint")
 
 
 @pytest.mark.slow

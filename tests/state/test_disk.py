@@ -19,6 +19,7 @@ import threading
 import time
 import zlib
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -760,3 +761,25 @@ def test_a_replaced_checkpoint_keeps_the_generators_of_all_ranks(tmp_path: Path)
         tmp_path, snapshot, 2, ranks_timeout_s=0, needs_all_ranks=False, replace=True
     )
     assert [checkpoint_writer.rng_of(tmp_path, 3, rank) for rank in range(2)] == [b"old", b"new"]
+
+
+@pytest.mark.parametrize("grows", [True, False])
+def test_the_publisher_waits_as_long_as_the_files_of_a_shard_grow(tmp_path, monkeypatch, grows):
+    """Each poll takes ten seconds on this clock, and the shard is complete after five minutes."""
+    unfinished, now_s = tmp_path / ".shard-step-00000003-7-00001-slow", 0
+    unfinished.mkdir()
+
+    def sleep(_: float) -> None:
+        nonlocal now_s
+        now_s += 10
+        (unfinished / "data").write_bytes(bytes(now_s * grows))
+        if now_s == 300:
+            checkpoint_writer.leave_shard(tmp_path, make_snapshot(3), 1, "7")
+
+    clock = SimpleNamespace(monotonic=lambda: now_s, sleep=sleep)
+    monkeypatch.setattr(checkpoint_writer, "time", clock)
+    checkpoint_writer.write_rng(tmp_path, 3, 0, b"rng")
+    request = DiskRequest(str(tmp_path), 1, num_shards=2, attempt="7")
+    problem = checkpoint_writer.try_write(request, make_snapshot(3), print)
+    assert ("shard 1 of 2 is missing" in problem) != grows
+    assert step_dir(tmp_path, 3).exists() == grows
