@@ -91,13 +91,20 @@ def test_a_wrong_state_that_a_replacement_has_copied_is_no_majority(launch, unbr
 
 
 @pytest.mark.slow
-def test_recoveries_between_two_comparisons_keep_the_verified_checkpoint(launch, unbroken):
-    faults = [f"--inject=raise:rank=1,step={step}" for step in (10, 12)]
-    run = launch(
-        "--verify-every=8", *faults, "--inject=flip-bit:rank=0,step=14", num_ranks=2
-    ).wait()
-    assert run.code == 0 and [step for step, _ in generations(run)] == [10, 12, 8], run.text()
-    assert_same_state(run, unbroken(num_ranks=2))
+def test_recoveries_between_two_comparisons_keep_the_verified_checkpoint(
+    launcher, etcd, exact_unbroken, tmp_path
+):
+    """A node with a single rank is ready for a checkpoint in the first step after a recovery."""
+    faults = ("raise:rank=1,step=12", "raise:rank=1,step=14", "flip-bit:rank=0,step=17")
+    options = ("--verify-every=10", *(f"--inject={fault}" for fault in faults))
+    nodes = Nodes(
+        launcher, etcd.endpoint, tmp_path / "out", max_nodes=2, num_slots=1, options=options
+    )
+    nodes.start(), nodes.start()
+    nodes.wait_steps(40)
+    assert [agent.wait() for agent in nodes.agents] == [0, 0], nodes.seen()
+    assert "2 ranks continue from step 10 (from a memory checkpoint" in nodes.seen()
+    assert_same_state(Run(0, "", "", nodes.out, [], 0), exact_unbroken())
 
 
 @pytest.mark.slow
