@@ -485,8 +485,10 @@ class _EpochBatches(Batches):
         self._sampling = replace(self._sampling, schedule=self.schedule)
         self._fingerprint["global_batch_size"] = size
         # Many scripts compute `batch_size` from the number of ranks, which may have changed. So
-        # another `batch_size` is allowed if it leads to the same global batch.
+        # another `batch_size` is allowed if it leads to the same global batch. The script may have
+        # rounded both the old and the new `batch_size`.
         per_sample = int(self._fingerprint["accumulate"]) * self._sampling.world_size
-        if abs(int(self._fingerprint["batch_size"]) * per_sample - size) < per_sample:
+        rounding = max(per_sample, size // int(state["batch_size"]))
+        if abs(int(self._fingerprint["batch_size"]) * per_sample - size) < rounding:
             self._fingerprint["batch_size"] = state["batch_size"]
         super().load_state_dict(state)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ from torch.utils.data import (
 )
 
 import resilient
+from resilient.errors import ConfigError
 
 DATA = TensorDataset(torch.randn(64, 4), torch.randint(0, 2, (64,)))
 
@@ -188,6 +190,27 @@ MISTAKES: dict[Callable[[], Script], str] = {
     JoinsUnevenInputs: "does not support join()",
     BuildsTheWrapper: "write DDP(job.build(make))",
 }
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "continues"),
+    [((3, 10), (2, 16), True), ((7, 36), (6, 42), True), ((8, 32), (7, 36), True),
+     ((2, 16), (3, 10), True), ((3, 10), (3, 11), False), ((3, 10), (2, 17), False)],
+)  # fmt: skip
+def test_a_batch_size_may_be_rounded_for_each_number_of_ranks(before, after, continues):
+    """The pairs are a number of ranks and a batch size, as from `32 // job.world_size`."""
+
+    @resilient.train
+    def main(job):
+        def loader(world_size, batch_size):
+            job.world_size = job._context.first_world_size = world_size
+            return job.loader(torch.zeros(999), batch_size)
+
+        state, new = loader(*before).state_dict(), loader(*after)
+        with nullcontext() if continues else pytest.raises(ConfigError, match="batch_size was"):
+            new.load_state_dict(state)
+
+    main()
 
 
 def test_the_script_without_a_mistake_ends_well(capfd):
