@@ -371,7 +371,11 @@ def drawn_on(step: int, state: bytes, course: list[bytes]) -> bytes:
         for function, values in variables["values"].items():
             *old, last = (its.get(function, {}) for its in theirs)
             if old and own_read_at[0] < step:
-                variables.setdefault("behind", {})[function] = _uncertain(values, old[0], last)
+                # The loop may change a variable only on this rank, and only in some steps.
+                of_loop = variables.get("in_batches", {}).get(function, ())
+                names = {k for k in of_loop if not _is_same(values.get(k), old[0].get(k))}
+                names.update(_uncertain(values, old[0], last))
+                variables.setdefault("behind", {})[function] = sorted(names)
             for name, value in values.items():
                 if name in last and any(_is_same(value, its.get(name)) for its in old):
                     values[name] = last[name]

@@ -228,7 +228,7 @@ class LargeVariables:
 
     def __init__(self) -> None:
         self._values: dict[str, dict[str, Any]] = {}  # by function; see `owns_state`
-        self._sums: dict[str, dict[str, tuple[Any, int | None]]] = {}  # see `checksums`
+        self._sums: dict[str, dict[str, tuple[Any, int | None, bool]]] = {}  # see `checksums`
         self._marks: dict[tuple[str, str], Any] = {}  # `mark_of_large` of each value in `_values`
         self._at_steps: dict[str, list[_Read]] = {}  # by function; the last two steps, newest first
 
@@ -305,8 +305,8 @@ class LargeVariables:
     def checksums(self, function: str, live: Collection[str] | None) -> dict[str, int | None]:
         """Return a checksum for each variable, which shows whether another rank has the same value.
 
-        Reading a tensor waits for the GPU. So a new value gets None, and gets a checksum only if
-        the variable still has this value at the next call.
+        Reading a tensor waits for the GPU. So a variable that changes at each call has None instead
+        of a checksum.
 
         Args:
             live: the variables that the function may read again. Only these variables get a
@@ -315,8 +315,11 @@ class LargeVariables:
         old, new = self._sums.get(function, {}), {}
         for name, value in self._values.get(function, {}).items():
             if live is None or _root(name) in live:
-                known, number = old.get(name, (None, None))
-                new[name] = value, (number or _checksum(value) or -1) if known is value else None
+                known, number, had_changed = old.get(name, (None, None, False))
+                if known is value:
+                    new[name] = value, number or _checksum(value) or -1, False
+                else:
+                    new[name] = value, None if had_changed else _checksum(value) or -1, True
         self._sums[function] = new
         return {name: new[name][1] if name in new else None for name in self.names(function)}
 

@@ -175,3 +175,15 @@ def test_variables_of_a_rank_that_is_behind_a_step():
     course = [state([3, 0], 6.0), state([3, 1], 7.0)]
     followed = drawn_on(3, state([3, 0], 6.0), course)
     assert variables_in(followed)["values"]["main"]["hits"] == 7.0
+
+
+def test_a_variable_that_only_the_interrupted_rank_changes_is_named():
+    """Only rank 0 sets `best` in the loop. `seed` differs, too, but the loop does not change it."""
+
+    def state(step: int, seed: int, **in_loop: float) -> bytes:
+        found = {"values": {"main": {**in_loop, "seed": seed}}, "in_batches": {"main": [*in_loop]}}
+        return RandomState().read(encode([[step, 0], pack(found, "", lambda path, tensor: path)]))
+
+    course = [state(20, 1, count=20), state(21, 1, count=21)]
+    followed = drawn_on(21, state(20, 0, count=20, best=3.5), course)
+    assert variables_in(followed)["behind"] == {"main": ["best"]}

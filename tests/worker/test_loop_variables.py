@@ -194,6 +194,24 @@ def test_a_rank_says_what_only_its_lost_process_had() -> None:
     assert again.of_lost_process == {"best_step"}
 
 
+@pytest.mark.parametrize("num_steps", [5, 6])
+def test_a_lost_list_is_named_also_in_the_step_that_has_changed_it(num_steps: int) -> None:
+    def draw(variables: LoopVariables, rank: float) -> dict[str, Any]:
+        pictures = []
+        variables.watch(sys._getframe(), has_batches=True)
+        for step in range(num_steps):
+            if step in (0, 4):
+                pictures.append(torch.full((99,), rank))
+            state = commit(variables)
+        return state
+
+    own, other, new = LoopVariables(), LoopVariables(), LoopVariables()
+    new.load_state_dict(draw(other, 1.0))
+    new.large.load_state_dict(other.large.state_dict())
+    new.adopt(draw(own, 0.0))
+    assert new.of_lost_process == {"pictures"}
+
+
 def test_a_new_process_takes_only_the_tensors_from_another_rank() -> None:
     """The progress page has no tensors of the last batch, also if they are in a container."""
     own = {"losses": [torch.ones(1), 2.0], "best": None, "total": torch.ones(1)}
