@@ -150,13 +150,20 @@ def _summary_with_copies(summary: Summary, now: dict[str, Any] | None) -> str:
 
 
 def _newest_default_journal() -> str:
-    """Return the newest journal of this user. Jobs that still run come first.
+    """Return the journal of this user's running job, or else the newest one.
 
     A job that has ended is found if its log directory is the default one, or in the working
     directory.
+
+    Raises:
+        ConfigError: no job was found, or several jobs are running.
     """
     pattern, owners = os.path.join(tempfile.gettempdir(), "torchelastic_*", "*"), {os.getuid()}
-    found = newest_journal(_running_jobs(), owners) or newest_journal(
+    running = sorted(set(_running_jobs()))
+    if len(running) > 1:  # the user may want to kill a process, which must be of the right job
+        names = ", ".join(running)
+        raise ConfigError(f"{len(running)} jobs are running: name one of the directories {names}")
+    found = newest_journal(running, owners) or newest_journal(
         [*glob.glob(pattern), *glob.glob("*/*/")], owners
     )
     if found is None:

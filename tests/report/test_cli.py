@@ -115,7 +115,10 @@ def test_status_takes_no_job_of_another_user(
     assert f"journal: {own}" in capsys.readouterr().out
     with open(run_dir / "journal.jsonl", "a"):  # a job with --log-dir that still runs
         assert main(["status"]) == 0
-    assert f"journal: {run_dir}" in capsys.readouterr().out
+        assert f"journal: {run_dir}" in capsys.readouterr().out
+        with open(own / "journal.jsonl", "a"):
+            assert main(["status"]) == 2
+    assert "2 jobs are running: name one of" in capsys.readouterr().err
     assert find_journal(str(planted)) == str(planted / "journal.jsonl")  # it is named
     os.chown(own, 65534, 65534)
     assert main(["status"]) == 2
