@@ -108,7 +108,7 @@ def _parser() -> argparse.ArgumentParser:
         metavar="CHECKPOINT",
         help="a --checkpoint-dir, of which the newest step is used, or a step-* directory in it",
     )
-    export.add_argument("out", metavar="OUT", help="a file that ends with .safetensors or .pt")
+    export.add_argument("out", metavar="OUT", help="a .safetensors, .pt or .pth file")
     export.add_argument(
         "--object",
         default="",
@@ -147,6 +147,11 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _checkpoints(arguments: argparse.Namespace) -> int:
+    if "://" in arguments.directory:
+        raise ConfigError(
+            "this command cannot read a URL: give the --checkpoint-dir of the job. A job checks "
+            "the copy in object storage when it downloads this copy"
+        )
     check: Callable[[Path], object] = check_files
     if arguments.verify:
         from resilient.state.checkpoint_reader import check  # imports torch

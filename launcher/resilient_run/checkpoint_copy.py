@@ -340,7 +340,7 @@ def main(arguments: Sequence[str]) -> None:
             print(f"{_STORED}{step}")
         print(_DONE)
     except ImportError as error:
-        extra = " (pip install 'resilient-run[s3]')" if "s3fs" in str(error) else ""
+        extra = " (pip install s3fs)" if "s3fs" in str(error) else ""
         print(f"{_FAILED}{one_line(str(error))}{extra}")
     except Exception as error:
         print(f"{_FAILED}{one_line(str(error)) or type(error).__name__}")

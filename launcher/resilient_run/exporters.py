@@ -118,9 +118,7 @@ class TensorBoard(Exporter):
             from tensorboard.compat.proto.event_pb2 import Event
             from tensorboard.summary.writer.record_writer import RecordWriter
         except ImportError:
-            raise ConfigError(
-                "--tensorboard needs tensorboard: pip install 'resilient-run[tensorboard]'"
-            ) from None
+            raise ConfigError("--tensorboard needs tensorboard: pip install tensorboard") from None
         # TensorBoard reads the files of a directory in the order of their names.
         self._path = directory / f"events.out.tfevents.{time.time():.6f}.resilient"
         try:

@@ -84,7 +84,7 @@ class Web:
                 from resilient_run.metrics import Metrics
             except ImportError:
                 raise ConfigError(
-                    "--metrics needs prometheus-client: pip install 'resilient-run[metrics]'"
+                    "--metrics needs prometheus-client: pip install prometheus-client"
                 ) from None
             self._metrics = Metrics(self._options.run_id, self._options.node)
             if metrics != dashboard:

@@ -534,7 +534,7 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
         # This fault may be only the consequence of another one: peers often notice a dead rank by
         # its broken connection before the agent reports the death. judge() finds the root cause
         # later.
-        what = "a collective failed" if event.in_collective else event.error.type_name
+        what = "a collective was interrupted" if event.in_collective else event.error.type_name
         abort(draft, f"rank {draft.rank(event.worker)}: {what}")
 
 

@@ -242,7 +242,7 @@ def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
         ranks = counted(recovery.world_size, "rank")
         notes.append(f"the job continued with {ranks}")
     if recovery.collateral:
-        notes.append(f"errors that this fault caused: {_folded(recovery.collateral)}")
+        notes.append(f"also affected: {_folded(recovery.collateral)}")
     if notes:
         lines.append(f"  {'; '.join(notes)}")
     return lines
@@ -326,13 +326,15 @@ def _evidence(title: str, cause: Fault, text: str) -> list[str]:
 
 
 def _folded(faults: Sequence[Fault]) -> str:
-    """Return the faults by kind, such as "ranks 0, 1, 3: RuntimeError"."""
+    """Return the faults by kind, such as "ranks 0, 1, 3: waited"."""
     kinds: dict[str, set[str]] = {}
     erred = {fault.worker for fault in faults if fault.error is not None}
     for fault in faults:
         if fault.kind is FaultKind.HUNG and fault.worker in erred:
             continue  # the error is named instead
-        if fault.error is not None:
+        if fault.kind is FaultKind.COLLECTIVE:
+            what = "interrupted in a collective"
+        elif fault.error is not None:
             what = _type_name(fault.error)
         elif fault.kind is FaultKind.HUNG:
             what = "waited"

@@ -183,7 +183,7 @@ def read_index(path: Path) -> dict[str, Place]:
         size = os.stat(path / DATA).st_size
     if any(place.frame is not None for place in index.values()):
         if importlib.util.find_spec("zstandard") is None:
-            raise ConfigError(f"{path} is compressed: pip install 'resilient-run[zstd]'")
+            raise ConfigError(f"{path} is compressed: pip install zstandard")
         size *= MAX_ZSTD_RATIO
     total = 0
     for key, (dtype, shape, offset, _) in index.items():

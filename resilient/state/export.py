@@ -40,8 +40,8 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
     Raises:
         ConfigError: an argument is wrong, the checkpoint is damaged, or the file cannot be written.
     """
-    if Path(out).suffix not in (".safetensors", ".pt"):
-        raise ConfigError(f"{out} must end with .safetensors or .pt")
+    if Path(out).suffix not in (".safetensors", ".pt", ".pth"):
+        raise ConfigError(f"{out} must end with .safetensors, .pt or .pth")
     if Path(out).suffix == ".safetensors":
         _import_safetensors()  # before the checkpoint is read, which can take minutes
     path = Path(checkpoint).resolve()
@@ -150,7 +150,7 @@ def _write(state: Mapping[str, torch.Tensor], out: Path) -> None:
     """Write the file under another name first, so that `out` is always complete."""
     unfinished = out.with_name(f".{out.name}-{secrets.token_hex(4)}")
     try:
-        if out.suffix == ".pt":
+        if out.suffix != ".safetensors":
             torch.save(dict(state), unfinished)
         else:
             # The format has no shared memory, so tied parameters are written once for each name.

@@ -541,10 +541,11 @@ class Protected:
             self._hooks.append(optimizer.register_step_post_hook(self._after_step))
         if len(registry.hooked) > 1 and not self._tensor_state.is_copied_each_step:
             self._tensor_state.is_split = True
-            self._note(
-                "several optimizers are protected, so the state is copied before each step "
-                f"({self._num_tensor_bytes(registry) / 2**20:.1f} MiB)"
-            )
+            if self._rank == 0:  # the other ranks run the same script
+                self._note(
+                    "several optimizers are protected, so the state is copied before each step "
+                    f"({self._num_tensor_bytes(registry) / 2**20:.1f} MiB)"
+                )
         for old in [other for other in self._metadata if not step - 1 <= other <= step]:
             del self._metadata[old]
         self._generators.forget(step - 1, step)

@@ -64,7 +64,7 @@ def test_killed_rank_phases_add_up(job: Job) -> None:
     text = summary_text(summary)
     assert "recovery 1: rank 2 died (SIGKILL), at step 40: 50 ms" in text
     assert "detect 2, fence 10, agree 0, communicate 18, restore 10, first step 10" in text
-    assert "errors that this fault caused: ranks 1, 3: RuntimeError" in text
+    assert "also affected: ranks 1, 3: interrupted in a collective" in text
 
 
 def test_detection_of_a_kill_from_outside_is_unknown(job: Job) -> None:

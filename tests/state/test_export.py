@@ -66,8 +66,8 @@ def test_the_newest_step_loads_into_a_new_module(checkpoints, tmp_path, capsys) 
     assert_same(fresh.state_dict(), net.state_dict())
     assert fresh.head.weight is fresh.embed.weight
 
-    assert export(directory / "step-00000001", tmp_path / "old.pt", "--object=model") == 0
-    older = torch.load(tmp_path / "old.pt", weights_only=True)
+    assert export(directory / "step-00000001", tmp_path / "old.pth", "--object=model") == 0
+    older = torch.load(tmp_path / "old.pth", weights_only=True)
     assert older["norm.num_batches_tracked"] == 1
 
 
@@ -87,7 +87,7 @@ def test_mistakes_are_told_in_one_line(checkpoints, tmp_path, capsys) -> None:
         ((directory, out), "choose a module of"),
         ((directory, out), "Its modules: average, model"),
         ((directory, out, "--object=optimizer"), "there is no module 'optimizer'"),
-        ((directory, tmp_path / "model.bin", "--object=model"), ".safetensors or .pt"),
+        ((directory, tmp_path / "model.bin", "--object=model"), ".safetensors, .pt or .pth"),
         ((tmp_path / "empty", out), "no complete checkpoint"),
         (
             (directory, tmp_path / "nowhere" / "model.pt", "--object=model"),
