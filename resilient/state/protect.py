@@ -228,7 +228,7 @@ class Protected:
         else:
             is_held = self.has_step(resume_point.step)
             if not is_held and shard.num_shards == 1:
-                has_own_variables = not self._read_memory_checkpoint(resume_point.step)
+                has_own_variables = not self._read_memory_checkpoint(registry, resume_point.step)
             self._keep_own(registry, resume_point.step)
         if resume_point.kind is ResumeKind.MEMORY:
             step = resume_point.step
@@ -1025,7 +1025,7 @@ class Protected:
             self._pinned_step = -1
             self._copy_to_memory(step)
 
-    def _read_memory_checkpoint(self, step: int) -> bool:
+    def _read_memory_checkpoint(self, registry: ProtectedObjects, step: int) -> bool:
         """Read the state of this step from the memory of the node. Return False if it is not
         there."""
         checkpoints = self._memory_checkpoints
@@ -1035,8 +1035,13 @@ class Protected:
         snapshot.tree.pop(NAMES)
         # The memory will be overwritten, so clone the tensors. Parameters need no clone, because
         # restoring them copies them into the modules.
-        for section in (snapshot.buffers, snapshot.states, snapshot.others):
+        for section in (snapshot.buffers, snapshot.others):
             section.update({key: tensor.clone() for key, tensor in section.items()})
+        # The optimizer state goes directly to its device. Otherwise each rank of the node would
+        # need host memory for all of it.
+        for key, saved in snapshot.states.items():
+            own = registry.memory_for("states", key, saved.dtype, saved.shape, "cpu")
+            snapshot.states[key] = own.copy_(saved)
         self._hold(snapshot, extra)
         return True
 
