@@ -316,10 +316,12 @@ class LargeVariables:
         for name, value in self._values.get(function, {}).items():
             if live is None or _root(name) in live:
                 known, number, had_changed = old.get(name, (None, None, False))
-                if known is value:
-                    new[name] = value, number or _checksum(value) or -1, False
-                else:
-                    new[name] = value, None if had_changed else _checksum(value) or -1, True
+                has_changed = known is not value
+                if has_changed and had_changed:
+                    number = None
+                elif has_changed or number is None:
+                    number = _checksum(value) or -1
+                new[name] = value, number, has_changed
         self._sums[function] = new
         return {name: new[name][1] if name in new else None for name in self.names(function)}
 
