@@ -38,6 +38,7 @@ class Generators:
         self.by_step: dict[int, bytes] = {}
         self.variables = b""
         self._before: dict[int, list[bytes]] = {}  # earlier states within each step, oldest first
+        self._inherited: dict[int, list[bytes]] = {}  # see `inherit`
         self._page = page
         self._note = note
         self._random = RandomState()
@@ -67,6 +68,8 @@ class Generators:
             del self.by_step[step]
         for step in [s for s in self._before if s not in self.by_step]:
             del self._before[step]
+        for step in [s for s in self._inherited if not before_step <= s <= after_step]:
+            del self._inherited[step]
 
     def course(self, step: int) -> list[bytes]:
         """Return the states from the last backward pass of the step to its end.
@@ -74,16 +77,29 @@ class Generators:
         A replica that did not finish the step passes them to `follow`. The list is empty if no
         random number was drawn in this time.
         """
+        if step in self._inherited:
+            return self._inherited[step]
         before = self._before.get(step)
         return [*before, self.by_step[step]] if before else []
+
+    def inherit(self, step: int, course: list[bytes]) -> None:
+        """Let `course` return these states of another process, which has completed the step.
+
+        This process has only received the result of the step. But it may have to send the result to
+        a rank that is still behind. Without the course, the counters of that rank would lack a step
+        for ever. An empty list lets `course` return the states of this process again.
+        """
+        self._inherited = {step: course} if course else {}
 
     def follow(self, step: int, course: list[bytes]) -> None:
         """Catch up with the random numbers that a replica has drawn, for example in its optimizer.
 
         This applies only if both ranks had drawn the same numbers before.
         """
-        mine = self.by_step.get(step)
-        if mine and course:
+        if not course:
+            return
+        self.inherit(step, course)
+        if mine := self.by_step.get(step):
             self.adopt(step, 0, drawn_on(step, mine, course))
 
     def rewind(self, step: int) -> None:

@@ -471,17 +471,19 @@ class Protected:
             return None, {}
         snapshot = self._snapshot(step if step in held else held[0])
         rng = self._generators.by_step.get(snapshot.step)
-        node = [snapshot.step, snapshot.tree, self._extra(), rng]
+        course = self._generators.course(snapshot.step)
+        node = [snapshot.step, snapshot.tree, self._extra(), rng, course]
         return node, {key: tensor.detach().cpu() for key, tensor in snapshot.flatten().items()}
 
     def put_in(self, node: Node, tensors: Tensors) -> None:
         """Keep the state that `take_out` has returned in another process."""
         if node is None:
             return
-        step, tree, extra, rng = node
+        step, tree, extra, rng, course = node
         self._hold(StateSnapshot.unflatten(step, tree, tensors), extra)
         if rng is not None:
             self._generators.by_step[step] = rng
+        self._generators.inherit(step, course)
 
     def _extra(self) -> Node:
         """Return what another process needs besides a snapshot, to continue from this state."""
@@ -758,6 +760,7 @@ class Protected:
         if buffers:
             copies = self._section_copies.take(step, buffers, registry.always, compare=True)
         self._keep_rank(step, tree, known.number + 1)
+        self._generators.inherit(step, [])  # the inherited course lacks this section
         self._metadata[step] = _Metadata(tree, copies, others)
         self._sections[step] = known._replace(number=known.number + 1)
         self._copy_section_to_memory(step)

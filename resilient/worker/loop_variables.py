@@ -657,6 +657,8 @@ class LoopVariables:
         self.repeats_code = False
         self._num_steps += 1
         self._is_commit = True
+        if self._maybe_behind or self.of_lost_process:  # a message has named them by now
+            self._maybe_behind, self.of_lost_process = {}, set()
         if self._num_steps % SETTINGS_EVERY == 1:
             known = self._settings, self._reset
             self._note_settings()
@@ -962,6 +964,9 @@ class LoopVariables:
             "checksums": self._checksums,
             "epoch_start": self.epoch_start._asdict(),
             "place": self._place_of_values,
+            # A further fault may come before a message has named these variables.
+            "behind": self._maybe_behind,
+            "of_lost_process": sorted(self.of_lost_process),
         }
 
     def _keep_changes(
@@ -1006,6 +1011,7 @@ class LoopVariables:
         self._values, self._in_batches = state["values"], state["in_batches"]
         self._lost, self._reset = state["lost"], state.get("reset", [])
         self._load_epoch(state)
+        self._load_doubts(state)
         self._is_restored, self._shortcut = True, None
         self._loaded_checksums |= state.get("large", {})
 
@@ -1015,6 +1021,11 @@ class LoopVariables:
             self.epoch_start = _EpochStart(**state["epoch_start"])
             self._settings, self._checksums = state["settings"], state["checksums"]
             self._place_of_values, self._loop_ends = state["place"], state["loop_ends"]
+
+    def _load_doubts(self, state: dict[str, Any]) -> None:
+        """Load the names of this rank's variables that a message still has to name."""
+        self._maybe_behind = state.get("behind", {})
+        self.of_lost_process = set(state.get("of_lost_process", ()))
 
     def adopt(self, state: dict[str, Any]) -> None:
         """Replace the values that came from another rank by this rank's own values."""
@@ -1026,7 +1037,7 @@ class LoopVariables:
             in_batches = {*self._in_batches.get(function, ()), *state["in_batches"][function]}
             self._in_batches[function] = sorted(in_batches & self._values[function].keys())
         self._load_epoch(state)
-        self._maybe_behind = state.get("behind", {})
+        self._load_doubts(state)
         self.of_lost_process |= self.large.differing(state.get("large", {}))
 
 

@@ -361,3 +361,51 @@ def test_a_sum_that_lacks_a_step_is_named(launch, launcher, step):
     assert re.findall("lack its values of this step: (.*)", run.stderr) == ["total"] * differs, (
         run.text()
     )
+
+
+SCHEDULE = """
+import os, sys, torch, resilient
+
+@resilient.train
+def main(job):
+    if "enter-once" in sys.argv:
+        torch.multiprocessing.set_start_method("fork")
+    torch.manual_seed(0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters())
+    loader = job.loader(torch.randn(40, 4), 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    if job.generation == 1 and "second-fault" in sys.argv:
+        torch.distributed.barrier()
+        if str(job.rank) in sys.argv:
+            os.kill(os.getpid(), 9)
+        torch.distributed.barrier()
+    total, count = 0.0, 0
+    for epoch in job.epochs(2):
+        for x in loader:
+            optimizer.param_groups[0]["lr"] = 0.1 / (1 + count)
+            loss = model(x).square().mean()
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            total, count = total + loss.item(), count + 1
+    print(f"{job.rank} {count} {model.module.weight.tolist()}\\n", end="", flush=True)
+
+main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arguments", ["enter-once", "second-fault 0", "second-fault 1"])
+def test_a_rank_catches_up_in_a_later_generation(launch, launcher, arguments):
+    """The rank misses the code after its optimizer step, and the next generation makes no step.
+
+    The counter sets the learning rate, so the replicas differ if the counter lacks this step.
+    """
+    script, fault = launcher.script(SCHEDULE), "--inject=kill:rank=1,step=2,at=after-step"
+    unbroken = launch(script=script, num_ranks=2).wait()
+    run = launch(fault, script=script, arguments=tuple(arguments.split()), num_ranks=2).wait()
+    assert run.code == 0 and run.generations >= 3, run.text()
+    assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines()), run.text()
+    named = re.findall("lack its values of this step: (.*)", run.stderr)
+    assert set(named) == {"total"}, run.text()
