@@ -59,7 +59,9 @@ from resilient.worker.loop_variables import (
     LoopVariables,
     count_on,
     find_restarting_iterator,
+    is_counted_from_start,
     is_left_by_script,
+    read_carried_variables,
 )
 from resilient.worker.sections import NAME as RECURRING
 from resilient.worker.sections import Recurring, Sections, Task
@@ -152,6 +154,7 @@ class Job:
             context.changes_in_modules, f"{self.rank}/{self.world_size}"
         )
         self._lost_variables: set[str] = set()  # that a message has named
+        self._carried: dict[str, str] = {}  # see `_warn_of_restarting_variables`
         # While the code before the batches runs again: the step that it saw the first time, and a
         # hook that notices whether it runs a model.
         self._step_of_repeated_code: int | None = None
@@ -989,6 +992,8 @@ class Job:
         if hooks.begins_pass:
             hooks.begins_pass = False
             self._begin_batches()
+        if self.rank == 0 and VARIABLES not in (self._objects or {}):
+            self._warn_of_restarting_variables(hooks)
         if not self._has_requested_batch:
             self._has_requested_batch = True
             if isinstance(hooks.batches, Batches):
@@ -1021,6 +1026,33 @@ class Job:
                 f"{what} starts again after a fault, but the training continues. This changes the "
                 "result. Count with enumerate(), look values up by this number, and leave the loop "
                 "with `break`. Read a second data set with another protected job.loader()"
+            )
+
+    def _warn_of_restarting_variables(self, hooks: BatchHooks) -> None:
+        """Name the sums and counters of a loop whose variables are not restored.
+
+        The variables are compared before and after the first step, so that the warning comes before
+        any fault.
+        """
+        if self._has_requested_batch:
+            if self._carried and self._committed:
+                before, self._carried = self._carried, {}
+                now = read_carried_variables()
+                if names := sorted(name for name in now if before.get(name) != now[name]):
+                    say(
+                        "these variables start again with their initial values after a fault: "
+                        f"{', '.join(names[:MAX_NAMED])}. Local variables are not restored with "
+                        "job.batches(), job.stream() or job.shard(). Use job.step, or store the "
+                        "values in an object with state_dict() and load_state_dict(), and pass "
+                        "this object to job.protect()"
+                    )
+            return
+        if self.generation == 0:
+            self._carried = read_carried_variables()
+        if self._context.step > 1 and is_counted_from_start(hooks.batches):
+            say(
+                "enumerate() counts the batches from the beginning again, but the training "
+                f"continues at step {self._context.step}. Use job.step instead of this counter"
             )
 
     def _between_steps(self, *, ends_epoch: bool = False) -> None:

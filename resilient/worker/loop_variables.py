@@ -1895,6 +1895,23 @@ def find_restarting_iterator() -> str:
     return ""
 
 
+def is_counted_from_start(batches: object) -> bool:
+    """Return whether a new `enumerate` object counts these batches from 0 or 1."""
+    found: list[Any] = [its for its in gc.get_referrers(batches) if type(its) is enumerate]
+    return any(its.__reduce__()[1][1] in (0, 1) for its in found)
+
+
+def read_carried_variables() -> dict[str, str]:
+    """Return the small variables that the loop of the script carries into its next step, each as a
+    text. Call this while the loop waits for a batch."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        is_generator = frame.f_code.co_flags & inspect.CO_GENERATOR
+        if _is_function_of_script(frame.f_code) and not is_generator:
+            live, kept = live_variables(frame), _read(frame).kept
+            return {_name_of(key): repr(its) for key, its in kept.items() if _root(key) in live}
+    return {}
+
+
 def _index_of(value: Any) -> ctypes.c_ssize_t:
     return ctypes.c_ssize_t.from_address(id(value) + object.__basicsize__)
 

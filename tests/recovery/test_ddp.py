@@ -409,3 +409,38 @@ def test_a_rank_catches_up_in_a_later_generation(launch, launcher, arguments):
     assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines()), run.text()
     named = re.findall("lack its values of this step: (.*)", run.stderr)
     assert set(named) == {"total"}, run.text()
+
+
+MICROBATCHES = """
+import torch, resilient
+
+@resilient.train
+def main(job):
+    model = job.data_parallel(torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    batches = job.batches(torch.randn(40, 4), global_batch_size=8, epochs=1)
+    job.protect(model=model, optimizer=optimizer, batches=batches)
+    total, losses, scale, loss = torch.zeros(()), [], torch.ones(()), 0.0
+    for step, batch in enumerate(batches):
+        for x in batch:
+            loss = scale * model(x).square().mean()
+            loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        total += loss.detach()
+        losses.append((step, loss.item()))
+    print(total, losses, loss)
+
+main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["", ", job.step"])
+def test_variables_of_a_loop_over_microbatches_are_named(launch, launcher, start):
+    script = launcher.script(MICROBATCHES.replace("(batches)", f"(batches{start})"))
+    run = launch("--inject=kill:rank=1,step=3", script=script, num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    named = re.findall(r"initial values after a fault: (.*?)\.", run.stderr)
+    assert named == ["losses, total"], run.text()
+    assert run.stderr.count("enumerate() counts the batches") == (not start), run.text()
