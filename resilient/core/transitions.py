@@ -972,6 +972,9 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str, *, given_up: bool =
         draft.enter(Phase.COLLECTING, timeout_s)
         draft.why(f"{reason}; writing step {newest.step} to disk")
         return
+    is_lost = newest is None and draft.state.committed_step > on_disk
+    if is_lost and outcome is Outcome.DRAINED and draft.state.config.persists and not given_up:
+        reason += "; the newest step was not written to disk, because no process has it any more"
     close(draft, outcome, reason)
 
 

@@ -275,3 +275,13 @@ def test_the_first_world_size_stays_in_every_plan() -> None:
         (3, 3, ResumeKind.INITIAL),
         (2, 3, ResumeKind.INITIAL),
     ]
+
+
+def test_a_stopped_job_says_that_its_last_step_is_lost() -> None:
+    """All ranks die after one of them was asked to write the step to disk."""
+    scenario = Scenario()
+    for line in ("config persists=yes", "world 2", "drain 15", "out step=40", "exited w0 -9"):
+        scenario.line(line)
+    assert "not written" not in scenario.state.outcome_reason
+    scenario.line("exited w1 -9")
+    assert "the newest step was not written to disk" in scenario.state.outcome_reason
