@@ -40,7 +40,7 @@ from resilient.health import doctor
 from resilient.rendezvous import failover_record
 from resilient.report import cli as report_cli
 from resilient.report import verify
-from resilient.report.journal import IN_BUCKET, Journal, Record, find_journal, read_journal
+from resilient.report.journal import GAVE_UP, IN_BUCKET, Journal, Record, find_journal, read_journal
 from resilient.sim import cli as sim_cli
 from resilient.sim.replay import Recorded, Replayed, difference_text, fields_of_one, replay
 from resilient.state.checkpoint_files import (
@@ -307,7 +307,7 @@ def read_records(journal: Journal) -> tuple[list[Recorded], Counter[str], list[s
             )
         elif record.unread:
             unread.append(record)
-        elif record.event_json.get("type") != IN_BUCKET:
+        elif record.event_json.get("type") not in (IN_BUCKET, GAVE_UP):
             num_unknown += 1
     notes = []
     if num_unknown:

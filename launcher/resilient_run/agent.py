@@ -562,6 +562,8 @@ class Agent:
         if self.leading is not None:
             for exited in self.pool.ends(reason):
                 self.leading.decide(exited)
+            if outcome is Outcome.UNRECOVERABLE:
+                self.journal.add_giving_up(time.monotonic(), reason)
         self._finish(reason, outcome, cause, signum)
 
     def _asked_to_stop(self, signum: int) -> None:

@@ -23,7 +23,7 @@ from resilient.core.events import Decision, Event
 from resilient.core.failover import FailoverInputs
 from resilient.core.model import Config, State
 from resilient.rendezvous import failover_record
-from resilient.report.journal import FILE_NAME, IN_BUCKET, VERSION
+from resilient.report.journal import FILE_NAME, GAVE_UP, IN_BUCKET, VERSION
 
 MAX_UNWRITTEN_BYTES = 16 << 20
 _encode = msgspec.json.encode
@@ -93,6 +93,11 @@ class JournalWriter:
         """Write which step is the newest one in the object storage. No decision depends on it."""
         event = {"type": IN_BUCKET, "step": step}
         self._write({"now": now_s, "event": event, "phase": "", "effects": [], "reason": ""})
+
+    def add_giving_up(self, now_s: float, reason: str) -> None:
+        """Write why the agent ends without a decision. Otherwise the job would seem to run."""
+        event = {"type": GAVE_UP}
+        self._write({"now": now_s, "event": event, "phase": "", "effects": [], "reason": reason})
 
     def _write(self, line: dict[str, object]) -> None:
         data = _encode(line) + b"\n"

@@ -21,6 +21,8 @@ FILE_NAME = "journal.jsonl"
 VERSION = 2
 IN_BUCKET = "InBucket"
 """The type of the record with the newest step in the object storage. It contains no decision."""
+GAVE_UP = "GaveUp"
+"""The type of the record of an agent that has ended without a decision of the coordinator."""
 MAX_LINE_BYTES = 64 * 2**20
 """No file in a log directory has a longer line, unless it is damaged."""
 UNREADABLE = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)

@@ -40,7 +40,7 @@ from resilient.core import hangs
 from resilient.core.mesh import in_words
 from resilient.core.model import NEEDS_RANK, Fault, FaultKind, Outcome, RankStack, Worker
 from resilient.core.policy import root_cause
-from resilient.report.journal import IN_BUCKET, Journal, Record
+from resilient.report.journal import GAVE_UP, IN_BUCKET, Journal, Record
 
 TOOK_OVER = "TookOver"
 """The type of the first record of a leader that continues the work of another one."""
@@ -304,12 +304,19 @@ class Summarizer:
         self.outcome: Outcome | None = None
         self.reason = ""
         self.finish_cause: dict[str, Any] | None = None
+        self.has_given_up = False  # the agent has ended the job, and no rank is the cause
 
     def read(self, record: Record) -> None:
         """Take in the next record."""
         if record.event_json.get("type") == IN_BUCKET:
             step = record.event_json.get("step")
             self.bucket_step = step if isinstance(step, int) else None
+            return
+        if record.event_json.get("type") == GAVE_UP:
+            if self.outcome is None:
+                self._end(record.now_s)
+                self.outcome, self.reason = Outcome.UNRECOVERABLE, record.reason
+                self.has_given_up = True
             return
         self.first_s = record.now_s if self.first_s is None else self.first_s
         self.last_s, self.phase = record.now_s, record.phase
@@ -729,7 +736,7 @@ def _end_cause(
     The root cause is the one that the coordinator has named. The other faults of the recovery that
     did not end are collateral.
     """
-    if reader.outcome in (None, Outcome.DONE, Outcome.DRAINED):
+    if reader.has_given_up or reader.outcome in (None, Outcome.DONE, Outcome.DRAINED):
         return None, ()
     cause: Fault | None = None
     collateral: tuple[Fault, ...] = ()

@@ -229,7 +229,8 @@ def test_the_report_knows_how_far_it_was_when_the_zygote_is_lost(launch: Launche
     wait_step(run, 10)
     os.kill(children_of(run.pid)[0], signal.SIGKILL)
     assert run.wait() == 70
-    assert "10 steps in" in run.stderr and "at step 10" in run.stderr, run.stderr
+    assert "failed: 10 steps in" in run.stderr and "at step 10" in run.stderr, run.stderr
+    assert "\nFAILED\n  the zygote" in run.stderr, run.stderr
 
 
 @pytest.mark.slow
