@@ -32,7 +32,7 @@ import os
 import struct
 import time
 import zlib
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -308,9 +308,9 @@ class Page:
                 found.append(times)
         return found
 
-    def kept(self, step: int) -> bytes | None:
+    def kept(self, step: int, skip: Callable[[bytes], bool] = lambda data: False) -> bytes | None:
         """Return the state of the random number generators at this step, or None if there is no
-        intact copy."""
+        intact copy. `skip` says which states to ignore."""
         newest, found = 0, None
         for index in range(NUM_RECORDS + NUM_PINS):
             first = _RECORDS + _RECORD_WORDS * index
@@ -321,6 +321,6 @@ class Page:
                 continue
             start = HEADER_BYTES + area * AREA_BYTES
             data = bytes(self._map[start : start + length])
-            if zlib.crc32(data) == checksum:
+            if zlib.crc32(data) == checksum and not skip(data):
                 newest, found = sequence, data
         return found

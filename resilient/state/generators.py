@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from resilient.page import Page
-from resilient.state.rng import RandomState, drawn_on, seed_all
+from resilient.state.rng import RandomState, drawn_on, has_section_of, seed_all
 
 MAX_BEFORE = 4
 
@@ -39,6 +39,7 @@ class Generators:
         self.variables = b""
         self._before: dict[int, list[bytes]] = {}  # earlier states within each step, oldest first
         self._inherited: dict[int, list[bytes]] = {}  # see `inherit`
+        self._dropped: dict[int, int] = {}  # see `drop_sections`
         self._page = page
         self._note = note
         self._random = RandomState()
@@ -102,6 +103,11 @@ class Generators:
         if mine := self.by_step.get(step):
             self.adopt(step, 0, drawn_on(step, mine, course))
 
+    def drop_sections(self, step: int, generation: int) -> None:
+        """Let `restore` ignore the sections that the predecessor has completed after this step, in
+        this generation. Otherwise their changes of the local variables could count twice."""
+        self._dropped = {step: generation}
+
     def rewind(self, step: int) -> None:
         """Restore the state of this step, if it is known."""
         if self.by_step.get(step):
@@ -119,7 +125,9 @@ class Generators:
         if rng is None and self._page is not None:
             rng = self._page.kept(step)
         if rng is None and predecessor is not None:
-            rng = predecessor.kept(step)
+            generation = self._dropped.pop(step, -1)
+            rng = predecessor.kept(step, skip=lambda data: has_section_of(data, generation))
+            rng = rng or predecessor.kept(step)
         if rng is None:
             rng = on_disk(step)
         self.adopt(step, rank, rng)

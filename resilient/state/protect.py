@@ -730,7 +730,8 @@ class Protected:
         """Keep the state that only this rank has: its random number generators and local variables.
         The progress page keeps them for a process that replaces this one."""
         if VARIABLES in tree:
-            self._generators.variables = encode([[step, num_sections], tree[VARIABLES]])
+            read_at = [step, num_sections, self._generation] if num_sections else [step, 0]
+            self._generators.variables = encode([read_at, tree[VARIABLES]])
         self._generators.keep(step)
 
     # ------------------------------------------------------------ sections
@@ -769,9 +770,19 @@ class Protected:
         """Return how many sections have ended since the commit of this step."""
         return self._sections[step].number if step in self._sections else 0
 
-    def drop_sections(self, step: int) -> None:
+    def generation_of(self, step: int) -> int:
+        """Return the generation of this process's state of the step, or -1 if it has none."""
+        return self._generation if self.has_step(step) else -1
+
+    def drop_sections(self, step: int, generation: int = -1) -> None:
         """Remove the changes of all sections after this step, because some rank has not ended
-        them."""
+        them.
+
+        Args:
+            generation: the newest result of `generation_of` on any rank. The sections of earlier
+                generations have become a part of the step when this generation began.
+        """
+        self._generators.drop_sections(step, generation)
         self._tensor_state.drop_sections()
         known = self._sections.pop(step, None)
         if known is not None:

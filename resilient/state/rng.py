@@ -328,8 +328,14 @@ def num_sections_in(data: bytes) -> int:
     parts = decode(data) if data else []
     if len(parts) < 5 or not parts[4]:
         return -1
-    (_, number), _ = decode(parts[4])
+    (_, number, *_), _ = decode(parts[4])
     return int(number)
+
+
+def has_section_of(data: bytes, generation: int) -> bool:
+    """Return whether a result of `RandomState.read` includes a section that the rank has completed
+    after the step, in this generation."""
+    return num_sections_in(data) > 0 and decode(decode(data)[4])[0][2:] == [generation]
 
 
 def _is_same(value: Any, other: Any) -> bool:

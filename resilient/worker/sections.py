@@ -101,10 +101,11 @@ class Sections:
             page = generation_context.predecessor or context.page
             number = num_sections_in(page.kept(step) or b"")
             was_interrupted |= self._ended_in_section(page)
-        words_by_rank = gather_words([number, int(was_interrupted)], dist.group.WORLD)
-        if len({number for number, _ in words_by_rank if number >= 0}) > 1:
-            context.protected.drop_sections(step)
-        if generation_context.rank == 0 and any(interrupted for _, interrupted in words_by_rank):
+        words = [number, int(was_interrupted), context.protected.generation_of(step)]
+        numbers, interrupted, generations = zip(*gather_words(words, dist.group.WORLD), strict=True)
+        if len({number for number in numbers if number >= 0}) > 1:
+            context.protected.drop_sections(step, max(generations))
+        if generation_context.rank == 0 and any(interrupted):
             say(
                 f"a fault interrupted the code after step {step}, and this code does "
                 "not run again. If it must, pass it to job.every()"

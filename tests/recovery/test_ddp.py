@@ -444,3 +444,38 @@ def test_variables_of_a_loop_over_microbatches_are_named(launch, launcher, start
     named = re.findall(r"initial values after a fault: (.*?)\.", run.stderr)
     assert named == ["losses, total"], run.text()
     assert run.stderr.count("enumerate() counts the batches") == (not start), run.text()
+
+
+SECTION = """
+import os, torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    loader = job.loader(torch.randn(40, 4), 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    steps = []
+    for epoch in job.epochs(1):
+        for x in loader:
+            if (job.generation, job.rank, job.step) == (0, 1, 3):
+                os.kill(os.getpid(), 9)
+            model(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            with job.section("log"):
+                steps.append(job.step)
+                if (job.generation, job.rank, job.step) == (0, 0, 3):
+                    torch.distributed.barrier()  # rank 1 does not come
+    print(f"{steps}\\n", end="", flush=True)
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_section_that_only_the_dead_rank_has_ended(launch, launcher):
+    """The changes of the section are removed from the variables of the new process, too."""
+    run = launch(script=launcher.script(SECTION), num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    assert run.stdout.splitlines() == ["[1, 2, 4, 5]"] * 2, run.text()
