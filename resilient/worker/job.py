@@ -575,6 +575,12 @@ class Job:
             context.protected.rewind_modules()
             self._rewind()
             variables.write(in_batches=True)
+            if self.rank == 0 and (names := variables.sums_of_other_world_size()):
+                say(
+                    "the number of ranks has changed within an epoch. If the script adds up one of "
+                    "these variables over all ranks, this sum is wrong in this epoch: "
+                    f"{', '.join(names[:MAX_NAMED])}"
+                )
         if not self._committed:
             self._name_lost_variables()
 

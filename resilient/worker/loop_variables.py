@@ -863,6 +863,16 @@ class LoopVariables:
                     found[name] = list(map(version_of, params))
         return found
 
+    def sums_of_other_world_size(self) -> list[str]:
+        """Return the running sums of this epoch if another number of ranks has begun them."""
+        if self._place_of_values.partition("/")[2] == self._place.partition("/")[2]:
+            return []
+        names: set[str] = set()
+        for function, before in self._before_batches.items():
+            changed = set(map(_root, before.kept.keys() & self._in_batches.get(function, ())))
+            names |= changed & _live_variables(self._scopes[function], ends_loop=False)
+        return sorted(names)
+
     def reset_by_fault(self) -> tuple[list[str], list[str]]:
         """Return the names of the variables that were too large to be kept, and of the others that
         may have wrong values."""

@@ -479,3 +479,13 @@ def test_a_section_that_only_the_dead_rank_has_ended(launch, launcher):
     run = launch(script=launcher.script(SECTION), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
     assert run.stdout.splitlines() == ["[1, 2, 4, 5]"] * 2, run.text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replace", ["no", "yes"])
+def test_sums_are_named_if_the_number_of_ranks_changes(launch, launcher, replace):
+    options = (f"--replace={replace}", "--inject=kill:rank=1,step=2")
+    run = launch(*options, script=launcher.script(SUMS), num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    named = re.findall("this sum is wrong in this epoch: (.*)", run.stderr)
+    assert named == ["count, total"] * (replace == "no"), run.text()
