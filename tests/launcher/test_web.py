@@ -106,7 +106,7 @@ def test_mistakes_in_the_options_are_one_line(
     monkeypatch.setitem(sys.modules, "resilient_run.metrics", None)  # as without prometheus-client
     options = replace(OPTIONS, dashboard=None, metrics=("127.0.0.1", 0))
     server = web.Web(options, str(tmp_path / "journal.jsonl"), dict, print)
-    with pytest.raises(ConfigError, match=r"pip install 'resilient-run\[metrics\]'"):
+    with pytest.raises(ConfigError, match="pip install prometheus-client"):
         asyncio.run(server.start())
 
 

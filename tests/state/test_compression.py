@@ -56,5 +56,5 @@ def test_a_missing_package_does_not_make_a_checkpoint_look_damaged(
 ) -> None:
     """Otherwise the job would begin at step 0, and later overwrite the checkpoint."""
     monkeypatch.setitem(sys.modules, "zstandard", None)
-    with pytest.raises(ConfigError, match=r"resilient-run\[zstd\]"):
+    with pytest.raises(ConfigError, match="pip install zstandard"):
         checkpoint_reader.newest_complete(path.parent)
