@@ -20,6 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from resilient.errors import ConfigError
@@ -223,9 +224,9 @@ def test_prometheus_answers_every_query_of_the_dashboard(launch: Launcher, tmp_p
         return wait_until(ask, f"a result of {query}")
 
     try:
-        pattern = r'"Listening on".*address=(\S+)'
-        (address,) = wait_until(lambda: re.findall(pattern, log.read_text()), "the port")
         wait_until(lambda: "Server is ready" in log.read_text(), "Prometheus is ready")
+        sockets = psutil.Process(server.pid).net_connections()  # old releases do not log the port
+        (address,) = [f"127.0.0.1:{its.laddr.port}" for its in sockets if its.status == "LISTEN"]
         variable = dashboard["templating"]["list"][1]["query"]
         ((metric, label),) = re.findall(r"label_values\((\w+), (\w+)\)", variable)
         job = wait_result(metric)[0]["metric"][label]
