@@ -659,22 +659,22 @@ _MESH: dict[str, Any] = {"memory_steps": 4, "has_mesh": True, "slow": True}
 @mistake((resume_points, "_by_step"), seed=0, **_MESH)
 def mixes_steps(right: Callable[..., Any], held: Iterator[Group], **keywords: Any) -> Any:
     """A shard of an older step takes the place of a lost shard."""
-    there, ahead = right(held, **keywords)
+    there = right(held, **keywords)
     for new, old in permutations(there, 2):
         if old.sharding_id == new.sharding_id and old.step < new.step:
             there[new] = there[old] | there[new]
-    return there, ahead
+    return there
 
 
 @mistake((resume_points, "_by_step"), seed=21, **_MESH)
 def mixes_shardings(right: Callable[..., Any], held: Iterator[Group], **keywords: Any) -> Any:
     """A shard of another mesh takes the place of a lost shard with the same number."""
-    there, ahead = right(held, **keywords)
+    there = right(held, **keywords)
     for one, other in permutations(there, 2):
         if one.step == other.step:
             fitting = {i: ranks for i, ranks in there[other].items() if i < one.num_shards}
             there[one] = fitting | there[one]
-    return there, ahead
+    return there
 
 
 @mistake(
