@@ -66,7 +66,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "logdir",
         metavar="LOGDIR",
         nargs="?",
-        help="the log directory of the job (default: your newest job on this machine)",
+        help="the log directory of the job (default: your running job, or else the newest one)",
     )
     status.set_defaults(command=_status)
 
