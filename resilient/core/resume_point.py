@@ -11,7 +11,6 @@ its rollback copy.
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -167,33 +166,16 @@ def _by_step(held: Iterable[Group], *, interrupted: bool = False) -> _ByStep:
 # ---------------------------------------------------------------- who gives it to whom
 
 
-def source_of(resume_point: ResumePoint, rank: int, world_size: int) -> int | None:
-    """Return the rank that sends the whole state to `rank`, or None if `rank` has it.
-
-    This is for states that are not sharded. For shards, use `sources`.
-
-    Raises:
-        ValueError: the state is not in memory, or the world has no such rank.
-    """
-    if not resume_point.source_ranks:
-        raise ValueError("only a resume point in memory has sources")
-    if not 0 <= rank < world_size:
-        raise ValueError(f"rank {rank} is not in a world of {world_size}")
-    num_sources_before = bisect_left(resume_point.source_ranks, rank)
-    if resume_point.source_ranks[num_sources_before : num_sources_before + 1] == (rank,):
-        return None
-    receiver = rank - num_sources_before  # the receivers are numbered in ascending order
-    return resume_point.source_ranks[receiver % len(resume_point.source_ranks)]
-
-
 def sources(
     resume_point: ResumePoint, wanted: Sequence[int], held: Sequence[int]
 ) -> dict[int, int]:
     """Return the sender for each rank that lacks its shard of the resume point.
 
+    In a plain data-parallel job, every rank has the shard 0.
+
     Args:
         wanted: for each rank, the shard that it must have.
-        held: for each rank, the shard that it has a copy of; -1 if it has none.
+        held: for each rank, the shard that it has a copy of. Only source ranks count.
 
     Returns:
         The receivers of a shard are in ascending order, and divided evenly among the ranks that
@@ -202,14 +184,14 @@ def sources(
     Raises:
         CheckpointMissing: a rank needs a shard that no rank with the same shard has.
     """
+    complete = {rank for rank in resume_point.source_ranks if held[rank] == wanted[rank]}
     givers: dict[int, list[int]] = {}
-    for rank in resume_point.source_ranks:
-        if held[rank] == wanted[rank]:
-            givers.setdefault(wanted[rank], []).append(rank)
+    for rank in sorted(complete):
+        givers.setdefault(wanted[rank], []).append(rank)
     states: dict[int, int] = {}
     num_receivers: dict[int, int] = {}
     for rank, shard in enumerate(wanted):
-        if rank in givers.get(shard, ()):
+        if rank in complete:
             continue
         if shard not in givers:
             raise CheckpointMissing(

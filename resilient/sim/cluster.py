@@ -15,11 +15,12 @@ from random import Random
 from resilient.core import events as ev
 from resilient.core import log as ch
 from resilient.core.model import ErrorInfo, Outcome, Phase, Plan, Slot, Worker
+from resilient.core.resume_point import sources
 from resilient.sim.agent import SimulatedAgent
 from resilient.sim.checkers import Checks
 from resilient.sim.fault_injector import FaultInjector
 from resilient.sim.faults import HURT_S, InjectedFault, Settings
-from resilient.sim.generation_model import GenerationModel, sources
+from resilient.sim.generation_model import GenerationModel
 from resilient.sim.network import Network
 from resilient.sim.processes import Process
 from resilient.sim.show import settings_lines, show
@@ -237,7 +238,8 @@ class Cluster:
 
     def sources(self, plan: Plan) -> dict[int, int]:
         if self._sources[0] != plan.generation:
-            self._sources = (plan.generation, sources(plan))
+            shards = [0] * plan.world_size
+            self._sources = (plan.generation, sources(plan.resume_point, shards, shards))
         return self._sources[1]
 
     # ------------------------------------------------------------ the disk

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from resilient.core import events as ev
 from resilient.core.model import ErrorInfo, Plan, ResumeKind
-from resilient.core.resume_point import source_of
 from resilient.sim.processes import COLLECTIVE_ERROR, Process, SimulatedCopy
 from resilient.sim.state_lineage import ROOT
 
@@ -400,16 +399,6 @@ class GenerationModel:
     def _break_for(self, process: Process) -> None:
         if process.generation == self.generation:
             process.fail(COLLECTIVE_ERROR, in_collective=True)
-
-
-def sources(plan: Plan) -> dict[int, int]:
-    """Return for each receiving rank the rank that sends it the state."""
-    found = {}
-    for rank in range(plan.world_size):
-        source = source_of(plan.resume_point, rank, plan.world_size)
-        if source is not None:
-            found[rank] = source
-    return found
 
 
 def error_of(name: str) -> ErrorInfo:

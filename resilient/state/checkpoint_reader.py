@@ -38,8 +38,7 @@ from resilient.state.checkpoint_files import (
     shard_dir,
     step_dir,
 )
-from resilient.state.encoding import decode
-from resilient.state.sharding import dtype_of
+from resilient.state.encoding import decode, dtype_of
 from resilient.state.snapshot import PLACEMENT_KEY, StateSnapshot, Tensors
 
 METADATA_KEY = "resilient.small"  # existing checkpoints have this key

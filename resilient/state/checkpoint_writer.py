@@ -64,7 +64,7 @@ from resilient.state.checkpoint_reader import (
     problem_of,
     rng_of,
 )
-from resilient.state.encoding import encode
+from resilient.state.encoding import dtype_name, encode
 from resilient.state.snapshot import SECTIONS, StateSnapshot, Tensors
 from resilient.torch_private.tensors import compression_arguments, offset_in_file
 
@@ -330,7 +330,7 @@ def _write_index(pending: Path, tensors: Tensors, results: list[WriteResult]) ->
     with open(pending / DATA, "rb") as file:
         for result in results:
             key, archive = result.index.fqn, result.storage_data
-            dtype = str(tensors[key].dtype).removeprefix("torch.")
+            dtype = dtype_name(tensors[key].dtype)
             index[key] = (dtype, tuple(tensors[key].shape), *offset_in_file(reader, file, archive))
     _write_durably(pending / INDEX, msgspec.json.encode(index))
 

@@ -76,6 +76,23 @@ class PrepackedDict(dict[str, Any]):
         self.changing, self.node = changing, node
 
 
+def dtype_name(dtype: torch.dtype) -> str:
+    """Return the name under which a dtype is stored and sent, such as "float32"."""
+    return str(dtype).removeprefix("torch.")
+
+
+def dtype_of(name: str) -> torch.dtype:
+    """Return the dtype with this name.
+
+    Raises:
+        CheckpointCorrupt: there is none.
+    """
+    dtype = getattr(torch, name, None)
+    if not isinstance(dtype, torch.dtype):
+        raise CheckpointCorrupt(f"{name!r} is not a dtype")
+    return dtype
+
+
 def check_tensor(tensor: torch.Tensor, path: str) -> None:
     """Raise ConfigError if a tensor has state that its bytes do not show, such as a quantized
     tensor."""
@@ -153,7 +170,7 @@ def _pack_rare(value: Any, path: str, put: Put) -> Node:
     if kind is complex:
         return [_COMPLEX, value.real, value.imag]
     if kind is torch.dtype:
-        return [_DTYPE, str(value).removeprefix("torch.")]
+        return [_DTYPE, dtype_name(value)]
     if kind is torch.device:
         return [_DEVICE, str(value)]
     if kind is deque:

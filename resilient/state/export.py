@@ -20,8 +20,9 @@ from resilient.core.reshard import Span
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from resilient.state.checkpoint_files import STEP_DIR, shard_dir, step_dir
 from resilient.state.checkpoint_reader import check, newest_complete, read_tensors, read_tree
+from resilient.state.encoding import dtype_of
 from resilient.state.shard_snapshot import read_placement, size_of
-from resilient.state.sharding import classes_of, dtype_of, layouts_of
+from resilient.state.sharding import classes_of, layouts_of
 from resilient.state.snapshot import NAMES, PLACEMENT_KEY, Tensors
 from resilient.stderr import say
 

@@ -3,6 +3,8 @@
 A fingerprint depends only on the type, the shape and the bits of a value, and not on the device,
 the strides or the rank. So two runs are equal if all of their fingerprints are, whatever their
 world sizes. `resilient verify` compares the recorded files (report/verify.py).
+
+The ranks of a running job compare their tensors with `checksums_of`, which is much faster.
 """
 
 from __future__ import annotations
@@ -12,17 +14,53 @@ import hashlib
 import json
 import os
 import time
+from array import array
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch import Tensor
 
-from resilient.state.encoding import encode
+from resilient.state.encoding import dtype_name, encode
 from resilient.state.registry import VARIABLES
-from resilient.state.snapshot import SECTIONS, StateSnapshot, local_of
+from resilient.state.snapshot import SECTIONS, StateSnapshot, Tensors, local_of
 
 VERSION = 1
 DIGEST_BYTES = 8
+
+NUM_SUMS = 251
+"""The number of sums in the checksum of a tensor. It is a prime, because memory faults often repeat
+at a distance that is a power of two."""
+
+
+def checksums_of(tensors: Tensors) -> dict[str, int]:
+    """Return a checksum of each tensor. The device of the tensor does most of the work.
+
+    The 64-bit words of a tensor are read as a matrix, and each column is added up. So two changes
+    can cancel each other only if they are in the same column.
+    """
+    by_device: dict[torch.device, dict[str, Tensor]] = {}
+    for name, tensor in tensors.items():
+        data = local_of(tensor).to_dense().contiguous().view(-1)
+        # A tensor with one element can have any stride, but `view(dtype)` needs a stride of 1.
+        data = data.as_strided(data.shape, (1,)).view(torch.uint8)
+        if data.numel() % 8 or data.storage_offset() % 8:
+            data = torch.cat([data, data.new_zeros(-data.numel() % 8)])
+        words = data.view(torch.int64)
+        num_rows, num_left = divmod(len(words), NUM_SUMS)
+        sums = words[num_left:].view(num_rows, NUM_SUMS).sum(0)
+        sums[:num_left] += words[:num_left]
+        by_device.setdefault(data.device, {})[name] = sums
+    found: dict[str, int] = {}
+    for by_name in by_device.values():  # wait for each device only once
+        for name, row in zip(by_name, torch.stack(list(by_name.values())).tolist(), strict=True):
+            found[name] = digest_of(array("q", row).tobytes())
+    return found
+
+
+def digest_of(data: bytes) -> int:
+    """Return a hash of the bytes that fits into a signed 64-bit integer."""
+    return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little", signed=True)
 
 
 def of_tensor(tensor: Tensor) -> str:
@@ -33,7 +71,7 @@ def of_tensor(tensor: Tensor) -> str:
     this rank is hashed.
     """
     local = local_of(tensor).resolve_conj().resolve_neg().cpu().contiguous()
-    name = f"{str(local.dtype).removeprefix('torch.')} {list(local.shape)}\n"
+    name = f"{dtype_name(local.dtype)} {list(local.shape)}\n"
     digest = hashlib.blake2b(name.encode(), digest_size=DIGEST_BYTES)
     if local.nbytes:
         digest.update((ctypes.c_char * local.nbytes).from_address(local.data_ptr()))

@@ -43,8 +43,7 @@ from resilient.node_memory import (
     slots_of,
 )
 from resilient.state.checkpoint_files import DiskRequest
-from resilient.state.encoding import Node, decode, encode
-from resilient.state.sharding import dtype_of
+from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode
 from resilient.state.snapshot import StateSnapshot, Tensors, ToHost, local_of, versions_of
 
 AUTOMATIC = -1
@@ -79,7 +78,7 @@ def lay_out(tensors: Mapping[str, Tensor]) -> tuple[list[Spec], int]:
     """Return the positions of these tensors in a flat buffer, and its size in bytes."""
     specs, end = [], 0
     for name, t in tensors.items():
-        specs.append((name, str(t.dtype).removeprefix("torch."), tuple(t.shape), end))
+        specs.append((name, dtype_name(t.dtype), tuple(t.shape), end))
         end += -(-t.nbytes // _ALIGNMENT) * _ALIGNMENT
     return specs, end
 
@@ -87,9 +86,9 @@ def lay_out(tensors: Mapping[str, Tensor]) -> tuple[list[Spec], int]:
 def views_of(data: mmap.mmap, specs: Iterable[Spec]) -> Tensors:
     """Return views of the tensors in a flat buffer, by name."""
     tensors: Tensors = {}
-    for name, dtype_name, shape, start in specs:
+    for name, kind, shape, start in specs:
         # Each tensor gets a storage of its own, because DCP would clone a view of a larger one.
-        dtype, count = dtype_of(dtype_name), math.prod(shape)
+        dtype, count = dtype_of(kind), math.prod(shape)
         flat = torch.frombuffer(data, dtype=dtype, count=count, offset=start) if count else ()
         tensors[name] = torch.as_tensor(flat, dtype=dtype, device="cpu").view(shape)
     return tensors

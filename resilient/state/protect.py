@@ -4,6 +4,10 @@ There is one `Protected` object in each process. After a fault, the train functi
 and creates new modules and optimizers. `Protected` restores the state of the last committed step
 into them.
 
+Each rank has one *shard* of the state, and ranks with the same shard are *replicas* of each other.
+A plain data-parallel job is the case with a single shard. A rank that lacks its shard receives it
+from a replica. Only a mesh can change its shards between generations; see sharded.py.
+
 The tensor state (parameters and optimizer state) is kept by reference, with a rollback copy if one
 may be needed; see rollback.py. The metadata, such as buffers, schedulers and the position in the
 data, is copied at each commit. The copies of the last two steps are kept.
@@ -15,6 +19,7 @@ import math
 import os
 import time
 import weakref
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import is_
@@ -24,7 +29,7 @@ import torch
 from torch import Tensor
 
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
-from resilient.core.resume_point import source_of, sources
+from resilient.core.resume_point import sources
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.page import Activity, Page
 from resilient.state import transfer
@@ -85,15 +90,45 @@ class _Sections(NamedTuple):
 
 @dataclass(frozen=True)
 class Shard:
-    """The part of the state that a rank has. Ranks with the same shard are replicas of each
-    other."""
+    """The part of the state that a rank has. Ranks with the same shard are replicas of each other.
+
+    Attributes:
+        sharding_id: identifies the sharding metadata of a mesh; see `StateCopy`.
+    """
 
     index: int = 0
     num_shards: int = 1
+    sharding_id: int = 0
+
+    def state_copy(self, step: int, source: str, generation: int) -> StateCopy:
+        """Return the description of a copy of this shard."""
+        return StateCopy(step, source, generation, self.index, self.num_shards, self.sharding_id)
 
 
 WHOLE = Shard()
-"""The shard of every rank if the state is not sharded."""
+"""The shard of every rank in a plain data-parallel job, whose state has only one shard."""
+
+
+class _Declaration(NamedTuple):
+    """What each rank tells all other ranks when a generation begins.
+
+    Attributes:
+        shard, num_shards: the shard that the rank protects in this generation.
+        old_shard, num_old_shards: the shard that the rank has protected before.
+        checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
+        rebalances, verify_every: the options with which the process was started.
+    """
+
+    shard: int
+    num_shards: int
+    old_shard: int
+    num_old_shards: int
+    num_optimizers: int
+    node: int
+    checkpoint_every: int
+    copy_every: int
+    rebalances: int
+    verify_every: int
 
 
 class Protected:
@@ -116,6 +151,8 @@ class Protected:
             random number generators there, for the rank that writes a checkpoint. It may be set
             later.
     """
+
+    HAS_MESH = False
 
     def __init__(
         self,
@@ -195,149 +232,98 @@ class Protected:
             CheckpointMissing, CheckpointCorrupt: the state of the resume point is missing or
                 damaged.
         """
-        registry = ProtectedObjects(objects)
+        registry = ProtectedObjects(objects, sharded=self.HAS_MESH)
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.stop()  # the tensors are about to be overwritten
         self.release()
         self._final = None
         self._rank, self._world_size = rank, world_size
-        self._follow(group)
+        self._group = _no_group if group is None else weakref.ref(group)
         for param in registry.parameters.values():
             param.grad = None
-        self._agree_on_options(
-            resume_point.step,
-            generation,
-            predecessor,
-            shard.index,
-            is_supported=shard.num_shards == 1,
-        )
-        wanted, transfers = self._agree(registry, resume_point, shard, group)
-        course: list[bytes] = []
-        source = transfers.get(rank)
-        has_own_variables = resume_point.kind is ResumeKind.MEMORY and source is None
-        if resume_point.kind is not ResumeKind.MEMORY:
-            self._shard = shard
-        first = [wanted.index(index) for index in range(shard.num_shards)]
-        self._writes, self._publishes = rank == first[shard.index], rank == first[0]
-        if resume_point.kind is ResumeKind.INITIAL:
-            self._begin(registry, group, wanted)
-        elif resume_point.kind is ResumeKind.DISK:
-            self._load(registry, resume_point.step)
-        elif source is not None:
-            course = self._receive(registry, source, group)
-        else:
-            is_held = self.has_step(resume_point.step)
-            if not is_held and shard.num_shards == 1:
-                has_own_variables = not self._read_memory_checkpoint(registry, resume_point.step)
-            self._keep_own(registry, resume_point.step)
-        if resume_point.kind is ResumeKind.MEMORY:
-            step = resume_point.step
-            self._generators.restore(step, rank, predecessor, self._rng_on_disk)
-            self._generators.follow(step, course)
-            if self.checkpoint_directory is not None:
-                disk_module().forget_rng(self.checkpoint_directory, rank, resume_point.step)
-        variables = registry.objects.get(VARIABLES)
-        if (
-            variables is not None
-            and not has_own_variables
-            and resume_point.kind is not ResumeKind.INITIAL
-        ):
-            # The restored variables belong to another rank. Replace them by this rank's own values,
-            # which the page has kept.
-            variables.adopt(variables_in(self._generators.by_step.get(resume_point.step, b"")))
-        self._generation, self._shard = generation, shard
-        self._tensor_state.needs_peers = shard.num_shards > 1
-        self._adopt(registry, resume_point.step)
-        receivers = [other for other, sender in transfers.items() if sender == rank]
-        if receivers:
-            snapshot = self._snapshot(resume_point.step)
-            snapshot.tree = {
-                **snapshot.tree,
-                _COURSE: self._generators.course(resume_point.step),
-                _IS_SPLIT: self._tensor_state.is_split,  # the new process runs the same script
-            }
-            transfer.send(snapshot, receivers, group, self._progress)
+        self._restore(registry, resume_point, generation, predecessor, shard)
         return resume_point.step
 
-    def _agree(
+    def _restore(
         self,
         registry: ProtectedObjects,
         resume_point: ResumePoint,
+        generation: int,
+        predecessor: Page | None,
         shard: Shard,
-        group: Any,
-    ) -> tuple[list[int], dict[int, int]]:
-        """Agree with the other ranks on the shard of each rank, and on who sends which state to
-        whom.
-
-        If the state is not sharded, the ranks exchange nothing. Otherwise this is one all-gather of
-        four numbers, and the result is the same on all ranks.
-
-        Returns:
-            The shard of each rank, and the sender for each rank that receives a state.
-
-        Raises:
-            ConfigError: the ranks have declared shards that do not fit together.
-            CheckpointMissing: no rank with the right shard has the state of the resume point.
-        """
-        rank, world_size = self._rank, self._world_size
-        in_memory = resume_point.kind is ResumeKind.MEMORY
-        self._tensor_state.votes = False
-        if shard.num_shards == 1:
-            if in_memory and self._shard.num_shards > 1 and self.holds_anything:
-                raise ConfigError(
-                    f"the state has {self._shard.num_shards} shards: call job.shard() with the "
-                    "same number of shards each time the train function is called"
-                )
-            states = dict.fromkeys(transfer.receivers_of(resume_point, rank, world_size), rank)
-            source = source_of(resume_point, rank, world_size) if in_memory else None
-            if source is not None:
-                states[rank] = source
-            return [0] * world_size, states
-        own_copy = -1
-        if in_memory and rank in resume_point.source_ranks:
-            # -2: this rank has a copy, but with another number of shards.
-            own_copy = self._shard.index if self._shard.num_shards == shard.num_shards else -2
-        words = [shard.index, shard.num_shards, own_copy, len(registry.hooked)]
-        reports = _all_gather(words, group, world_size)
-        for other, (_, num_shards, other_copy, num_hooked) in enumerate(reports):
-            if num_shards != shard.num_shards or num_hooked != reports[0][3] or other_copy == -2:
-                raise ConfigError(
-                    f"rank {other} has {num_shards} shards and {num_hooked} protected optimizers, "
-                    f"but rank {rank} has {shard.num_shards} and {len(registry.hooked)}: every "
-                    "rank must declare the same number of shards, also after a fault, and protect "
-                    "the same number of optimizers"
-                )
-        wanted = [words[0] for words in reports]
-        absent = sorted(set(range(shard.num_shards)) - set(wanted))
-        if absent:
-            raise ConfigError(
-                f"no rank has shard {absent[0]} of {shard.num_shards}: each index from 0 to "
-                f"{shard.num_shards - 1} must be passed to job.shard() by one of the {world_size} "
-                "ranks"
-            )
-        self._tensor_state.votes = min(wanted.count(index) for index in range(shard.num_shards)) < 2
-        transfers = (
-            sources(resume_point, wanted, [words[2] for words in reports]) if in_memory else {}
+    ) -> None:
+        """Give each rank its whole shard: from its own memory, from a replica or from the disk."""
+        rank, step, group = self._rank, resume_point.step, self._group()
+        ranks = self._declare(registry, shard)
+        _check_shards(ranks, resume_point)
+        self._agree_on_options(
+            ranks, step, generation, predecessor, are_supported=shard.num_shards == 1
         )
-        if (
-            self._tensor_state.votes
-            and not self._tensor_state.is_split
-            and rank == wanted.index(shard.index)
-        ):
+        shards = [its.shard for its in ranks]
+        senders: dict[int, int] = {}
+        course: list[bytes] = []
+        has_own_variables = True
+        if resume_point.kind is ResumeKind.INITIAL:
+            self._shard = shard
+            self._begin(registry, group, shards)
+        elif resume_point.kind is ResumeKind.DISK:
+            self._shard, has_own_variables = shard, False
+            self._load(registry, step)
+        else:
+            senders = sources(resume_point, shards, [its.old_shard for its in ranks])
+            if rank in senders:
+                course, has_own_variables = self._receive(registry, senders[rank], group), False
+            else:
+                if not self.has_step(step) and shard.num_shards == 1:
+                    has_own_variables = not self._read_memory_checkpoint(registry, step)
+                self._keep_own(registry, step)
+            self._generators.restore(step, rank, predecessor, self._rng_on_disk)
+            self._generators.follow(step, course)
+        if VARIABLES in registry.objects and not has_own_variables:
+            # The restored variables belong to another rank. Replace them by this rank's own values,
+            # which the page has kept.
+            registry.objects[VARIABLES].adopt(variables_in(self._generators.by_step.get(step, b"")))
+        self._generation, self._shard = generation, shard
+        self._tensor_state.votes = shard.num_shards > 1 and 1 in Counter(shards).values()
+        self._adopt(registry, resume_point, shards)
+        if receivers := [other for other, sender in senders.items() if sender == rank]:
+            snapshot = self._snapshot(step)
+            snapshot.tree = {
+                **snapshot.tree,
+                _COURSE: self._generators.course(step),
+                _IS_SPLIT: self._tensor_state.is_split,  # the new process runs the same script
+            }
+            transfer.send(snapshot, receivers, group, self._progress)
+        if self.votes and self._writes and not self._tensor_state.is_split:
             self._note(
                 "some shards belong to only one rank, so the ranks vote before each step, and copy "
                 f"their state before it: {self._num_tensor_bytes(registry) / 2**20:.1f} MiB for "
                 f"shard {shard.index} of {shard.num_shards}"
             )
-        return wanted, transfers
 
-    def _follow(self, group: Any) -> None:
-        self._group = _no_group if group is None else weakref.ref(group)
+    def _declare(
+        self, registry: ProtectedObjects, shard: Shard, copy_every: int = 0
+    ) -> list[_Declaration]:
+        """Return the declarations of all ranks, in the order of the ranks. Collective."""
+        checkpoints = self._memory_checkpoints
+        own = _Declaration(
+            shard.index,
+            shard.num_shards,
+            self._shard.index,
+            self._shard.num_shards,
+            len(registry.hooked),
+            self._node,
+            0 if checkpoints is None else checkpoints.every,
+            0 if checkpoints is None else copy_every,
+            int(self._wants_to_rebalance),
+            self.verify_every,
+        )
+        return [_Declaration(*its) for its in _all_gather([*own], self._group(), self._world_size)]
 
     @property
-    def holds_anything(self) -> bool:
-        """Whether this process has a copy of the tensor state."""
-        return self._tensor_state.live is not None or self._tensor_state.rollback is not None
+    def _node(self) -> int:
+        """The number of this node in the current generation."""
+        return int(os.environ.get("GROUP_RANK", "0"))
 
     @property
     def votes(self) -> bool:
@@ -348,7 +334,8 @@ class Protected:
     def shard_name(self) -> str:
         """A prefix that distinguishes the values of this shard from those of other shards. It is
         empty if the state is not sharded."""
-        return f"shard {self._shard.index}: " if self._shard.num_shards > 1 else ""
+        shard = self._shard
+        return f"shard {shard.index} of {shard.num_shards}: " if shard.num_shards > 1 else ""
 
     def release(self) -> None:
         """Release the user's objects at the end of a generation. The state of the last commit is
@@ -360,18 +347,21 @@ class Protected:
         self._group = _no_group
         self._tensor_cache = None
 
-    def _begin(self, registry: ProtectedObjects, group: Any, wanted: list[int]) -> None:
+    def _begin(self, registry: ProtectedObjects, group: Any, shards: list[int]) -> None:
         """Begin at step 0. All replicas of a shard take the parameters and buffers of the first
-        one, because each may have initialised them with another seed."""
+        one, because each may have initialised them with another seed.
+
+        Args:
+            shards: the shard of each rank.
+        """
         self._tensor_state.drop()
         # Keep the generators before anything is sent. If the generation ends during the transfer,
         # some ranks have the state of step 0. This rank then gets their state, but no other rank
         # has its generators.
         self._generators.keep(0)
-        self._clear_pending()
         if self._world_size == 1:
             return
-        first, *others = [r for r, index in enumerate(wanted) if index == wanted[self._rank]]
+        first, *others = [r for r, index in enumerate(shards) if index == shards[self._rank]]
         if self._rank == first:
             buffers = registry.read_buffers()
             orders: dict[str, Node] = {entry.name: entry.order for entry in registry.optimizers}
@@ -400,7 +390,6 @@ class Protected:
             )
         snapshot.tree.pop(NAMES, None)
         registry.restore(snapshot)
-        self._clear_pending()
         self._generators.adopt(step, self._rank, rng)
 
     def _rng_on_disk(self, step: int) -> bytes | None:
@@ -414,13 +403,22 @@ class Protected:
         rng: bytes | None = disk_module().rng_of(self.checkpoint_directory, step, self._rank)
         return rng
 
-    def _clear_pending(self) -> None:
-        """Remove unfinished checkpoints whose writers are gone."""
-        if self.checkpoint_directory is None or not self._publishes:
+    def _prepare_disk(self, resume_point: ResumePoint, shards: list[int]) -> None:
+        """Choose the ranks that write checkpoints, and remove files that are no longer valid.
+
+        Args:
+            shards: the shard of each rank. The first rank of each shard writes it.
+        """
+        self._writes = self._rank == shards.index(self._shard.index)
+        self._publishes = self._rank == shards.index(0)
+        if (directory := self.checkpoint_directory) is None:
             return
-        # The files of a checkpoint that is still being written must stay.
-        self.wait_for_writer(disk_module().RANKS_TIMEOUT_S)
-        disk_module().clear_pending(self.checkpoint_directory)
+        if resume_point.kind is ResumeKind.MEMORY:
+            disk_module().forget_rng(directory, self._rank, resume_point.step)
+        elif self._publishes:
+            # The files of a checkpoint that is still being written must stay.
+            self.wait_for_writer(disk_module().RANKS_TIMEOUT_S)
+            disk_module().clear_pending(directory)
 
     def _keep_own(self, registry: ProtectedObjects, step: int) -> None:
         """Restore the objects from the copy that this process has."""
@@ -533,8 +531,17 @@ class Protected:
             snapshot = self._snapshot(live.step)
             registry.restore(replace(snapshot, parameters=live.parameters, states=live.states))
 
-    def _adopt(self, registry: ProtectedObjects, step: int) -> None:
-        """Begin to watch the objects, which now have the state of this step."""
+    def _adopt(
+        self, registry: ProtectedObjects, resume_point: ResumePoint, shards: list[int]
+    ) -> None:
+        """Begin to watch the objects, which now have the state of the resume point.
+
+        Args:
+            shards: the shard of each rank.
+        """
+        step = resume_point.step
+        self._prepare_disk(resume_point, shards)
+        self._tensor_state.is_sharded = self._shard.num_shards > 1
         self._registry = registry
         self._keep_names()
         registry.begin_scales()
@@ -886,13 +893,7 @@ class Protected:
         return any(param.grad is not None for entry in optimizers for param in entry.params)
 
     def _state_copy(self, tensor_state: TensorState, source: str) -> StateCopy:
-        return StateCopy(
-            tensor_state.step,
-            source,
-            tensor_state.generation,
-            self._shard.index,
-            self._shard.num_shards,
-        )
+        return self._shard.state_copy(tensor_state.step, source, tensor_state.generation)
 
     def snapshot(self) -> StateSnapshot | None:
         """Return the state of the last committed step by reference, or None if it was changed
@@ -932,43 +933,34 @@ class Protected:
 
     def _agree_on_options(
         self,
+        ranks: Sequence[_Declaration],
         step: int,
         generation: int,
         predecessor: Page | None,
-        shard: int,
         *,
-        is_supported: bool = True,
-        copy_every: int = 0,
+        are_supported: bool = True,
     ) -> None:
-        """Agree on the options of this generation, and prepare its memory checkpoints. Collective.
+        """Choose the options of this generation, and prepare its memory checkpoints.
 
         The nodes may have been started with different options. Memory checkpoints and rebalancing
         are on only if every rank has them. The largest `verify_every` applies to all ranks.
 
         Args:
-            shard: the shard of this rank.
-            is_supported: False turns all these options off.
-            copy_every: see `MemoryCheckpoints.enter`.
+            are_supported: False turns all these options off.
         """
+        self.rebalances = are_supported and all(its.rebalances for its in ranks)
+        self.verify_every = max(its.verify_every for its in ranks) if are_supported else 0
         checkpoints = self._memory_checkpoints
-        every = checkpoints.every if checkpoints is not None and is_supported else 0
-        node = int(os.environ.get("GROUP_RANK", "0"))
-        options = [every, int(self._wants_to_rebalance), self.verify_every, node, shard]
-        options.append(0 if checkpoints is None else copy_every)
-        intervals, rebalance, verify_every, nodes, shards, copy_intervals = zip(
-            *_all_gather(options, self._group(), self._world_size), strict=True
-        )
-        self.rebalances = all(rebalance) and is_supported
-        self.verify_every = max(verify_every) if is_supported else 0
         if checkpoints is None:
             return
         checkpoints.erase_after(step)
-        places = list(zip(nodes, shards, strict=True))
-        if self.verify_every and 0 not in intervals:
+        places = [(its.node, its.shard) for its in ranks]
+        every = _common_interval([its.checkpoint_every for its in ranks]) if are_supported else 0
+        if self.verify_every and every:
             # With an interval of 1, each call of `checkpoint_in_memory` makes a checkpoint.
             checkpoints.enter(step - 1, 1, self._rank, places, generation)
         else:
-            every, copy_every = (0 if 0 in its else max(its) for its in (intervals, copy_intervals))
+            copy_every = _common_interval([its.copy_every for its in ranks])
             checkpoints.enter(step, every, self._rank, places, generation, copy_every)
         self._pinned_step = -1
         if predecessor is not None and self.page is not None:
@@ -1169,6 +1161,39 @@ class Protected:
         """Tell the agent that this rank still makes progress."""
         if self.page is not None:
             self.page.progress()
+
+
+def _check_shards(ranks: Sequence[_Declaration], resume_point: ResumePoint) -> None:
+    """Raise ConfigError if the shards of the ranks do not fit each other, or the resume point."""
+    num_shards, num_optimizers = ranks[0].num_shards, ranks[0].num_optimizers
+    for rank, its in enumerate(ranks):
+        if its.num_shards != num_shards:
+            raise ConfigError(
+                f"the number of shards is {num_shards} on rank 0 and {its.num_shards} on rank "
+                f"{rank}: call job.shard() with the same number of shards on every rank"
+            )
+        if its.num_optimizers != num_optimizers:
+            raise ConfigError(
+                f"the number of protected optimizers is {num_optimizers} on rank 0 and "
+                f"{its.num_optimizers} on rank {rank}: protect the same objects on every rank"
+            )
+    for rank in resume_point.source_ranks:
+        if ranks[rank].num_old_shards != num_shards:
+            raise ConfigError(
+                f"the number of shards has changed from {ranks[rank].num_old_shards} to "
+                f"{num_shards}: call job.shard() with the same number of shards each time the "
+                "train function is called"
+            )
+    if absent := set(range(num_shards)) - {its.shard for its in ranks}:
+        raise ConfigError(
+            f"no rank has shard {min(absent)} of {num_shards}: each index from 0 to "
+            f"{num_shards - 1} must be passed to job.shard() by one of the {len(ranks)} ranks"
+        )
+
+
+def _common_interval(intervals: Sequence[int]) -> int:
+    """Return the longest of the intervals that the ranks want, or 0 if a rank wants none."""
+    return 0 if 0 in intervals else max(intervals)
 
 
 def _scaler_marks(registry: ProtectedObjects) -> list[Any]:

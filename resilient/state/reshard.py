@@ -26,8 +26,9 @@ from torch import Tensor
 from resilient.core import reshard as core
 from resilient.core.reshard import Box, ReshardPlan, TensorLayout, Transfer
 from resilient.errors import CheckpointMissing, ConfigError
+from resilient.state.encoding import dtype_of
 from resilient.state.gather import gather, gather_words, group_of
-from resilient.state.sharding import Layouts, State, dtype_of, exchange, layouts_of, memory_of
+from resilient.state.sharding import Layouts, State, exchange, layouts_of, memory_of
 from resilient.state.snapshot import local_of
 from resilient.state.transfer import device_of
 
@@ -57,14 +58,12 @@ class Moved(NamedTuple):
     """The result of `reshard` on this rank.
 
     Attributes:
-        missing: boxes of its new tensors that no rank had. Nothing was written there.
         tables: the sharding metadata of the new state.
     """
 
     sent_bytes: int
     received_bytes: int
     copied_bytes: int
-    missing: list[tuple[str, Box]]
     tables: bytes = b""
 
 
@@ -85,7 +84,6 @@ def reshard(
     *,
     node: int = 0,
     budget_bytes: int = BUDGET_BYTES,
-    may_miss: bool = False,
     progress: Callable[[], None] = lambda: None,
 ) -> Moved:
     """Fill the new state from the parts that the ranks of the group have of the old one.
@@ -100,8 +98,6 @@ def reshard(
         node: the same number on all ranks of a node. A rank prefers to receive from its own node.
         budget_bytes: the largest size of all messages in flight on a rank, which is also the
             additional memory. The smallest value of all ranks is used.
-        may_miss: leave boxes that no rank has as they are, and return them, instead of raising an
-            error.
         progress: is called after each message.
 
     Raises:
@@ -136,8 +132,7 @@ def reshard(
         core.World([h.node for h in headers], where),
         rank,
     )
-    if not may_miss:
-        _refuse_missing(plan, group)
+    _refuse_missing(plan, group)
     memory = _Memory(old, new, sources, held, state, rank)
     moved = _carry_out(plan, memory, group, min(h.budget_bytes for h in headers), progress)
     gather_words([0], group)  # all ranks have received everything, so old tensors may be written
@@ -379,7 +374,7 @@ def _carry_out(
         sum(part.num_bytes for m in messages if m.is_send is is_send for part in m.parts)
         for is_send in (True, False)
     )
-    return Moved(sent, received, copied, plan.missing)
+    return Moved(sent, received, copied)
 
 
 def _copies(plan: ReshardPlan, memory: _Memory, most: int) -> Iterator[int]:

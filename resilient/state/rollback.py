@@ -78,7 +78,7 @@ class RollbackState:
         is_dirty: an optimizer has begun to step since the commit.
         num_commits: the number of commits in this generation.
         votes: the ranks vote before each step, because some shard has no replica.
-        needs_peers: the state is sharded, so a step is useful only if other ranks have it, too.
+        is_sharded: the state is sharded, so a step is useful only if other ranks have it, too.
         is_split: a collective or an evaluation may come between the first optimizer step and the
             commit. Once this was found, it stays set in later generations. The same is true for the
             next two attributes.
@@ -92,7 +92,7 @@ class RollbackState:
         self.is_dirty = False
         self.num_commits = 0
         self.votes = False
-        self.needs_peers = False
+        self.is_sharded = False
         self.is_split = False
         self.is_moved_early = False
         self.is_static_moved = False
@@ -111,7 +111,7 @@ class RollbackState:
     @property
     def is_copied_each_step(self) -> bool:
         """Whether a rollback copy is taken before each step, also after the first ones."""
-        return self.is_split or self.needs_peers
+        return self.is_split or self.is_sharded
 
     @property
     def may_be_moved_early(self) -> bool:
@@ -144,7 +144,7 @@ class RollbackState:
 
     def record(self, live: TensorState, registry: ProtectedObjects) -> None:
         """Record the state of a step that was committed, or restored (then num_commits is 0)."""
-        if self.needs_peers and self.num_commits and not (self.is_dirty or self.is_moved_early):
+        if self.is_sharded and self.num_commits and not (self.is_dirty or self.is_moved_early):
             # No optimizer has stepped, but a rank that is behind still needs the previous step.
             self._take_rollback(registry)
         self.live = live
@@ -155,7 +155,7 @@ class RollbackState:
             self._checksums = {key: checksum(live.parameters[key]) for key in static}
         # If the ranks vote, or the state is sharded, other ranks may not have committed this step.
         # Then the copy of the step before may still be needed, and must not be replaced now.
-        is_early = self.num_commits < (1 if self.needs_peers else STEPS_WITH_ROLLBACK)
+        is_early = self.num_commits < (1 if self.is_sharded else STEPS_WITH_ROLLBACK)
         if self.is_moved_early or (is_early and not self.votes):
             self._take_rollback(registry)
         if self.rollback is not None and self.rollback.step < live.step - 1:
@@ -192,7 +192,7 @@ class RollbackState:
     def begin_section(self, registry: ProtectedObjects) -> None:
         """Copy the state, because the section may change parameters and then be interrupted."""
         live = self.live
-        if self.needs_peers:
+        if self.is_sharded:
             return  # the copy of the step before may still be needed
         if live is None or self.is_dirty or not live.is_unchanged():
             return

@@ -1,8 +1,8 @@
 """Checks whether the state can be resharded, before and after it is moved to a new mesh.
 
-The functions refuse objects that could not follow their parameters to other ranks, and describe the
-tensors of a rank for the consistency check (core/consistency.py). They move no data. Each error
-message says what to do. If ranks are compared, all of them raise the same error.
+The functions refuse objects that could not follow their parameters to other ranks, and compare the
+state that the ranks have restored. Each error message says what to do. If ranks are compared, all
+of them raise the same error.
 
 An entry in the optimizer state of a parameter, such as "exp_avg", is called a *slot*.
 """
@@ -13,17 +13,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
-from resilient.core import consistency
-from resilient.core.reshard import Grid
+from resilient.core.reshard import show, size_of
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.encoding import Node, decode, encode, pack, unpack
-from resilient.state.gather import gather_distinct
+from resilient.state.fingerprint import checksums_of
+from resilient.state.gather import gather_distinct, group_of
 from resilient.state.optimizers import groups_of
 from resilient.state.registry import ProtectedObjects
-from resilient.state.sharding import Layouts, Mesh
-from resilient.state.snapshot import local_of
+from resilient.state.sharding import Layouts, Mesh, slots_in
 
 Values: TypeAlias = dict[str, dict[str, Node]]
 """Optimizer state that is not a tensor: parameter name -> slot -> encoded value."""
@@ -208,100 +208,55 @@ def no_tensor(key: str, kind: str) -> Tensor:
     raise CheckpointCorrupt(f"{key} must not be a tensor")
 
 
-def slots_in(layouts: Layouts) -> dict[str, tuple[str, ...]]:
-    """Return the slots of each parameter that has optimizer state.
+def find_inconsistency(
+    registry: ProtectedObjects, layouts: Layouts, old: Layouts, group: Any
+) -> str:
+    """Return what is wrong with the state that the ranks have restored, or "". Collective.
 
-    A tied parameter has all of its names, because a pipeline stage may know only one of them.
-    """
-    found: dict[str, list[str]] = {}
-    for name in layouts.tensors:
-        base, slash, slot = name.rpartition("/")
-        if slash:
-            found.setdefault(base, []).append(slot)
-    found.update((alias, found[name]) for alias, name in layouts.aliases.items() if name in found)
-    return {name: tuple(sorted(slots)) for name, slots in found.items()}
-
-
-def table_of(
-    registry: ProtectedObjects,
-    layouts: Layouts,
-    had: Mapping[str, tuple[str, ...]],
-    rank: int,
-    step: int,
-) -> consistency.Table:
-    """Describe the tensors of this rank for the consistency check.
-
-    Only tensors that other ranks have, too, get a fingerprint. Buffers get none, because they may
-    differ between ranks.
+    Some rank must have each element of each tensor. Each parameter must have the optimizer state
+    that it had before. Replicas must have the same parameters and the same optimizer state, but
+    their buffers may differ. All ranks get the same result.
 
     Args:
-        had: the slots that each parameter had before.
+        layouts, old: the sharding after and before the restore.
     """
-    fingerprints: dict[int, int] = {}
-
-    def tensor_of(name: str, tensor: Tensor, compared: bool) -> consistency.Tensor:
-        listed = layouts.find(name)
-        assert listed is not None
-        layout = layouts.tensors[listed]
-        grid = layout.grid
-        boxes = []
-        cells = grid.holders.cells_of(rank)
-        is_shared = compared and any(len(grid.holders.cells[cell]) > 1 for cell in cells)
-        fingerprint = 0
-        if is_shared:
-            local = local_of(tensor)
-            fingerprint = fingerprints.setdefault(id(tensor), 0) or print_of(local)
-            fingerprints[id(tensor)] = fingerprint
-        for offsets, sizes in _places(grid, rank):
-            boxes.append(consistency.Box(offsets, sizes, fingerprint))
-        return consistency.Tensor(grid.shape, layout.dtype, tuple(boxes), step)
-
-    tensors = {name: tensor_of(name, tensor, True) for name, tensor in registry.parameters.items()}
-    tensors.update(
-        (name, tensor_of(name, tensor, False)) for name, tensor in registry.read_buffers().items()
-    )
-    slots: dict[str, dict[str, consistency.Tensor]] = {}
-    for name, slot, tensor in slots_of(registry):
-        slots.setdefault(name, {})[slot] = tensor_of(f"{name}/{slot}", tensor, True)
-    named = {
-        name: had[name if name in had else layouts.aliases.get(name, name)]
-        for entry in registry.optimizers
-        for name in registry.param_names(entry)
-        if name in had or layouts.aliases.get(name) in had
-    }
-    return consistency.Table(tensors, named, slots)
+    rank = dist.get_rank(group_of(group))
+    tensors = {**registry.parameters, **{f"{n}/{slot}": t for n, slot, t in slots_of(registry)}}
+    shared = {}  # the tensors of which another rank has a part, too
+    for name, tensor in tensors.items():
+        if (listed := layouts.find(name)) is not None:
+            holders = layouts.tensors[listed].grid.holders
+            if any(len(holders.cells[cell]) > 1 for cell in holders.cells_of(rank)):
+                shared[listed] = tensor
+    own = encode([_lost_optimizer_state(registry, old), checksums_of(shared)])
+    (gathered,) = gather_distinct([own], group)
+    reports = {data: decode(data) for data in set(gathered)}
+    variants: dict[tuple[str, tuple[int, ...]], dict[int, list[int]]] = {}
+    for other, data in enumerate(gathered):
+        lost, checksums = reports[data]
+        if lost:
+            return f"rank {other} lacks the optimizer state {lost}"
+        for name, checksum in checksums.items():
+            cells = tuple(layouts.tensors[name].grid.holders.cells_of(other))
+            variants.setdefault((name, cells), {}).setdefault(checksum, []).append(other)
+    for (name, _), by_checksum in variants.items():
+        if len(by_checksum) > 1:
+            one, two, *_ = by_checksum.values()
+            return f"{name} differs between the replicas on rank {one[0]} and rank {two[0]}"
+    for name, layout in layouts.tensors.items():
+        for cell, ranks in enumerate(layout.grid.holders.cells):
+            if not ranks and size_of(box := layout.grid.box(cell)):
+                return f"no rank has {name}{show(box)}"
+    return ""
 
 
-def _places(grid: Grid, rank: int) -> Iterator[consistency.Place]:
-    """Yield the offsets and the sizes of each box that a rank has."""
-    for cell in grid.holders.cells_of(rank):
-        box = grid.box(cell)
-        yield tuple(a for a, _ in box), tuple(b - a for a, b in box)
-
-
-def print_of(tensor: Tensor) -> int:
-    """Return a fingerprint of the values of a tensor and their order.
-
-    It is computed on the device of the tensor, from two sums over its 64-bit words. In one of them,
-    the words are weighted by their position.
-    """
-    flat = tensor.contiguous().view(-1).view(torch.uint8)
-    rest = flat.numel() % 8
-    words = flat[: flat.numel() - rest]
-    total = 0
-    if words.numel():
-        if words.storage_offset() % 8:
-            words = words.clone()
-        whole = words.view(torch.int64)
-        for start in range(0, whole.numel(), _WORDS):
-            piece = whole[start : start + _WORDS]
-            places = torch.arange(start, start + piece.numel(), device=piece.device)
-            sums = torch.stack([piece.sum(), (piece * (2 * places + 1)).sum()]).tolist()
-            total = (total * 31 + sums[0] * 1_000_003 + sums[1]) & _MASK
-    for byte in flat[flat.numel() - rest :].tolist():
-        total = (total * 257 + byte + 1) & _MASK
-    return total
-
-
-_WORDS = 1 << 20
-_MASK = (1 << 63) - 1
+def _lost_optimizer_state(registry: ProtectedObjects, old: Layouts) -> str:
+    """Return the name of a tensor that the optimizers of this rank should have but lack, or ""."""
+    present = {f"{name}/{slot}" for name, slot, _ in slots_of(registry)}
+    expected = slots_in(old)
+    for entry in registry.optimizers:
+        for name in registry.param_names(entry):
+            for slot in expected.get(name, ()):
+                if f"{name}/{slot}" not in present:
+                    return f"{name}/{slot}"
+    return ""

@@ -30,18 +30,17 @@ import msgspec
 import torch
 from torch import Tensor
 
-from resilient.core import consistency
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.page import Page
 from resilient.state import shard_checks as checks
 from resilient.state import transfer
 from resilient.state.checkpoint_files import DiskRequest
-from resilient.state.encoding import Node, decode, encode, unpack
+from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode, unpack
 from resilient.state.gather import gather, gather_distinct
 from resilient.state.memory_checkpoint import AUTOMATIC
 from resilient.state.optimizers import groups_of
-from resilient.state.protect import WHOLE, Protected, Shard, disk_module
+from resilient.state.protect import Protected, Shard, disk_module
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import Held, reshard
 from resilient.state.rollback import STEPS_WITH_ROLLBACK, TensorState
@@ -53,7 +52,6 @@ from resilient.state.sharding import (
     ShardPlacement,
     StateTensor,
     classes_of,
-    dtype_of,
     exchange,
     layouts_of,
     make_states,
@@ -80,6 +78,10 @@ class _HeldPart(NamedTuple):
     generation: int
     part: Part
 
+    def state_copy(self, source: str) -> StateCopy:
+        """Return the description of this part for the leader."""
+        return _shard_of(self.placement).state_copy(self.step, source, self.generation)
+
 
 class _RankReport(msgspec.Struct, frozen=True, array_like=True):
     """The report that a rank sends to all other ranks before the state is moved.
@@ -100,10 +102,11 @@ class _RankReport(msgspec.Struct, frozen=True, array_like=True):
 class ShardedState(Protected):
     """Like `Protected`, for generations with a mesh. Call `enter` before each `protect`."""
 
+    HAS_MESH = True
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._mesh: Mesh = (1, 1, 1)
-        self._node = 0
         self._placement: ShardPlacement | None = None  # of the live state
         self._older: _HeldPart | None = None  # from before this generation, until a commit
         self._param_names: dict[str, list[str]] = {}  # for each optimizer, in its order
@@ -113,49 +116,36 @@ class ShardedState(Protected):
         self._copy_every = AUTOMATIC
         self._reads_memory = False  # the last restore has needed a memory checkpoint
 
-    def enter(self, mesh: Mesh, node: int, copy_every: int | None = None) -> None:
+    def enter(self, mesh: Mesh, copy_every: int | None = None) -> None:
         """Set the mesh of the next generation.
 
         Args:
-            node: the same number on all ranks of a node.
             copy_every: see `Parallel`.
         """
-        self._mesh, self._node = mesh, node
+        self._mesh = mesh
         self._copy_every = AUTOMATIC if copy_every is None else copy_every
 
     # ------------------------------------------------------------ entering
 
-    def protect(
+    def _restore(
         self,
-        objects: Mapping[str, Any],
-        *,
+        registry: ProtectedObjects,
         resume_point: ResumePoint,
-        rank: int,
-        world_size: int,
-        generation: int = -1,
-        group: Any = None,
-        predecessor: Page | None = None,
-        shard: Shard = WHOLE,
-    ) -> int:
+        generation: int,
+        predecessor: Page | None,
+        shard: Shard,
+    ) -> None:
         """Fill the objects with this rank's part of the resume point. Collective.
 
-        The arguments are those of `Protected.protect`. `shard` is ignored.
+        `shard` is ignored, because the shard of a rank follows from its tensors.
 
         Raises:
             ConfigError: an object cannot be sharded, or has other names or shapes than before.
             CheckpointMissing: no rank has some element of a tensor.
             CheckpointCorrupt: the restored state is not complete, or differs between replicas.
         """
-        registry = ProtectedObjects(objects, sharded=True)
-        if self._memory_checkpoints is not None:
-            self._memory_checkpoints.stop()
-        self.release()
-        self._rank, self._world_size = rank, world_size
-        self._follow(group)
-        for param in registry.parameters.values():
-            param.grad = None
         checks.check_protectable(registry)
-        older, self._reads_memory = None, False
+        group, older, self._reads_memory = self._group(), None, False
         if resume_point.kind is ResumeKind.INITIAL:
             tables = self._begin_sharded(registry, group)
         elif resume_point.kind is ResumeKind.MEMORY:
@@ -165,22 +155,18 @@ class ShardedState(Protected):
             tables = self._reshard(registry, resume_point, parts, predecessor, group)
         else:
             tables = self._load_sharded(registry, resume_point, group)
-        self._generation = generation
-        self._placement = placement = ShardPlacement.of(tables, self._mesh, rank, world_size)
-        self._shard = Shard(placement.shard, placement.num_shards)
-        self._enter_disk(resume_point, classes_of(layouts_of(tables), world_size))
-        self._tensor_state.needs_peers = placement.num_shards > 1
+        shards = classes_of(layouts_of(tables), self._world_size)
+        self._placement = ShardPlacement.of(tables, self._mesh, self._rank, shards)
+        self._generation, self._shard = generation, _shard_of(self._placement)
         self._tensor_state.drop_rollback()
         self._older = older
         self._param_names = {e.name: registry.param_names(e) for e in registry.optimizers}
         self._aliases = dict(registry.aliases)
-        self._adopt(registry, resume_point.step)
-        self._agree_on_options(
-            resume_point.step, generation, predecessor, placement.shard, copy_every=self._copy_every
-        )
+        self._adopt(registry, resume_point, shards)
+        ranks = self._declare(registry, self._shard, self._copy_every)
+        self._agree_on_options(ranks, resume_point.step, generation, predecessor)
         self._begin_copies(resume_point, group)
         self._say_what_is_copied(registry)
-        return resume_point.step
 
     def _begin_sharded(self, registry: ProtectedObjects, group: Any) -> bytes:
         """Begin at step 0. All replicas take the values of the first one. Return the new sharding
@@ -197,7 +183,7 @@ class ShardedState(Protected):
         is_first = classes.index(classes[self._rank]) == self._rank
         held = Held(self._rank, state) if is_first else None
         reshard(layouts, held, state, group, node=self._node, progress=self._progress)
-        self._check_consistency(registry, layouts, {}, 0, group)
+        self._check_consistency(registry, layouts, layouts, 0, group)
         return tables
 
     def _reshard(
@@ -260,9 +246,7 @@ class ShardedState(Protected):
         state = checks.state_of(registry, with_optimizers=True)
         moved = reshard(old, held, state, group, node=self._node, progress=self._progress)
         self._share_metadata(registry, any_part, reports, group)
-        self._check_consistency(
-            registry, layouts_of(moved.tables), checks.slots_in(old), resume_point.step, group
-        )
+        self._check_consistency(registry, layouts_of(moved.tables), old, resume_point.step, group)
         self._take_rng(resume_point.step, reports)
         return moved.tables
 
@@ -374,12 +358,11 @@ class ShardedState(Protected):
         tensors = {**snapshot.parameters, **snapshot.buffers}
         tensors.update((alias, tensors[name]) for alias, name in self._aliases.items())
         tensors.update((self._label(key), tensor) for key, tensor in snapshot.states.items())
-        live = (
-            self._tensor_state.live
-        )  # a rollback copy has local tensors, but the whole shapes are needed
+        # A rollback copy has only local tensors, but the whole shapes are needed.
+        live = self._tensor_state.live
         assert live is not None
         states = tuple(
-            StateTensor(self._label(key), _name_of(whole.dtype), tuple(whole.shape))
+            StateTensor(self._label(key), dtype_name(whole.dtype), tuple(whole.shape))
             for key, whole in live.states.items()
             if key in snapshot.states
         )
@@ -448,7 +431,7 @@ class ShardedState(Protected):
         if source == self._rank:
             assert any_part is not None
             tensors = [
-                [key, _name_of(t.dtype), list(t.shape), _bytes_of(t)]
+                [key, dtype_name(t.dtype), list(t.shape), _bytes_of(t)]
                 for key, t in any_part.part.others.items()
             ]
             data = encode([dict(any_part.part.tree), tensors])
@@ -498,36 +481,21 @@ class ShardedState(Protected):
         self._generators.adopt(step, first, rng)
 
     def _check_consistency(
-        self,
-        registry: ProtectedObjects,
-        layouts: Layouts,
-        slots: Mapping[str, tuple[str, ...]],
-        step: int,
-        group: Any,
+        self, registry: ProtectedObjects, layouts: Layouts, old: Layouts, step: int, group: Any
     ) -> None:
         """Check the restored state of all ranks. Collective.
 
         Args:
-            slots: the optimizer state that each parameter had before.
+            layouts, old: the sharding after and before the restore.
 
         Raises:
             CheckpointCorrupt: an element is missing, replicas differ, or optimizer state is
                 incomplete.
         """
         checks.check_stages(registry, layouts, self._mesh)
-        table = checks.table_of(registry, layouts, slots, self._rank, step)
-        tables = [
-            msgspec.msgpack.decode(data, type=consistency.Table)
-            for data in gather(msgspec.msgpack.encode(table), group)
-        ]
-        findings = consistency.check(tables, step)
-        if findings:
-            more = f"; and {len(findings) - 1} more" if len(findings) > 1 else ""
+        if problem := checks.find_inconsistency(registry, layouts, old, group):
             raise CheckpointCorrupt(
-                f"the state that this generation would start from is not whole: "
-                f"{findings[0].text}{more}",
-                step=step,
-                rank=self._rank,
+                f"the state is inconsistent: {problem}", step=step, rank=self._rank
             )
 
     def _say_what_is_copied(self, registry: ProtectedObjects) -> None:
@@ -548,9 +516,8 @@ class ShardedState(Protected):
         super().commit(step)
         metadata = self._metadata[step]
         checks.check_others(metadata.others)
-        if (
-            self._tensor_state.num_commits <= STEPS_WITH_ROLLBACK
-        ):  # optimizers create state in the first steps
+        # Optimizers create their state in the first steps.
+        if self._tensor_state.num_commits <= STEPS_WITH_ROLLBACK:
             checks.values_of(metadata.tree, self._param_names)
         self._older = None  # a step was completed, so every rank has its new part
         self._kept = []
@@ -580,27 +547,11 @@ class ShardedState(Protected):
         The process leaves the generation with this call."""
         found = list(super().state_copies())
         if self._older is not None:
-            found.append(_state_copy_of(self._older, "rollback"))
-        found += [_state_copy_of(copy, "copy") for copy in self._kept]
+            found.append(self._older.state_copy("rollback"))
+        found += [held.state_copy("copy") for held in self._kept]
         return tuple(dict.fromkeys(found))
 
     # ------------------------------------------------------------ the disk
-
-    def _enter_disk(self, resume_point: ResumePoint, classes: list[int]) -> None:
-        """Prepare to write checkpoints in this generation.
-
-        Args:
-            classes: the shard of each rank. The first rank of each shard writes it.
-        """
-        directory = self.checkpoint_directory
-        self._writes = classes.index(classes[self._rank]) == self._rank
-        self._publishes = self._rank == 0
-        if directory is None:
-            return
-        if resume_point.kind is ResumeKind.MEMORY:
-            disk_module().forget_rng(directory, self._rank, resume_point.step)
-        else:
-            self._clear_pending()
 
     def _load_sharded(
         self, registry: ProtectedObjects, resume_point: ResumePoint, group: Any
@@ -682,26 +633,6 @@ class ShardedState(Protected):
         while (snapshot := transfer.receive(0, transfer.new_memory, group, self._progress)).tree:
             self._kept.append(_held_part(snapshot, *snapshot.tree.pop(_OWNER)))
 
-    @property
-    def shard_name(self) -> str:
-        """A prefix for the names of this rank's values. Empty if all ranks have the whole state."""
-        placement = self._placement
-        if placement is None or placement.num_shards == 1:
-            return ""
-        return f"shard {placement.shard} of {placement.num_shards}: "
-
-    def _state_copy(self, tensor_state: Any, source: str) -> StateCopy:
-        placement = self._placement
-        assert placement is not None
-        return StateCopy(
-            tensor_state.step,
-            source,
-            tensor_state.generation,
-            placement.shard,
-            placement.num_shards,
-            sharding_id=placement.name,
-        )
-
 
 def _held_part(
     snapshot: StateSnapshot, generation: int, shard: int, rank: int, rng: bytes | None
@@ -712,20 +643,8 @@ def _held_part(
     return _HeldPart(replace(placement, rank=rank, shard=shard), snapshot.step, generation, part)
 
 
-def _state_copy_of(held: _HeldPart, source: str) -> StateCopy:
-    placement = held.placement
-    return StateCopy(
-        held.step,
-        source,
-        held.generation,
-        placement.shard,
-        placement.num_shards,
-        sharding_id=placement.name,
-    )
-
-
-def _name_of(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")
+def _shard_of(placement: ShardPlacement) -> Shard:
+    return Shard(placement.shard, placement.num_shards, placement.name)
 
 
 def _bytes_of(tensor: Tensor) -> bytes:

@@ -29,7 +29,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 from resilient.core import reshard as core
 from resilient.core.reshard import Edges, Even, Grid, Holders, Span, Split, TensorLayout
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
-from resilient.state.encoding import Node, check_tensor
+from resilient.state.encoding import Node, check_tensor, dtype_name, dtype_of
 from resilient.state.gather import gather_distinct, group_of
 from resilient.state.snapshot import Tensors, local_of
 from resilient.torch_private.tensors import strided_split_factor
@@ -208,7 +208,7 @@ def _describe(state: State, group: Any) -> tuple[bytes, bytes]:
         if local.numel() and seen.setdefault(memory, name) != name:
             aliases[name] = seen[memory]
             continue
-        dtype = str(tensor.dtype).removeprefix("torch.")
+        dtype = dtype_name(tensor.dtype)
         if not isinstance(tensor, DTensor):
             tensors.append(_Tensor(name, tuple(tensor.shape), dtype))
             continue
@@ -479,18 +479,6 @@ def _holds_anything(grid: Grid) -> bool:
     return any(ranks and core.size_of(grid.box(cell)) for cell, ranks in cells)
 
 
-def dtype_of(name: str) -> torch.dtype:
-    """Return the dtype with this name.
-
-    Raises:
-        CheckpointCorrupt: there is none.
-    """
-    dtype = getattr(torch, name, None)
-    if not isinstance(dtype, torch.dtype):
-        raise CheckpointCorrupt(f"{name!r} is not a dtype")
-    return dtype
-
-
 # ---------------------------------------------------------------- optimizer state and replicas
 
 
@@ -568,12 +556,11 @@ class ShardPlacement:
     num_shards: int
 
     @classmethod
-    def of(cls, tables: bytes, mesh: Mesh, rank: int, world_size: int) -> ShardPlacement:
-        """Return the placement of a rank, which follows from the tables."""
-        classes = classes_of(layouts_of(tables), world_size)
+    def of(cls, tables: bytes, mesh: Mesh, rank: int, shards: Sequence[int]) -> ShardPlacement:
+        """Return the placement of a rank, given the shard of each rank; see `classes_of`."""
         digest = hashlib.blake2b(tables, digest_size=8, person=str(mesh).encode()[:16]).digest()
         name = int.from_bytes(digest, "big") >> 1 or 1
-        return cls(tables, name, mesh, rank, classes[rank], max(classes) + 1)
+        return cls(tables, name, mesh, rank, shards[rank], max(shards) + 1)
 
 
 class Part(NamedTuple):
@@ -597,6 +584,20 @@ class Part(NamedTuple):
 # ---------------------------------------------------------------- memory for optimizer state
 
 
+def slots_in(layouts: Layouts) -> dict[str, list[str]]:
+    """Return the keys of the optimizer state of each parameter, such as "exp_avg".
+
+    A tied parameter has all of its names, because a pipeline stage may know only one of them.
+    """
+    found: dict[str, list[str]] = {}
+    for name in layouts.tensors:
+        base, slash, slot = name.rpartition("/")
+        if slash:
+            found.setdefault(base, []).append(slot)
+    tied = {alias: found[name] for alias, name in layouts.aliases.items() if name in found}
+    return {**tied, **found}
+
+
 def make_states(
     named: Iterable[tuple[str, Tensor]], optimizer: torch.optim.Optimizer, layouts: Layouts
 ) -> None:
@@ -605,11 +606,7 @@ def make_states(
     A tensor with the shape of its parameter is sharded like the parameter. Every rank gets the
     whole of any other tensor.
     """
-    keys: dict[str, list[str]] = {}
-    for name in layouts.tensors:
-        base, slash, key = name.rpartition("/")
-        if slash:
-            keys.setdefault(base, []).append(key)
+    slots = slots_in(layouts)
     on_device = {
         id(param)
         for group in optimizer.param_groups
@@ -617,10 +614,9 @@ def make_states(
         if group.get("capturable") or group.get("fused")
     }
     for name, param in named:
-        known = name if name in keys else layouts.aliases.get(name, name)
-        for key in keys.get(known, ()):
-            grid = layouts.tensors[f"{known}/{key}"].grid
-            dtype = dtype_of(layouts.tensors[f"{known}/{key}"].dtype)
+        for key in slots.get(name, ()):
+            layout = layouts.tensors[layouts.find(f"{name}/{key}") or ""]
+            grid, dtype = layout.grid, dtype_of(layout.dtype)
             if key in optimizer.state[param]:
                 continue
             if grid.shape == tuple(param.shape):

@@ -19,9 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from resilient.core.model import ResumeKind, ResumePoint
-from resilient.errors import CheckpointCorrupt
-from resilient.state.encoding import decode, encode
+from resilient.state.encoding import decode, dtype_name, dtype_of, encode
 from resilient.state.snapshot import SECTIONS, StateSnapshot
 
 CHUNK_BYTES = 64 << 20
@@ -34,19 +32,6 @@ Memory = Callable[[str, str, torch.dtype, Sequence[int], str], Tensor]
 def new_memory(section: str, key: str, dtype: torch.dtype, shape: Any, kind: str) -> Tensor:
     """Return a new tensor in host memory; see `Memory`."""
     return torch.empty(shape, dtype=dtype, device="cpu")
-
-
-def receivers_of(resume_point: ResumePoint, rank: int, world_size: int) -> list[int]:
-    """Return the ranks to which this rank sends the state.
-
-    The receivers are numbered in ascending order, and receiver i gets the state from
-    `source_ranks[i % len(source_ranks)]`.
-    """
-    if resume_point.kind is not ResumeKind.MEMORY or rank not in resume_point.source_ranks:
-        return []
-    receivers = [other for other in range(world_size) if other not in resume_point.source_ranks]
-    mine, step = resume_point.source_ranks.index(rank), len(resume_point.source_ranks)
-    return receivers[mine::step]
 
 
 # ---------------------------------------------------------------- what goes over the wire
@@ -98,7 +83,7 @@ def _as_bytes(tensor: Tensor) -> Tensor:
 def _manifest(snapshot: StateSnapshot, tensors: list[tuple[str, str, Tensor]]) -> bytes:
     """Encode the metadata, and the name, dtype and shape of every tensor."""
     entries = [
-        [section, key, str(t.dtype).removeprefix("torch."), list(t.shape), t.device.type]
+        [section, key, dtype_name(t.dtype), list(t.shape), t.device.type]
         for section, key, t in tensors
     ]
     return encode([snapshot.step, snapshot.tree, entries])
@@ -210,11 +195,8 @@ def receive(rank: int, memory: Memory, group: Any, progress: Callable[[], None])
     step, tree, entries = decode(bytes(manifest.numpy()))
     snapshot = StateSnapshot(step, tree)
     targets: list[Tensor] = []
-    for section, key, dtype_name, shape, kind in entries:
-        dtype = getattr(torch, dtype_name, None)
-        if not isinstance(dtype, torch.dtype):
-            raise CheckpointCorrupt(f"{key} has the unknown dtype {dtype_name!r}")
-        target = memory(section, key, dtype, shape, kind)
+    for section, key, dtype, shape, kind in entries:
+        target = memory(section, key, dtype_of(dtype), shape, kind)
         targets.append(target)
         snapshot.section(section)[key] = target
     staged: dict[int, Tensor] = {}

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import gc
 import operator
-import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -854,11 +853,8 @@ class Job:
         if generation_context.mesh is not None:
             assert isinstance(protected, ShardedState)
             parallel = self._context.parallel
-            protected.enter(
-                generation_context.mesh,
-                int(os.environ.get("GROUP_RANK", "0")),
-                None if parallel is None else parallel.copy_every,
-            )
+            copy_every = None if parallel is None else parallel.copy_every
+            protected.enter(generation_context.mesh, copy_every)
         return protected.protect(
             objects,
             resume_point=generation_context.resume_point,

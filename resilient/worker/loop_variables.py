@@ -334,8 +334,7 @@ class LargeVariables:
         found = set()
         for function, names in checksums.items():
             values = self._values.get(function, {})
-            for name in names:
-                number = names[name] if isinstance(names, dict) else None  # older checkpoints
+            for name, number in names.items():
                 if name not in values or number not in (None, -1, _checksum(values[name])):
                     found.add(name)
         return found

@@ -30,7 +30,7 @@ from torch import Tensor
 
 from resilient.core.batches import microbatch_seed, mix
 from resilient.errors import CheckpointCorrupt, ConfigError, Interrupted
-from resilient.state.encoding import check_tensor, decode, encode, pack, unpack
+from resilient.state.encoding import check_tensor, decode, dtype_name, encode, pack, unpack
 from resilient.state.rng import RandomState, set_seed
 from resilient.torch_private.data_loader import (
     are_all_working,
@@ -435,7 +435,7 @@ def encode_state(state: Any, name: str) -> bytes:
         if key not in tensors:
             here = tensor.detach().cpu().contiguous()
             data = ctypes.string_at(here.data_ptr(), here.nbytes) if here.nbytes else b""
-            tensors[key] = [str(here.dtype).removeprefix("torch."), list(here.shape), data]
+            tensors[key] = [dtype_name(here.dtype), list(here.shape), data]
         return key
 
     return encode([pack(state, name, put), tensors])

@@ -9,25 +9,18 @@ core/corruption.py decides which rank is wrong.
 
 from __future__ import annotations
 
-import hashlib
-from array import array
 from dataclasses import replace
 
-import torch
 import torch.distributed as dist
-from torch import Tensor
 
 from resilient.core.corruption import find_mismatch, is_caused_by_script
 from resilient.core.model import Mismatch, ResumePoint
 from resilient.errors import ConfigError
 from resilient.state.encoding import decode, encode
+from resilient.state.fingerprint import checksums_of, digest_of
 from resilient.state.gather import gather_distinct, gather_words
-from resilient.state.snapshot import Tensors, local_of
+from resilient.state.snapshot import Tensors
 from resilient.stderr import say
-
-NUM_SUMS = 251
-"""The number of sums in the checksum of a tensor. It is a prime, because memory faults often repeat
-at a distance that is a power of two."""
 
 
 class Verifier:
@@ -66,7 +59,7 @@ class Verifier:
                 "check the steps since its last comparison"
             )
         sums = encode(sorted(checksums_of(tensors).items()))
-        own, earlier = _digest(sums), self._earlier
+        own, earlier = digest_of(sums), self._earlier
         checksums = tuple(checksum for (checksum,) in gather_words([own], None))
         if mismatch := find_mismatch(step, checksums, earlier, is_first=is_first):
             verified_step, checksum = self._verified or (max(step - 1, 0), None)
@@ -115,35 +108,6 @@ class Verifier:
                 f"the ranks have repeated step {step}, and agree now. It is not known which rank "
                 "was wrong: test the devices with `resilient doctor --stress 60`"
             )
-
-
-def checksums_of(tensors: Tensors) -> dict[str, int]:
-    """Return a checksum of each tensor. The device of the tensor does most of the work.
-
-    The 64-bit words of a tensor are read as a matrix, and each column is added up. So two changes
-    can cancel each other only if they are in the same column.
-    """
-    by_device: dict[torch.device, dict[str, Tensor]] = {}
-    for name, tensor in tensors.items():
-        data = local_of(tensor).to_dense().contiguous().view(-1)
-        # A tensor with one element can have any stride, but `view(dtype)` needs a stride of 1.
-        data = data.as_strided(data.shape, (1,)).view(torch.uint8)
-        if data.numel() % 8 or data.storage_offset() % 8:
-            data = torch.cat([data, data.new_zeros(-data.numel() % 8)])
-        words = data.view(torch.int64)
-        num_rows, num_left = divmod(len(words), NUM_SUMS)
-        sums = words[num_left:].view(num_rows, NUM_SUMS).sum(0)
-        sums[:num_left] += words[:num_left]
-        by_device.setdefault(data.device, {})[name] = sums
-    found: dict[str, int] = {}
-    for by_name in by_device.values():  # wait for each device only once
-        for name, row in zip(by_name, torch.stack(list(by_name.values())).tolist(), strict=True):
-            found[name] = _digest(array("q", row).tobytes())
-    return found
-
-
-def _digest(data: bytes) -> int:
-    return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little", signed=True)
 
 
 def _first_difference(sums: bytes) -> str:

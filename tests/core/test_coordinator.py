@@ -215,14 +215,6 @@ def test_the_resume_point(
     assert found == expected
 
 
-def test_receivers_are_spread_over_the_sources() -> None:
-    memory = ResumePoint(ResumeKind.MEMORY, 5, (1, 3))
-    sources = [resume_point.source_of(memory, rank, 6) for rank in range(6)]
-    assert sources == [1, None, 3, None, 1, 3]
-    with pytest.raises(ValueError):
-        resume_point.source_of(ResumePoint(ResumeKind.DISK, 5), 0, 2)
-
-
 # ---------------------------------------------------------------- configuration
 
 

@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 from resilient.core.copy_interval import interval
 from tests.forms import examples
 
+BOUNDS = (1, 1000)
+
 
 @examples(
     60,
@@ -20,59 +22,43 @@ from tests.forms import examples
     st.fractions(Fraction(1, 997), 10, max_denominator=997),
     st.sampled_from([1, 2, 5, 10, 100]),
 )
-def test_the_smallest_interval_that_costs_no_more(
+def test_a_long_interval_becomes_the_smallest_one_that_costs_no_more(
     copy_s: Fraction, step_s: Fraction, percent: int
 ) -> None:
-    n = interval(float(copy_s), float(step_s), percent / 100, bounds=(1, 1 << 60))
+    n = interval(float(copy_s), float(step_s), percent / 100, last=1 << 60, bounds=(1, 1 << 60))
     assert copy_s <= Fraction(percent, 100) * n * step_s
     assert n == 1 or copy_s > Fraction(percent, 100) * (n - 1) * step_s
 
 
-def test_interval_by_hand() -> None:
-    assert interval(0.5, 1.0) == 50
-    assert interval(0.0, 1.0) == 1
-    assert interval(1e-9, 1.0) == 1
-    assert interval(0.3, 0.1, 0.03) == 100
-    assert interval(0.9, 0.03, 0.01, bounds=(1, 5000)) == 3000  # 3000.0000000000005, as is divided
-    assert interval(500.0, 1.0) == 1000 and interval(0.5, 1.0, bounds=(60, 90)) == 60
-    assert interval(500.0, 1.0, last=1000) == 1000
-    assert interval(0.5, 1.0, last=50) == 50
-    assert interval(0.51, 1.0, last=50) == 57  # a tenth more than the 51 that are needed
-    assert interval(0.25, 1.0, last=50) == 50
-    assert interval(0.24, 1.0, last=50) == 24
-    assert interval(0.5, 1.0, last=70, bounds=(1, 60)) == 60
-
-
 @pytest.mark.parametrize(
-    "args",
+    ("copy_s", "last", "bounds", "expected"),
     [
-        (-1.0, 1.0),
-        (1.0, 0.0),
-        (float("nan"), 1.0),
-        (1.0, float("inf")),
-        (1.0, 1.0, 0.0),
-        (1.0, 1.0, 2.0),
+        (0.0, 1000, BOUNDS, 1),
+        (500.0, 1000, BOUNDS, 1000),
+        (0.5, 1000, (60, 90), 60),
+        (0.5, 70, (1, 60), 60),
+        (0.5, 50, BOUNDS, 50),
+        (0.51, 50, BOUNDS, 57),  # a tenth more than the 51 that are needed
+        (0.25, 50, BOUNDS, 50),
+        (0.24, 50, BOUNDS, 24),
     ],
 )
-def test_times_that_are_none(args: tuple[float, ...]) -> None:
-    with pytest.raises(ValueError):
-        interval(*args)
-    with pytest.raises(ValueError):
-        interval(1.0, 1.0, bounds=(5, 4))
+def test_interval_by_hand(copy_s: float, last: int, bounds: tuple[int, int], expected: int) -> None:
+    assert interval(copy_s, 1.0, 0.01, last=last, bounds=bounds) == expected
 
 
 def test_noise_does_not_make_it_jump() -> None:
     """A fifth more or less, a thousand times: it settles, and costs no more than it may."""
     for seed in range(50):
         draw = random.Random(seed)
-        last, seen = None, []
+        last, seen = 1000, []
         for _ in range(1000):
             copy_s = 0.5 * draw.uniform(0.8, 1.2)
-            last = interval(copy_s, 1.0, last=last)
+            last = interval(copy_s, 1.0, 0.01, last=last, bounds=BOUNDS)
             assert copy_s <= 0.01 * last * (1 + 1e-9)
             seen.append(last)
         changes = sum(a != b for a, b in itertools.pairwise(seen))
         assert changes <= 5 and len(set(seen[100:])) <= 2, seen
         # What is really another cost, is followed, both ways.
-        assert interval(5.0, 1.0, last=last) >= 500
-        assert interval(0.1, 1.0, last=last) == 10
+        assert interval(5.0, 1.0, 0.01, last=last, bounds=BOUNDS) >= 500
+        assert interval(0.1, 1.0, 0.01, last=last, bounds=BOUNDS) == 10

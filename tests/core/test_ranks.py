@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from resilient.core import coordinator, ranks, resume_point
+from resilient.core import coordinator, ranks
 from resilient.core import events as ev
 from resilient.core.model import (
     Config,
@@ -195,19 +195,3 @@ def test_alike_is_the_same_as_one_by_one(
             event = dataclasses.replace(event, worker=state.plan.members[rank].worker)
             one_by_one = feed(one_by_one, event)
         assert at_once == one_by_one, event
-
-
-def test_sources_are_found_as_they_are_defined() -> None:
-    rng = random.Random(2)
-    for _ in range(50):
-        size = rng.randint(2, 20)
-        source_ranks = tuple(sorted(rng.sample(range(size), rng.randint(1, size))))
-        memory = ResumePoint(ResumeKind.MEMORY, 5, source_ranks)
-        receivers = [rank for rank in range(size) if rank not in source_ranks]
-        for rank in range(size):
-            wanted = None
-            if rank in receivers:
-                wanted = source_ranks[receivers.index(rank) % len(source_ranks)]
-            assert resume_point.source_of(memory, rank, size) == wanted
-    with pytest.raises(ValueError, match="not in a world of 2"):
-        resume_point.source_of(ResumePoint(ResumeKind.MEMORY, 5, (0,)), 2, 2)

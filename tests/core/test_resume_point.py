@@ -87,6 +87,18 @@ def test_each_rank_gets_its_shard_from_a_replica(source_ranks, wanted, mine, sen
     assert resume_point.sources(point, wanted, mine) == senders
 
 
+def test_replicas_are_served_evenly_by_all_ranks_that_have_the_state() -> None:
+    for world_size in range(1, 9):
+        shards = [0] * world_size
+        for mask in range(1, 2**world_size):
+            source_ranks = tuple(rank for rank in range(world_size) if mask >> rank & 1)
+            point = ResumePoint(ResumeKind.MEMORY, 3, source_ranks)
+            senders = resume_point.sources(point, shards, shards)
+            assert sorted([*senders, *source_ranks]) == list(range(world_size))
+            loads = [list(senders.values()).count(rank) for rank in source_ranks]
+            assert sum(loads) == len(senders) and max(loads) - min(loads) <= 1
+
+
 def test_a_shard_that_is_wanted_elsewhere_is_not_there() -> None:
     with pytest.raises(CheckpointMissing, match="shard 1"):
         resume_point.sources(ResumePoint(ResumeKind.MEMORY, 5, (0, 1)), [1, 0], [0, 1])

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.worker.verifier import checksums_of
+from resilient.state.fingerprint import checksums_of
 from tests.recovery.harness import EXACT, Run, assert_same_state, launched
 from tests.recovery.nodes import Nodes
 

@@ -506,12 +506,11 @@ def test_a_job_that_stops_writes_the_shard_of_a_lost_node(launcher, etcd, with_n
 MISTAKES = {
     "swap": ("tensor=(2,)", (1, 2, 2), "up.weight"),
     "forget": ("shard_data=True, copy_every=2", (1, 3, 1), "exp_avg"),
-    "late": ("pipeline=(2,)", (2, 2, 1), "step"),
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["forget", slow("swap"), slow("late")])
+@pytest.mark.parametrize("kind", MISTAKES)
 def test_a_state_that_is_not_whole_is_never_trained_on(kind, launcher, whole, tmp_path):
     """A rank's part is wrong just before the ranks compare what they have. Once: the next attempt
     is right, and ends as an unbroken run. Always: the job ends, and names what is wrong."""
@@ -521,12 +520,12 @@ def test_a_state_that_is_not_whole_is_never_trained_on(kind, launcher, whole, tm
     assert job.wait() == 0, job.stderr
     assert len(job.effects("PublishPlan")) == 3, job.stderr
     told = [e["event"]["error"]["text"] for e in job.events("WorkerFailed")]
-    (found,) = {text.splitlines()[-1] for text in told if "is not whole" in text}
+    (found,) = {text.splitlines()[-1] for text in told if "is inconsistent" in text}
     assert name in found, found
     compare(tmp_path / "once", whole(Chain(parallel, 0, 0, (mesh,), ()), num_steps), exactly=True)
     job = alone(launcher, tmp_path / "always", mesh, parallel, TOY=toy, ALWAYS="1")
     assert job.wait() in (1, 70), job.stderr
-    assert "is not whole" in job.stderr and name in job.stderr, job.stderr
+    assert "is inconsistent" in job.stderr and name in job.stderr, job.stderr
 
 
 CHANGES = {

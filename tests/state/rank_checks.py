@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
-from resilient.core.resume_point import source_of
+from resilient.core.resume_point import sources
 from resilient.errors import ConfigError
 from resilient.page import Page
 from resilient.state import checkpoint_writer, transfer
@@ -65,15 +65,16 @@ def every_kind_of_tensor(rank: int, world_size: int, directory: Path) -> None:
     """Two holders, five receivers, messages of 100 kB: each tensor arrives bit by bit."""
     transfer.CHUNK_BYTES, transfer.SMALL_BYTES = 100_000, 10_000
     resume_point = ResumePoint(ResumeKind.MEMORY, 5, (1, 4))
+    senders = sources(resume_point, [0] * world_size, [0] * world_size)
     tensors = _odd_tensors()
     progress = []
     if rank in resume_point.source_ranks:
         snapshot = StateSnapshot(5, {"cursor": {"consumed": rank}}, parameters=tensors)
-        to = transfer.receivers_of(resume_point, rank, world_size)
+        to = [other for other, sender in senders.items() if sender == rank]
         assert to == ([0, 3, 6] if rank == 1 else [2, 5])
         transfer.send(snapshot, to, dist.group.WORLD, lambda: progress.append(1))
     else:
-        source = source_of(resume_point, rank, world_size)
+        source = senders[rank]
         memory = {key: torch.empty_like(t) for key, t in tensors.items()}  # strides kept
         snapshot = transfer.receive(
             source,

@@ -905,6 +905,9 @@ def test_a_rank_interrupted_in_the_first_broadcast_keeps_its_generators(monkeypa
 
     monkeypatch.setattr("resilient.state.transfer.send", interrupt)
     monkeypatch.setattr("resilient.state.transfer.receive", interrupt)
+    monkeypatch.setattr(
+        "resilient.state.protect._all_gather", lambda words, _, size: [words] * size
+    )
     page = Page.create()
     protected, model = Protected(page), Net()
     torch.manual_seed(5)

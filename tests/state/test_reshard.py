@@ -626,20 +626,6 @@ def test_what_cannot_be_is_said_on_every_rank(tmp_path, case, expected) -> None:
     assert run_ranks(tmp_path, 2, refused, case) == [expected] * 2
 
 
-def some_missing(rank: int) -> None:
-    mesh = init_device_mesh("cpu", (2,))
-    old = {"w": distribute_tensor(torch.arange(6.0), mesh, [Shard(0)])}
-    new = {"w": torch.full((6,), -1.0)}
-    held = Held(0, old) if rank == 0 else None
-    moved = reshard.reshard(layouts_of(exchange(old)), held, new, may_miss=True)
-    assert moved.missing == [("w", ((3, 6),))]
-    assert new["w"].tolist() == [0, 1, 2, -1, -1, -1]
-
-
-def test_what_nobody_has_can_be_filled_from_elsewhere(tmp_path) -> None:
-    run_ranks(tmp_path, 2, some_missing)
-
-
 def bad_tables() -> list[bytes]:
     table = chunk_tables._Tables(
         [chunk_tables._Table([chunk_tables._Tensor("w", (4,), "float33")], [], {})], [[]], [(0, 0)]

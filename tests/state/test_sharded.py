@@ -6,6 +6,7 @@ Two real ranks, without an agent: the test says who enters which mesh, and from 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +16,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import DTensor
+from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
-from resilient.errors import ConfigError
+from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.export import read_module
 from resilient.state.shard_checks import difference_of
 from resilient.state.sharded import ShardedState
@@ -57,7 +58,7 @@ class Entries:
 
     def enter(self, mesh: Mesh, resume_point: ResumePoint = BEGINNING, **objects: Any) -> int:
         self.generation += 1
-        self.state.enter(mesh, node=0, copy_every=0)
+        self.state.enter(mesh, copy_every=0)
         return self.state.protect(
             objects,
             resume_point=resume_point,
@@ -268,6 +269,60 @@ def test_stages_that_could_not_change_places_are_refused_at_once(tmp_path: Path)
         assert "opt has lr 0.1 in group 0 on rank 0 and 0.2 on rank 1" in told["rates"]
         assert "stages 0, 1 each have a parameter model.0.weight" in told["counted"]
         assert "opt trains a parameter of shape (6, 6) that no protected module" in told["unnamed"]
+
+
+def spoil_and_check(spoil: Callable[[], object], state: ShardedState, *args: Any) -> None:
+    with torch.no_grad():
+        spoil()
+    ShardedState._check_consistency(state, *args)
+
+
+def restore_wrongly(rank: int) -> dict[str, str]:
+    """Return the error for each mistake that rank 1 makes after it has restored its state."""
+    mistakes: dict[str, Callable[[nn.Sequential, torch.optim.Optimizer], object]] = {
+        "none": lambda model, optimizer: None,
+        "buffer": lambda model, optimizer: model.counter.add_(1),
+        "parameter": lambda model, optimizer: model[2].bias.detach().neg_(),
+        "order": lambda model, optimizer: model[0].bias.detach().copy_(model[0].bias.flip(0)),
+        "state": lambda model, optimizer: optimizer.state[model[0].bias]["step"].add_(1),
+        "lost": lambda model, optimizer: optimizer.state[model[0].bias].pop("exp_avg"),
+    }
+    errors = dict.fromkeys(mistakes, "")
+    for name, mistake in mistakes.items():
+        entries, model = Entries(rank), net()
+        model.register_buffer("counter", torch.zeros(1))
+        optimizer = torch.optim.Adam(model.parameters())
+        entries.enter((1, 2, 1), model=model, optimizer=optimizer)
+        backward(model)
+        optimizer.step()
+        entries.state.commit(1)
+        resume_point = entries.leave()
+        if rank == 1:
+            spoil = partial(mistake, model, optimizer)
+            entries.state._check_consistency = partial(spoil_and_check, spoil, entries.state)
+        try:
+            entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
+        except CheckpointCorrupt as error:
+            errors[name] = str(error)
+    # The mesh of this parameter has two ranks, but only rank 0 protects it.
+    half = distribute_tensor(torch.ones(6), init_device_mesh("cpu", (2,)), [Shard(0)])
+    try:
+        Entries(rank).enter((1, 2, 1), model=nn.ParameterList([] if rank else [half]))
+    except CheckpointCorrupt as error:
+        errors["missing"] = str(error)
+    return errors
+
+
+def test_all_ranks_refuse_a_state_that_was_restored_wrongly(tmp_path: Path) -> None:
+    for errors in run_ranks(tmp_path, 2, restore_wrongly):
+        assert errors["none"] == errors["buffer"] == ""
+        assert (
+            "model.2.bias differs between the replicas on rank 0 and rank 1" in errors["parameter"]
+        )
+        assert "model.0.bias differs" in errors["order"]
+        assert "model.0.bias/step differs" in errors["state"]
+        assert "rank 1 lacks the optimizer state model.0.bias/exp_avg" in errors["lost"]
+        assert "no rank has model.0[3:6]" in errors["missing"]
 
 
 class Tied(nn.Module):

@@ -27,7 +27,6 @@ from torch.distributed.tensor.parallel import (
 )
 
 import resilient
-from resilient.state import shard_checks
 from resilient.state.snapshot import local_of
 
 OUT = Path(os.environ["OUT"])
@@ -193,18 +192,7 @@ def forget(state: Any) -> None:
         return
 
 
-def be_late(state: Any) -> None:
-    """Says of all it has that it is of the step before."""
-    table_of = shard_checks.table_of
-
-    def late(registry: Any, layouts: Any, had: Any, rank: int, step: int) -> Any:
-        shard_checks.table_of = table_of
-        return table_of(registry, layouts, had, rank, step - 1)
-
-    shard_checks.table_of = late
-
-
-MISTAKES = {"swap": swap, "forget": forget, "late": be_late}
+MISTAKES = {"swap": swap, "forget": forget}
 
 
 def inject_while_restoring(job: resilient.Job) -> None:
