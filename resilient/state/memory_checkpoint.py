@@ -243,6 +243,7 @@ class MemoryCheckpoints:
         self._agreed = (0, 0.0)  # step and time when the last checkpoint was due
         self._generation = -1
         self._first_step = 0  # of the generation
+        self._lent: set[int] = set()  # slots that ranks may use as their rollback copy
         self._pending: tuple[int, int] | None = None  # the version that is not known to be whole
         self._whole: tuple[int, int] | None = None  # kept until `_pending` is whole
         self._is_strict = False  # the training waits if a checkpoint cannot begin in time
@@ -284,6 +285,7 @@ class MemoryCheckpoints:
         self._interval = MIN_INTERVAL if self._is_automatic else every
         self._agreed = (step, time.monotonic())
         self._generation, self._first_step = generation, step
+        self._lent = set() if role.is_sharded else {its.slot for its in self.find(step)}
         self._pending = self._whole = None
         self._sending_s, self._num_bytes_refused = 0.0, 0
         self._next = step if self._role.is_needed else step + self._interval
@@ -368,6 +370,8 @@ class MemoryCheckpoints:
         Args:
             reports: the results of `report` on all ranks, in the order of the ranks.
         """
+        if step > self._first_step:
+            self._lent = set()  # every rank has committed a step
         if self._role.pair is not None:
             self._prepare()
         else:
@@ -475,8 +479,9 @@ class MemoryCheckpoints:
         """Reserve one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
         if self._status == _READY and not self._role.is_sharded:
             self._status = _NOT_READY
+        slot = min(self._role.disk, key=lambda slot: slot in self._lent)
         problem = self._reserve(
-            self._role.disk[:1], num_bytes, MAX_SHARE_FOR_DISK, _current_device()
+            range(slot, slot + 1), num_bytes, MAX_SHARE_FOR_DISK, _current_device()
         )
         if problem and not self._has_warned:
             self._has_warned = True
@@ -558,7 +563,7 @@ class MemoryCheckpoints:
         encoded = encode([step, snapshot.tree, specs, extra, request, time.monotonic_ns()])
         tail = encoded + len(encoded).to_bytes(_LENGTH_BYTES, "little")
         num_bytes = end + len(tail)
-        if request is not None and not self._fitting(slots, num_bytes):
+        if request is not None and not self._fitting(slots, num_bytes) - self._lent:
             self._reserve_for_disk(num_bytes)
         if not self._fitting(slots, num_bytes):
             self._num_bytes_refused = num_bytes
@@ -566,7 +571,7 @@ class MemoryCheckpoints:
         # An empty slot is used first, then one with this step, then the oldest one. So a section
         # that writes its step again leaves an older step for `erase_unsharded`.
         order = {its.slot: (its.step != step, its.number) for its in self._memory.checkpoints()}
-        free = self._fitting(slots, num_bytes) - self._memory.submitted().keys()
+        free = self._fitting(slots, num_bytes) - self._memory.submitted().keys() - self._lent
         if self._role.is_sharded and request is None:
             free -= order.keys()  # see `_conclude`
         if not free:

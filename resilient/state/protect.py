@@ -262,6 +262,7 @@ class Protected:
         shards = [its.shard for its in ranks]
         senders: dict[int, int] = {}
         course: list[bytes] = []
+        checkpoint: StateSnapshot | None = None
         has_own_variables = True
         if resume_point.kind is ResumeKind.INITIAL:
             self._shard = shard
@@ -275,7 +276,8 @@ class Protected:
                 course, has_own_variables = self._receive(registry, senders[rank], group), False
             else:
                 if not self.has_step(step) and shard.num_shards == 1:
-                    has_own_variables = not self._read_memory_checkpoint(registry, step)
+                    checkpoint = self._read_memory_checkpoint(registry, step)
+                    has_own_variables = checkpoint is None
                 self._keep_own(registry, step)
             self._generators.restore(step, rank, predecessor, self._rng_on_disk)
             self._generators.follow(step, course)
@@ -285,7 +287,8 @@ class Protected:
             registry.objects[VARIABLES].adopt(variables_in(self._generators.by_step.get(step, b"")))
         self._generation, self._shard = generation, shard
         self._tensor_state.votes = shard.num_shards > 1 and 1 in Counter(shards).values()
-        self._adopt(registry, resume_point, shards)
+        # With `verify_every`, the ranks write the checkpoint of this step again.
+        self._adopt(registry, resume_point, shards, None if self.verify_every else checkpoint)
         if receivers := [other for other, sender in senders.items() if sender == rank]:
             snapshot = self._snapshot(step)
             snapshot.tree = {
@@ -346,6 +349,7 @@ class Protected:
         self._registry = None
         self._group = _no_group
         self._tensor_cache = None
+        self._tensor_state.stop_borrowing()
 
     def _begin(self, registry: ProtectedObjects, group: Any, shards: list[int]) -> None:
         """Begin at step 0. All replicas of a shard take the parameters and buffers of the first
@@ -532,12 +536,17 @@ class Protected:
             registry.restore(replace(snapshot, parameters=live.parameters, states=live.states))
 
     def _adopt(
-        self, registry: ProtectedObjects, resume_point: ResumePoint, shards: list[int]
+        self,
+        registry: ProtectedObjects,
+        resume_point: ResumePoint,
+        shards: list[int],
+        checkpoint: StateSnapshot | None = None,
     ) -> None:
         """Begin to watch the objects, which now have the state of the resume point.
 
         Args:
             shards: the shard of each rank.
+            checkpoint: see `RollbackState.record`.
         """
         step = resume_point.step
         self._prepare_disk(resume_point, shards)
@@ -561,7 +570,7 @@ class Protected:
         if registry.parameters and not registry.hooked and not self._tensor_state.is_moved_early:
             self._move_early("no torch optimizer is protected")
         self._tensor_state.num_commits = 0
-        self._record(step)
+        self._record(step, checkpoint)
 
     @staticmethod
     def _num_tensor_bytes(registry: ProtectedObjects) -> int:
@@ -710,7 +719,7 @@ class Protected:
         if self.checkpoint_directory is not None and self._registry is not None:
             self._names = dict(self._registry.state_dict_names())
 
-    def _record(self, step: int) -> None:
+    def _record(self, step: int, checkpoint: StateSnapshot | None = None) -> None:
         """Record the current state as that of a step."""
         registry = self._registry
         assert registry is not None
@@ -728,7 +737,7 @@ class Protected:
         self._sections = {old: ended for old, ended in self._sections.items() if old == step - 1}
         versions = versions_of(tensors)
         live = TensorState(step, self._generation, parameters, states, tensors, versions)
-        self._tensor_state.record(live, registry)
+        self._tensor_state.record(live, registry, checkpoint)
         self._num_stepped = 0
         self._sequence = None
         self._scalers_seen = _scaler_marks(registry)
@@ -1031,25 +1040,32 @@ class Protected:
             self._pinned_step = -1
             self._copy_to_memory(step)
 
-    def _read_memory_checkpoint(self, registry: ProtectedObjects, step: int) -> bool:
-        """Read the state of this step from the memory of the node. Return False if it is not
-        there."""
+    def _read_memory_checkpoint(
+        self, registry: ProtectedObjects, step: int
+    ) -> StateSnapshot | None:
+        """Keep the memory checkpoint of this step as the state of this process.
+
+        Returns:
+            The checkpoint, whose tensors are in the memory of the node. None: there is none.
+        """
         checkpoints = self._memory_checkpoints
         if checkpoints is None or not (found := checkpoints.find(step)):
-            return False
-        snapshot, extra, *_ = checkpoints.read(found[0])
-        snapshot.tree.pop(NAMES)
-        # The memory will be overwritten, so clone the tensors. Parameters need no clone, because
-        # restoring them copies them into the modules.
-        for section in (snapshot.buffers, snapshot.others):
-            section.update({key: tensor.clone() for key, tensor in section.items()})
-        # The optimizer state goes directly to its device. Otherwise each rank of the node would
-        # need host memory for all of it.
-        for key, saved in snapshot.states.items():
-            own = registry.memory_for("states", key, saved.dtype, saved.shape, "cpu")
-            snapshot.states[key] = own.copy_(saved)
-        self._hold(snapshot, extra)
-        return True
+            return None
+        checkpoint, extra, *_ = checkpoints.read(found[0])
+        checkpoint.tree.pop(NAMES)
+        # The memory will be overwritten, so copy the tensors. Parameters need no copy, because
+        # restoring them copies them into the modules. The optimizer state goes directly to its
+        # device. Otherwise each rank of the node would need host memory for all of it.
+        states = {
+            key: registry.memory_for("states", key, saved.dtype, saved.shape, "cpu").copy_(saved)
+            for key, saved in checkpoint.states.items()
+        }
+        buffers, others = (
+            {key: tensor.clone() for key, tensor in section.items()}
+            for section in (checkpoint.buffers, checkpoint.others)
+        )
+        self._hold(replace(checkpoint, states=states, buffers=buffers, others=others), extra)
+        return checkpoint
 
     # ------------------------------------------------------------ the disk
 

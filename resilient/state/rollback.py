@@ -20,6 +20,10 @@ a copy before the optimizer step is too late. Version counters do not always sho
 write through `.data` does not change them. So in the first steps of a generation, the copy is taken
 at the commit, and compared with the state when the optimizer steps. If they differ, the state is
 copied at each commit from then on, and only the copy is used after a fault.
+
+A process that has read its state from a memory checkpoint already has a copy of it. If the state is
+on the CPU, the process *borrows* this checkpoint as the rollback copy of its first step, because
+new host memory takes up to a second for each GiB.
 """
 
 from __future__ import annotations
@@ -30,7 +34,14 @@ from typing import NamedTuple
 from torch import Tensor
 
 from resilient.state.registry import ProtectedObjects
-from resilient.state.snapshot import Copies, Tensors, checksum, same_bits, versions_of
+from resilient.state.snapshot import (
+    Copies,
+    StateSnapshot,
+    Tensors,
+    checksum,
+    same_bits,
+    versions_of,
+)
 from resilient.torch_private.tensors import version_of
 
 STEPS_WITH_ROLLBACK = 2
@@ -98,6 +109,8 @@ class RollbackState:
         self.is_static_moved = False
         self._checksums: dict[str, int] = {}  # of parameters that nothing trains
         self._memory = Copies()
+        self._num_early_steps = STEPS_WITH_ROLLBACK
+        self._borrowed: TensorState | None = None
         # The state before the sections since the last step, if one of them has changed parameters.
         self._before_sections: TensorState | None = None
 
@@ -106,7 +119,7 @@ class RollbackState:
     @property
     def is_early(self) -> bool:
         """Whether the generation is too new to know what the script does."""
-        return self.num_commits < STEPS_WITH_ROLLBACK
+        return self.num_commits < self._num_early_steps
 
     @property
     def is_copied_each_step(self) -> bool:
@@ -142,8 +155,24 @@ class RollbackState:
         self.is_dirty = True
         return is_clean
 
-    def record(self, live: TensorState, registry: ProtectedObjects) -> None:
-        """Record the state of a step that was committed, or restored (then num_commits is 0)."""
+    def record(
+        self, live: TensorState, registry: ProtectedObjects, checkpoint: StateSnapshot | None = None
+    ) -> None:
+        """Record the state of a step that was committed, or restored (then num_commits is 0).
+
+        Args:
+            checkpoint: the memory checkpoint from which the state was restored. It must not change
+                before the next call of this method or of `stop_borrowing`.
+        """
+        if self.rollback is self._borrowed:
+            self.rollback = None
+        self._borrowed = None
+        if checkpoint is not None and self._can_borrow(checkpoint, live):
+            parameters, states = checkpoint.parameters, checkpoint.states
+            self._borrowed = TensorState(live.step, live.generation, parameters, states, [], [])
+        if self.num_commits == 0:
+            # The process that has made the checkpoint has already watched the script for a step.
+            self._num_early_steps = STEPS_WITH_ROLLBACK if self._borrowed is None else 1
         if self.is_sharded and self.num_commits and not (self.is_dirty or self.is_moved_early):
             # No optimizer has stepped, but a rank that is behind still needs the previous step.
             self._take_rollback(registry)
@@ -155,11 +184,27 @@ class RollbackState:
             self._checksums = {key: checksum(live.parameters[key]) for key in static}
         # If the ranks vote, or the state is sharded, other ranks may not have committed this step.
         # Then the copy of the step before may still be needed, and must not be replaced now.
-        is_early = self.num_commits < (1 if self.is_sharded else STEPS_WITH_ROLLBACK)
-        if self.is_moved_early or (is_early and not self.votes):
+        is_early = self.num_commits < (1 if self.is_sharded else self._num_early_steps)
+        if self._borrowed is not None:
+            self.rollback, self._memory = self._borrowed, Copies()
+        elif self.is_moved_early or (is_early and not self.votes):
             self._take_rollback(registry)
         if self.rollback is not None and self.rollback.step < live.step - 1:
             self.drop_rollback()
+
+    def _can_borrow(self, checkpoint: StateSnapshot, live: TensorState) -> bool:
+        """Return whether the checkpoint can be the rollback copy of this state."""
+        is_on_cpu = all(tensor.is_cpu for tensor in live.tensors)
+        return is_on_cpu and checkpoint.states.keys() == live.states.keys()
+
+    def stop_borrowing(self) -> None:
+        """Copy a borrowed rollback copy, because other ranks may soon overwrite the checkpoint."""
+        borrowed, self._borrowed = self._borrowed, None
+        if borrowed is not None and (
+            borrowed is self.rollback or borrowed is self._before_sections
+        ):
+            for tensors in (borrowed.parameters, borrowed.states):
+                tensors.update({key: tensor.clone() for key, tensor in tensors.items()})
 
     def _take_rollback(self, registry: ProtectedObjects, static: Set[str] | None = None) -> None:
         """Take a rollback copy of the live state, unless this state was already changed.

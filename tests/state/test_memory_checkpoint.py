@@ -96,6 +96,23 @@ def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
     assert [its.step for its in memory.checkpoints()] == [14, 13]
 
 
+@pytest.mark.parametrize("steps", [(4, 8), (4, 6, 8)])
+def test_the_checkpoint_of_the_resume_point_stays_until_all_ranks_have_committed(steps):
+    """A slower rank of the node may still use this checkpoint as its rollback copy."""
+    memory = NodeMemory.create()
+    old = ready(memory)
+    for step in steps:
+        begin(old, step)
+    old._wait_copied()
+    new = MemoryCheckpoints(memory, 1, print)
+    new.enter(8, 1, *ALONE)
+    assert begin(new, 9, request=DiskRequest("nowhere"))
+    assert not begin(new, 10)
+    assert (copied(new, 8)["a"] == 8).all() and new.steps() == [9, 8]
+    new.agree(11, [new.report(11, 5 << 20)])
+    assert begin(new, 11)
+
+
 def test_a_checkpoint_stays_if_the_sections_after_the_newest_one_are_dropped():
     checkpoints = ready(NodeMemory.create())
     for step in (4, 8, 8, 8):  # each section writes its step again

@@ -29,7 +29,7 @@ from resilient.state.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected
 from resilient.state.registry import ProtectedObjects
 from resilient.state.rng import RandomState
-from resilient.state.rollback import STEPS_WITH_ROLLBACK
+from resilient.state.rollback import STEPS_WITH_ROLLBACK, RollbackState
 from tests.forms import slow
 from tests.waiting import wait_until
 
@@ -820,6 +820,63 @@ def test_sections_that_some_rank_has_not_ended_are_all_dropped():
     protected.state_copies()
     again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, run.step, (0,)))
     assert_same(state_of(again.objects), before)
+
+
+def continue_from_memory(build, num_steps):
+    """Train in one process, and continue from its memory checkpoint in a new one."""
+    memory, page = NodeMemory.create(), Page.create()
+    checkpoints = MemoryCheckpoints(memory, 1, print)
+    old = Run(Protected(page, memory_checkpoints=checkpoints), build)
+    for _ in range(num_steps):
+        old.train().protected.checkpoint_in_memory()
+    wait_until(lambda: num_steps in checkpoints.steps(), "the copy is complete")
+    new = Protected(memory_checkpoints=MemoryCheckpoints(memory, 1, print))
+    run = Run(new, build, ResumePoint(ResumeKind.MEMORY, num_steps, (0,)), predecessor=page)
+    page.close()
+    return run, memory
+
+
+def test_a_process_that_continues_from_a_memory_checkpoint_makes_no_rollback_copy(monkeypatch):
+    build = BUILDS["AdamW"]
+    torch.manual_seed(5)
+    unbroken = Run(Protected(), build).train(8)
+    torch.manual_seed(5)
+    copied_steps = []
+    take = RollbackState._take_rollback
+
+    def count_and_take(state, *args):
+        copied_steps.append(state.live.step)
+        take(state, *args)
+
+    monkeypatch.setattr(RollbackState, "_take_rollback", count_and_take)
+    run, _ = continue_from_memory(build, 4)
+    assert_same(state_of(run.train(4).objects), state_of(unbroken.objects))
+    assert copied_steps == [0, 1]
+
+
+@pytest.mark.parametrize("where", ["optimizer", "data", "section"])
+def test_a_borrowed_rollback_copy_outlives_its_memory_checkpoint(where):
+    """A second fault interrupts the first step. Then other ranks overwrite the checkpoint."""
+    build = BUILDS["AdamW"]
+    torch.manual_seed(5)
+    unbroken = Run(Protected(), build).train(8)
+    torch.manual_seed(5)
+    run, memory = continue_from_memory(build, 4)
+    if where == "optimizer":
+        run.half_step()
+    elif where == "data":
+        run.model.hidden.weight.data.mul_(2)
+    else:
+        run.protected.begin_section()
+        run.model.hidden.weight.detach().mul_(2)
+        run.protected.end_section()
+    assert run.protected.state_copies()[0].step == 4
+    for checkpoint in memory.checkpoints():
+        memory.erase(checkpoint.slot)
+        memory.write_bytes(checkpoint.slot, 0, bytes(checkpoint.num_bytes))
+    run.protected.drop_sections(4)
+    again = Run(run.protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
+    assert_same(state_of(again.train(4).objects), state_of(unbroken.objects))
 
 
 def test_a_state_copy_names_the_generation_that_made_it():
