@@ -97,7 +97,7 @@ ci: test test-multinode
 test-frameworks: VENV := .venv-frameworks
 test-frameworks:
 	@$(MAKE) --no-print-directory VENV=$(VENV) $(VENV)/.frameworks
-	$(VENV)/bin/python -m pytest $(BESIDE) tests/recovery/frameworks
+	$(VENV)/bin/python -m pytest -n 3 --dist worksteal tests/recovery/frameworks
 
 $(VENV)/.frameworks: $(VENV)/.dev
 	@$(PIP) -e '.[transformers,accelerate,lightning]' trl datasets

@@ -11,7 +11,9 @@ import shutil
 import signal
 import tempfile
 import uuid
+import zlib
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -23,7 +25,7 @@ from tests.warm_server import prepare_to_fork
 
 MARK = "RESILIENT_TEST_SESSION"
 LEFTOVER_WAIT_S = 10.0
-LONG_TESTS = {"recovery", "launcher", "worker"}
+LONG_TESTS = {"recovery", "launcher", "worker", "rendezvous"}
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -47,8 +49,7 @@ def warm_server() -> Iterator[WarmServer]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    # pytest-xdist distributes the files. Long tests come first, so that no worker ends much later.
-    items.sort(key=lambda item: not LONG_TESTS & {item.path.parent.name, item.path.name})
+    items.sort(key=_order)
     gpu = [item for item in items if item.get_closest_marker("gpu")]
     if not gpu:
         return
@@ -57,6 +58,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     if not torch.cuda.is_available():
         for item in gpu:
             item.add_marker(pytest.mark.skip(reason="needs a CUDA device; torch sees none"))
+
+
+def _order(item: pytest.Item) -> tuple[bool, int, Path]:
+    """Return the key by which the test files are sorted, before pytest-xdist distributes them.
+
+    Long tests come first, so that no worker ends much later than the others. Among them, files that
+    mostly compute are mixed with files that mostly wait, so that no core is idle.
+    """
+    is_long = item.path.parent.name in LONG_TESTS
+    return not is_long, zlib.crc32(item.path.name.encode()), item.path
 
 
 def pytest_collection_finish() -> None:

@@ -306,6 +306,7 @@ def test_a_stopped_rank_is_named_and_replaced(launch: Launcher) -> None:
     assert "recovery 1: rank 1 is stopped (SIGSTOP), at step" in run.stderr
 
 
+@pytest.mark.slow
 def test_a_job_that_hangs_twice_at_one_place_ends(launch: Launcher) -> None:
     """Whoever reads the end, or asks for the report later, learns where rank 0 hung."""
     options = ("--hang-timeout", 1, "--first-step-timeout", 2, "--interrupt-timeout", 0.5)

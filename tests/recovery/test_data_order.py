@@ -79,7 +79,7 @@ def worlds(run: Run) -> list[int]:
 # ---------------------------------------------------------------- the unbroken run itself
 
 
-@pytest.mark.parametrize("arguments", often(MAPS[0], MAPS[3], of=MAPS), ids=ids)
+@pytest.mark.parametrize("arguments", often(MAPS[0], of=MAPS), ids=ids)
 def test_map_style_data_each_sample_once_an_epoch(unbroken_microbatches, arguments):
     microbatches = unbroken_microbatches(*arguments)
     steps = 9 if "--keep-last" in arguments else 8
@@ -94,7 +94,7 @@ def test_map_style_data_each_sample_once_an_epoch(unbroken_microbatches, argumen
     assert microbatches == unbroken_microbatches(*map_style("--num-workers", "0", *arguments[4:]))
 
 
-@pytest.mark.parametrize("arguments", often(STREAMS[0], STREAMS[2], of=STREAMS), ids=ids)
+@pytest.mark.parametrize("arguments", often(STREAMS[0], of=STREAMS), ids=ids)
 def test_streams_each_item_once_an_epoch(unbroken_microbatches, arguments):
     microbatches, step = unbroken_microbatches(*arguments), 0
     for epoch in range(6):

@@ -126,6 +126,7 @@ def test_fewer_ranks_share_the_same_batches(launch, limit):
         assert epoch == 1 or set(samples.values()) == {1}, epoch
 
 
+@pytest.mark.slow
 def test_a_slow_rank_gets_fewer_samples(launch):
     """Each sample is still used once in each epoch, also if data workers load it in advance."""
     arguments = ("--steady", "--num-workers=1")
@@ -217,6 +218,7 @@ main()
 """
 
 
+@pytest.mark.slow
 def test_a_batch_that_was_drawn_one_step_early(launch, tmp_path):
     (tmp_path / "early.py").write_text(EARLY)
     job = {"script": tmp_path / "early.py", "num_ranks": 2}
@@ -245,8 +247,8 @@ LOOPS = SCRIPT.with_name("loops_script.py")
     "function",
     [
         "code_before_the_batches",
-        "objects_of_the_last_batch",
-        "two_phases",
+        slow("objects_of_the_last_batch"),
+        slow("two_phases"),
         slow("changes_in_place"),
         slow("stages"),
         slow("skipped_warm_up"),

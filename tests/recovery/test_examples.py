@@ -162,9 +162,6 @@ MESHES = {
 }
 
 
-first, *others = MESHES
-
-
 @pytest.fixture(scope="module")
 def unbroken_losses(warm: WarmServer, tmp_path_factory: pytest.TempPathFactory) -> dict[int, float]:
     launcher = Launcher(warm, tmp_path_factory.mktemp("unbroken"))
@@ -178,7 +175,8 @@ def gpt_losses(job: Launch) -> tuple[dict[int, float], str]:
     return curve_of(str(run.out / "logs"), "loss"), run.stderr
 
 
-@pytest.mark.parametrize("name", [first, *map(slow, others)])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MESHES)
 def test_char_gpt_loses_a_rank_of_any_mesh(launch, unbroken_losses, name) -> None:
     """The losses are those of one rank that nothing happened to, within float32's reassociation."""
     num_ranks, option, mesh = MESHES[name]

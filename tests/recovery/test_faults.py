@@ -99,6 +99,7 @@ def test_killed_in_a_logged_loss_after_the_optimizer_step(launch, unbroken):
     recovered(launch, unbroken, *injections, arguments=("--logged-loss",), generations=4)
 
 
+@pytest.mark.slow
 def test_sections_commit_before_their_collectives(launch, unbroken):
     arguments = ("--section-every", "5")
     recovered(launch, unbroken, "--inject=kill:rank=2,step=11", arguments=arguments)
@@ -140,6 +141,7 @@ def test_several_ranks_at_once(launch, unbroken, ranks):
     assert_same_samples(run, unbroken())
 
 
+@pytest.mark.slow
 def test_no_spare(launch, unbroken):
     recovered(launch, unbroken, "--spares=0", "--inject=kill:rank=1,step=10")
 
@@ -150,7 +152,7 @@ def test_started_by_spawn(launch, unbroken):
 
 
 @pytest.mark.parametrize(
-    ("rank", "at"), [(0, "stopping"), slow(3, "stopping"), slow(0, "waiting"), (3, "waiting")]
+    ("rank", "at"), [(0, "stopping"), slow(3, "stopping"), slow(0, "waiting"), slow(3, "waiting")]
 )
 def test_a_survivor_dies_while_the_generation_ends(launch, unbroken, rank, at):
     """The second fault during recovery: before the survivor's report, or after it."""
@@ -176,7 +178,7 @@ BEGINNING = ("joining", "building", "restoring")
         pytest.param(1, "kill", BEGINNING, id="replacement-killed"),
         pytest.param(3, "kill", BEGINNING, marks=pytest.mark.slow, id="survivor-killed"),
         pytest.param(1, "raise", BEGINNING[1:], marks=pytest.mark.slow, id="replacement-raises"),
-        pytest.param(3, "raise", BEGINNING[1:], id="survivor-raises"),
+        pytest.param(3, "raise", BEGINNING[1:], marks=pytest.mark.slow, id="survivor-raises"),
         # It takes ten seconds until a rank that was stopped in one of the first places is found.
         pytest.param(3, "stop", BEGINNING, marks=pytest.mark.slow, id="survivor-stopped"),
         pytest.param(1, "stop", BEGINNING, marks=pytest.mark.slow, id="replacement-stopped"),
@@ -303,7 +305,7 @@ def test_below_the_minimum_the_job_stops(launch):
     assert "minimum" in run.stderr
 
 
-@pytest.mark.parametrize("kind", ["raise", slow("stop"), "kill", slow("hang-in-python")])
+@pytest.mark.parametrize("kind", [slow("raise"), slow("stop"), "kill", slow("hang-in-python")])
 def test_world_of_one(launch, unbroken, kind):
     """A lone rank that raises goes on with its own state. After every other fault, it has only the
     checkpoint in the memory of the node."""

@@ -89,6 +89,7 @@ def test_a_recovery_on_a_full_disk(
     job.assert_nothing_left()
 
 
+@pytest.mark.slow
 def test_a_restart_on_a_full_disk(launcher: Launcher, disk: Path) -> None:
     """torchrun's restarts of an unmodified script need a directory for each attempt."""
     script = launcher.script(

@@ -286,6 +286,7 @@ def test_more_is_lost_than_the_copies_cover_and_it_goes_on_from_disk(launcher, w
     compare(tmp_path / "out", whole(Chain(parallel, 0, 0, (mesh,), ()), FEW_STEPS), exactly=True)
 
 
+@pytest.mark.slow
 def test_a_lost_shard_without_a_checkpoint_ends_the_job_with_a_clear_word(launcher, tmp_path):
     job = alone(
         launcher, tmp_path / "out", (1, 3, 1), "shard_data=True, copy_every=0",

@@ -106,6 +106,7 @@ def test_a_rank_is_lost_or_raises_at_every_moment(launch, reference, variant, fi
     assert run.generations == 1 + len(faults), run.text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["kill", slow("raise")])
 def test_a_rank_is_lost_or_raises_in_an_evaluation(launch, reference, kind):
     """The step before it is committed; nobody goes on in eval()."""

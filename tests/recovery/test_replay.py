@@ -12,6 +12,7 @@ from resilient.report.journal import find_journal
 from tests.sim.mutants import resume_too_early
 
 
+@pytest.mark.slow
 def test_a_real_job_is_decided_the_same_and_by_a_broken_core_otherwise(
     launch, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

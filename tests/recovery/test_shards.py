@@ -73,7 +73,7 @@ def resume_points_of(run: Run) -> list[dict]:
 MOMENTS = ["batch", "before", "voted", "middle", "after", "end"]
 
 
-@pytest.mark.parametrize("kind", ["raise", "collective"])
+@pytest.mark.parametrize("kind", [slow("raise"), "collective"])
 @pytest.mark.parametrize("num_ranks", [slow(2), 3])
 def test_a_rank_is_cut_short_around_the_vote(launch, whole, num_ranks, kind):
     """At one moment after the other, two steps apart."""
@@ -88,6 +88,7 @@ def test_a_rank_is_cut_short_around_the_vote(launch, whole, num_ranks, kind):
             assert resume_point["step"] == step, (at, resume_point)
 
 
+@pytest.mark.slow
 def test_every_rank_at_once(launch, whole):
     """Nobody has committed the step: it is made again from the copy."""
     steps = {"before": 2, "voted": 5, "middle": 8, "after": 11}
@@ -95,6 +96,7 @@ def test_every_rank_at_once(launch, whole):
     assert [point["step"] for point in resume_points_of(run)] == list(steps.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [slow("voted"), "middle", slow("after")])
 def test_in_the_first_step_and_in_the_last(launch, whole, at):
     broken(launch, whole, 2, f"raise:{at}:1:0", f"raise:{at}:1:13")

@@ -19,6 +19,7 @@ def recorded(launch, *options, script=SCRIPT, arguments=(), num_ranks=3):
     return read_run(str(run.out / "logs"))
 
 
+@pytest.mark.slow
 def test_a_run_that_was_broken_is_equal_and_a_flipped_bit_is_found(launch, capsys):
     whole = recorded(launch)
     assert set(whole.steps) == set(range(21)) and whole.world_sizes == [3]

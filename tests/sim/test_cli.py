@@ -214,6 +214,7 @@ def test_a_plan_that_begins_anew_has_no_sources() -> None:
     assert show(Plan(0, (), ("a", 1), ResumePoint(ResumeKind.INITIAL, 0, ()))) == "0[] initial 0"
 
 
+@pytest.mark.slow
 def test_a_trace_depends_on_its_seed_alone() -> None:
     """Two processes, in which sets and dicts of strings have different orders."""
     first = hashes("1")

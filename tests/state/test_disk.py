@@ -36,7 +36,6 @@ from resilient.state.checkpoint_files import DiskRequest, step_dir
 from resilient.state.protect import Protected
 from resilient.state.snapshot import SECTIONS, StateSnapshot
 from resilient.stderr import say
-from tests.forms import both_forms
 from tests.state.rank_checks import _bits, _odd_tensors
 from tests.state.writing import writer_of
 
@@ -428,8 +427,8 @@ def _line(stream, timeout_s: float = 60) -> str:
     return data.decode().strip()
 
 
-@both_forms("num_kills", 20, 50)
-def test_killed_at_any_time_one_is_always_whole(tmp_path, num_kills):
+@pytest.mark.slow
+def test_killed_at_any_time_one_is_always_whole(tmp_path):
     """Each writer is killed at a random time: the newest ever announced, or newer, loads."""
     dice = random.Random(1)
     process = subprocess.Popen(
@@ -439,7 +438,7 @@ def test_killed_at_any_time_one_is_always_whole(tmp_path, num_kills):
         env={**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"},
         bufsize=0,
     )
-    announced, unfinished = 0, 0
+    num_kills, announced, unfinished = 50, 0, 0
     try:
         for kill in range(num_kills):
             process.stdin.write(b"%d\n" % (announced + 1))

@@ -260,15 +260,9 @@ SAME = {
 }
 
 
-SHORT_MOMENTS = (("fsdp", "after"),)
-MOMENTS = [
-    (case, where) if (case, where) in SHORT_MOMENTS else slow(case, where)
-    for case in SAME
-    for where in ("forward", "before", "after", "end")
-]
-
-
-@pytest.mark.parametrize(("case", "where"), MOMENTS)
+@pytest.mark.slow
+@pytest.mark.parametrize("where", ["forward", "before", "after", "end"])
+@pytest.mark.parametrize("case", SAME)
 def test_on_the_same_mesh_the_bits_are_those_of_an_unbroken_run(
     case: str, where: str, tmp_path: Path, warm: WarmServer, whole_runs: Callable[..., Job]
 ) -> None:

@@ -60,7 +60,7 @@ def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
     return step, seen, [p.detach().clone() for p in model.parameters()]
 
 
-@pytest.mark.parametrize("accumulates", [False, True], ids=["to none", "to zero"])
+@pytest.mark.parametrize("accumulates", [False, slow(True)], ids=["to none", "to zero"])
 @pytest.mark.parametrize("unscales", [slow(False), True], ids=["step", "unscale and clip"])
 def test_ranks_without_a_microbatch_scale_as_the_others(tmp_path, unscales, accumulates):
     alone = run_ranks(tmp_path, 1, train, 1, unscales, accumulates)[0]
