@@ -203,11 +203,12 @@ class Abort(Message, frozen=True):
 
 
 class WriteCheckpoint(Message, frozen=True):
-    """Write a checkpoint. See events.WriteCheckpoint."""
+    """Write a checkpoint. See events.Persist."""
 
     step: int
     sharding_id: int = 0
     shards: tuple[int, ...] = (0,)
+    attempt: int = 0
 
 
 class LeaveRandom(Message, frozen=True):

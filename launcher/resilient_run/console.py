@@ -164,7 +164,7 @@ class Console:
             self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")
         elif isinstance(effect, ev.ExcludeSlot):
             self.say(f"local rank {effect.slot.local_rank} is left out: {effect.reason}")
-        elif isinstance(effect, ev.Persist) or (
+        elif (isinstance(effect, ev.Persist) and 0 in effect.shards) or (
             isinstance(effect, ev.Stop) and effect.outcome is Outcome.MISCONFIGURED
         ):
             self.say(reason)  # for other outcomes, the report has the reason

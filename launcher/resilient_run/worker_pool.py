@@ -379,9 +379,8 @@ class WorkerPool:
         if 0 in effect.shards:
             for rank, page in self.rank_pages.orphaned(effect.step):
                 self._send(effect.worker, wire.LeaveRandom(effect.step, rank), (page.fd,))
-        self._send(
-            effect.worker, wire.WriteCheckpoint(effect.step, effect.sharding_id, effect.shards)
-        )
+        order = wire.WriteCheckpoint(effect.step, effect.sharding_id, effect.shards, effect.attempt)
+        self._send(effect.worker, order)
 
     def _abort_generation(self, effect: ev.AbortGeneration) -> None:
         self._abort(effect.generation, effect.workers, effect.reason)

@@ -337,6 +337,7 @@ def _pace(draft: DecisionDraft, event: ev.PaceMeasured) -> None:
 def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
     """Note what is on disk. This may end the search for a checkpoint, or the job itself."""
     draft.know(persisted_step=event.step)
+    draft.set(shard_writers=draft.state.shard_writers - {event.worker})
     if draft.state.checkpoint_scan_worker == event.worker:
         draft.set(
             checkpoint_scan_worker=None, checkpoint_scan_needed=False, checkpoint_scan_done=True

@@ -486,12 +486,14 @@ class Persist:
     Attributes:
         sharding_id: the sharding metadata of the copy; see StateCopy.
         shards: the shards that the worker writes.
+        attempt: only shards of the same attempt are combined into a checkpoint.
     """
 
     worker: Worker
     step: int
     sharding_id: int = 0
     shards: tuple[int, ...] = (0,)
+    attempt: int = 0
 
 
 @dataclass(frozen=True)

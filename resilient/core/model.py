@@ -677,6 +677,8 @@ class State:
         drain_by_s: when everything must have ended after a request to stop.
         killed_by_s: when the ranks that were killed last must be gone.
         persisting: the worker that writes the last step to disk, at the end of the job.
+        shard_writers: the workers that still write further shards of that step.
+        num_last_writes: how often the leader has begun to write a sharded last step.
         outcome, outcome_reason: how the job ends, and why.
         grace_extended: the ranks with the last copies of the state have got extra time to leave the
             generation.
@@ -734,6 +736,8 @@ class State:
     drain_by_s: float | None = None
     killed_by_s: float | None = None
     persisting: Worker | None = None
+    shard_writers: frozenset[Worker] = frozenset()
+    num_last_writes: int = 0
     outcome: Outcome | None = None
     outcome_reason: str = ""
     grace_extended: bool = False

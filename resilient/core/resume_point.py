@@ -175,7 +175,8 @@ def sources(
 
     Args:
         wanted: for each rank, the shard that it must have.
-        held: for each rank, the shard that it has a copy of. Only source ranks count.
+        held: for each rank, the shard that it has a copy of. The entries of ranks that are
+            not source ranks are ignored.
 
     Returns:
         The receivers of a shard are in ascending order, and divided evenly among the ranks that

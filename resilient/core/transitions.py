@@ -464,11 +464,13 @@ def _advance_collecting(draft: DecisionDraft) -> None:
         elif not _waits_for_newer_step(draft):
             end(draft, Outcome.DRAINED, f"asked to stop by signal {draft.state.draining}")
         return
-    writer = draft.state.persisting
-    if writer is not None and (draft.worker(writer) is None or draft.expired):
+    if draft.state.persisting is None:
+        return
+    writers = (draft.state.persisting, *draft.state.shard_writers)
+    if draft.expired or any(draft.worker(writer) is None for writer in writers):
         draft.set(persisting=None)
-        # The worker that writes the last step has died or takes too long. Another worker may have a
-        # copy.
+        # A worker that writes the last step has died or takes too long. Another worker may have a
+        # copy, or the memory of a node may have an older step.
         reason = draft.state.outcome_reason
         if draft.expired:
             reason += "; the newest step was not written to disk in time"
@@ -963,10 +965,8 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str, *, given_up: bool =
         and draft.state.config.persists
         and not given_up
     ):
-        draft.set(persisting=source_ranks[0])
-        for writer in dict.fromkeys(source_ranks):
-            shards = tuple(shard for shard, its in enumerate(source_ranks) if its == writer)
-            draft.do(ev.Persist(writer, newest.step, newest.sharding_id, shards))
+        if draft.state.persisting is None:  # else the workers are already writing
+            _begin_last_write(draft, newest, source_ranks)
         is_done = outcome is Outcome.DONE
         timeout_s = LAST_STEP_TIMEOUT_S if is_done else draft.state.config.grace_s
         draft.enter(Phase.COLLECTING, timeout_s)
@@ -976,6 +976,17 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str, *, given_up: bool =
     if is_lost and outcome is Outcome.DRAINED and draft.state.config.persists and not given_up:
         reason += "; the newest step was not written to disk, because no process has it any more"
     close(draft, outcome, reason)
+
+
+def _begin_last_write(draft: DecisionDraft, newest: Whole, writers: list[Worker]) -> None:
+    """Have the workers write the last step. `writers` has a worker for each shard."""
+    publisher, attempt = writers[0], draft.state.num_last_writes
+    draft.set(persisting=publisher, shard_writers=frozenset(writers) - {publisher})
+    if newest.num_shards > 1:
+        draft.set(num_last_writes=attempt + 1)
+    for writer in dict.fromkeys(writers):
+        shards = tuple(shard for shard, its in enumerate(writers) if its == writer)
+        draft.do(ev.Persist(writer, newest.step, newest.sharding_id, shards, attempt))
 
 
 def _newest_held(draft: DecisionDraft) -> tuple[Whole | None, list[Worker]]:

@@ -410,6 +410,9 @@ class Summarizer:
         elif fault.kind is FaultKind.COLLECTIVE and not any(a.faults for a in self.open.attempts):
             return  # the end of the generation has interrupted this collective
         assert self.open is not None
+        if not any(attempt.faults for attempt in self.open.attempts):
+            # If a signal has ended the generation, its step was not known at that time.
+            self.open.step = max(self.open.step, fault.step)
         self.open.attempts[-1].faults.append(fault)
 
     def _begin(self, now_s: float, step: int) -> None:

@@ -86,9 +86,9 @@ def lay_out(tensors: Mapping[str, Tensor]) -> tuple[list[Spec], int]:
 def views_of(data: mmap.mmap, specs: Iterable[Spec]) -> Tensors:
     """Return views of the tensors in a flat buffer, by name."""
     tensors: Tensors = {}
-    for name, kind, shape, start in specs:
+    for name, type_name, shape, start in specs:
         # Each tensor gets a storage of its own, because DCP would clone a view of a larger one.
-        dtype, count = dtype_of(kind), math.prod(shape)
+        dtype, count = dtype_of(type_name), math.prod(shape)
         flat = torch.frombuffer(data, dtype=dtype, count=count, offset=start) if count else ()
         tensors[name] = torch.as_tensor(flat, dtype=dtype, device="cpu").view(shape)
     return tensors
@@ -243,7 +243,7 @@ class MemoryCheckpoints:
         self._agreed = (0, 0.0)  # step and time when the last checkpoint was due
         self._generation = -1
         self._first_step = 0  # of the generation
-        self._lent: set[int] = set()  # slots that ranks may use as their rollback copy
+        self._borrowed_slots: set[int] = set()  # see `can_borrow`
         self._pending: tuple[int, int] | None = None  # the version that is not known to be whole
         self._whole: tuple[int, int] | None = None  # kept until `_pending` is whole
         self._is_strict = False  # the training waits if a checkpoint cannot begin in time
@@ -285,11 +285,12 @@ class MemoryCheckpoints:
         self._interval = MIN_INTERVAL if self._is_automatic else every
         self._agreed = (step, time.monotonic())
         self._generation, self._first_step = generation, step
-        self._lent = set() if role.is_sharded else {its.slot for its in self.find(step)}
         self._pending = self._whole = None
         self._sending_s, self._num_bytes_refused = 0.0, 0
         self._next = step if self._role.is_needed else step + self._interval
         self._due = self._next if every else sys.maxsize
+        may_borrow = self.is_on and not role.is_sharded
+        self._borrowed_slots = {its.slot for its in self.find(step)} if may_borrow else set()
 
     def keep_best(
         self, gather: Callable[[bytes], list[bytes]], needed: tuple[int, int] | None
@@ -323,6 +324,12 @@ class MemoryCheckpoints:
     def is_on(self) -> bool:
         """Whether this generation makes memory checkpoints. It is the same on all ranks."""
         return self._due != sys.maxsize
+
+    @property
+    def can_borrow(self) -> bool:
+        """Whether the checkpoint of the resume point stays unchanged until all ranks have committed
+        a step. A rank may then use this checkpoint as its rollback copy."""
+        return bool(self._borrowed_slots)
 
     def is_due(self, step: int) -> bool:
         """Return whether all ranks have to call `agree` at this step."""
@@ -371,7 +378,7 @@ class MemoryCheckpoints:
             reports: the results of `report` on all ranks, in the order of the ranks.
         """
         if step > self._first_step:
-            self._lent = set()  # every rank has committed a step
+            self._borrowed_slots = set()  # every rank has committed a step
         if self._role.pair is not None:
             self._prepare()
         else:
@@ -479,7 +486,7 @@ class MemoryCheckpoints:
         """Reserve one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
         if self._status == _READY and not self._role.is_sharded:
             self._status = _NOT_READY
-        slot = min(self._role.disk, key=lambda slot: slot in self._lent)
+        slot = min(self._role.disk, key=lambda slot: slot in self._borrowed_slots)
         problem = self._reserve(
             range(slot, slot + 1), num_bytes, MAX_SHARE_FOR_DISK, _current_device()
         )
@@ -563,7 +570,7 @@ class MemoryCheckpoints:
         encoded = encode([step, snapshot.tree, specs, extra, request, time.monotonic_ns()])
         tail = encoded + len(encoded).to_bytes(_LENGTH_BYTES, "little")
         num_bytes = end + len(tail)
-        if request is not None and not self._fitting(slots, num_bytes) - self._lent:
+        if request is not None and not self._fitting(slots, num_bytes) - self._borrowed_slots:
             self._reserve_for_disk(num_bytes)
         if not self._fitting(slots, num_bytes):
             self._num_bytes_refused = num_bytes
@@ -571,7 +578,9 @@ class MemoryCheckpoints:
         # An empty slot is used first, then one with this step, then the oldest one. So a section
         # that writes its step again leaves an older step for `erase_unsharded`.
         order = {its.slot: (its.step != step, its.number) for its in self._memory.checkpoints()}
-        free = self._fitting(slots, num_bytes) - self._memory.submitted().keys() - self._lent
+        free = (
+            self._fitting(slots, num_bytes) - self._memory.submitted().keys() - self._borrowed_slots
+        )
         if self._role.is_sharded and request is None:
             free -= order.keys()  # see `_conclude`
         if not free:

@@ -6,7 +6,7 @@ into them.
 
 Each rank has one *shard* of the state, and ranks with the same shard are *replicas* of each other.
 A plain data-parallel job is the case with a single shard. A rank that lacks its shard receives it
-from a replica. Only a mesh can change its shards between generations; see sharded.py.
+from a replica. Only a job with a mesh can be resharded; see sharded.py.
 
 The tensor state (parameters and optimizer state) is kept by reference, with a rollback copy if one
 may be needed; see rollback.py. The metadata, such as buffers, schedulers and the position in the
@@ -20,7 +20,7 @@ import os
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import is_
 from typing import Any, NamedTuple
@@ -109,12 +109,12 @@ WHOLE = Shard()
 """The shard of every rank in a plain data-parallel job, whose state has only one shard."""
 
 
-class _Declaration(NamedTuple):
+class _RankConfig(NamedTuple):
     """What each rank tells all other ranks when a generation begins.
 
     Attributes:
         shard, num_shards: the shard that the rank protects in this generation.
-        old_shard, num_old_shards: the shard that the rank has protected before.
+        old_shard, old_num_shards: the shard that the rank has protected before.
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         rebalances, verify_every: the options with which the process was started.
     """
@@ -122,7 +122,7 @@ class _Declaration(NamedTuple):
     shard: int
     num_shards: int
     old_shard: int
-    num_old_shards: int
+    old_num_shards: int
     num_optimizers: int
     node: int
     checkpoint_every: int
@@ -252,14 +252,14 @@ class Protected:
         predecessor: Page | None,
         shard: Shard,
     ) -> None:
-        """Give each rank its whole shard: from its own memory, from a replica or from the disk."""
+        """Restore this rank's shard: from its own memory, from a replica or from the disk."""
         rank, step, group = self._rank, resume_point.step, self._group()
-        ranks = self._declare(registry, shard)
-        _check_shards(ranks, resume_point)
+        configs = self._gather_configs(registry, shard)
+        _check_shards(configs, resume_point)
         self._agree_on_options(
-            ranks, step, generation, predecessor, are_supported=shard.num_shards == 1
+            configs, step, generation, predecessor, supports_options=shard.num_shards == 1
         )
-        shards = [its.shard for its in ranks]
+        shards = [its.shard for its in configs]
         senders: dict[int, int] = {}
         course: list[bytes] = []
         checkpoint: StateSnapshot | None = None
@@ -271,7 +271,7 @@ class Protected:
             self._shard, has_own_variables = shard, False
             self._load(registry, step)
         else:
-            senders = sources(resume_point, shards, [its.old_shard for its in ranks])
+            senders = sources(resume_point, shards, [its.old_shard for its in configs])
             if rank in senders:
                 course, has_own_variables = self._receive(registry, senders[rank], group), False
             else:
@@ -287,8 +287,11 @@ class Protected:
             registry.objects[VARIABLES].adopt(variables_in(self._generators.by_step.get(step, b"")))
         self._generation, self._shard = generation, shard
         self._tensor_state.votes = shard.num_shards > 1 and 1 in Counter(shards).values()
-        # With `verify_every`, the ranks write the checkpoint of this step again.
-        self._adopt(registry, resume_point, shards, None if self.verify_every else checkpoint)
+        # With `verify_every`, the ranks write the checkpoint of this step again, so it cannot be
+        # borrowed.
+        checkpoints = self._memory_checkpoints
+        can_borrow = checkpoints is not None and checkpoints.can_borrow and not self.verify_every
+        self._adopt(registry, resume_point, shards, checkpoint if can_borrow else None)
         if receivers := [other for other, sender in senders.items() if sender == rank]:
             snapshot = self._snapshot(step)
             snapshot.tree = {
@@ -304,12 +307,12 @@ class Protected:
                 f"shard {shard.index} of {shard.num_shards}"
             )
 
-    def _declare(
+    def _gather_configs(
         self, registry: ProtectedObjects, shard: Shard, copy_every: int = 0
-    ) -> list[_Declaration]:
-        """Return the declarations of all ranks, in the order of the ranks. Collective."""
+    ) -> list[_RankConfig]:
+        """Return the configs of all ranks, in the order of the ranks. Collective."""
         checkpoints = self._memory_checkpoints
-        own = _Declaration(
+        own = _RankConfig(
             shard.index,
             shard.num_shards,
             self._shard.index,
@@ -321,7 +324,7 @@ class Protected:
             int(self._wants_to_rebalance),
             self.verify_every,
         )
-        return [_Declaration(*its) for its in _all_gather([*own], self._group(), self._world_size)]
+        return [_RankConfig(*its) for its in _all_gather([*own], self._group(), self._world_size)]
 
     @property
     def _node(self) -> int:
@@ -489,11 +492,12 @@ class Protected:
 
     def _extra(self) -> Node:
         """Return what another process needs besides a snapshot, to continue from this state."""
-        return [self._generation, self._tensor_state.is_split, self._tensor_state.is_moved_early]
+        state = self._tensor_state
+        return [self._generation, state.is_split, state.is_moved_early, state.is_static_moved]
 
     def _hold(self, snapshot: StateSnapshot, extra: Node) -> None:
         """Keep the state of another process as that of this one."""
-        self._generation, is_split, is_moved_early = extra
+        self._generation, is_split, is_moved_early, is_static_moved = extra
         step, parameters, states = snapshot.step, snapshot.parameters, snapshot.states
         tensor_state = [*parameters.values(), *states.values()]
         held = TensorState(
@@ -502,6 +506,7 @@ class Protected:
         self._tensor_state.live = held
         self._tensor_state.rollback = held if is_moved_early else None
         self._tensor_state.is_split, self._tensor_state.is_moved_early = is_split, is_moved_early
+        self._tensor_state.is_static_moved = is_static_moved
         self._metadata[step] = _Metadata(snapshot.tree, snapshot.buffers, snapshot.others)
 
     # ------------------------------------------------------------ code that runs again
@@ -942,12 +947,12 @@ class Protected:
 
     def _agree_on_options(
         self,
-        ranks: Sequence[_Declaration],
+        configs: Sequence[_RankConfig],
         step: int,
         generation: int,
         predecessor: Page | None,
         *,
-        are_supported: bool = True,
+        supports_options: bool = True,
     ) -> None:
         """Choose the options of this generation, and prepare its memory checkpoints.
 
@@ -955,21 +960,23 @@ class Protected:
         are on only if every rank has them. The largest `verify_every` applies to all ranks.
 
         Args:
-            are_supported: False turns all these options off.
+            supports_options: False turns all these options off.
         """
-        self.rebalances = are_supported and all(its.rebalances for its in ranks)
-        self.verify_every = max(its.verify_every for its in ranks) if are_supported else 0
+        self.rebalances = supports_options and all(its.rebalances for its in configs)
+        self.verify_every = max(its.verify_every for its in configs) if supports_options else 0
         checkpoints = self._memory_checkpoints
         if checkpoints is None:
             return
         checkpoints.erase_after(step)
-        places = [(its.node, its.shard) for its in ranks]
-        every = _common_interval([its.checkpoint_every for its in ranks]) if are_supported else 0
+        places = [(its.node, its.shard) for its in configs]
+        every = (
+            _common_interval([its.checkpoint_every for its in configs]) if supports_options else 0
+        )
         if self.verify_every and every:
             # With an interval of 1, each call of `checkpoint_in_memory` makes a checkpoint.
             checkpoints.enter(step - 1, 1, self._rank, places, generation)
         else:
-            copy_every = _common_interval([its.copy_every for its in ranks])
+            copy_every = _common_interval([its.copy_every for its in configs])
             checkpoints.enter(step, every, self._rank, places, generation, copy_every)
         self._pinned_step = -1
         if predecessor is not None and self.page is not None:
@@ -1043,7 +1050,7 @@ class Protected:
     def _read_memory_checkpoint(
         self, registry: ProtectedObjects, step: int
     ) -> StateSnapshot | None:
-        """Keep the memory checkpoint of this step as the state of this process.
+        """Load the memory checkpoint of this step.
 
         Returns:
             The checkpoint, whose tensors are in the memory of the node. None: there is none.
@@ -1073,34 +1080,20 @@ class Protected:
         self,
         step: int,
         directory: str,
-        wait: bool = False,
-        sharding_id: int = 0,
-        shards: Sequence[int] = (0,),
         *,
         keep: int = 2,
         keep_every: int = 0,
         compress: bool = False,
     ) -> None:
-        """Write a step to disk, if this process has its state.
+        """Begin to write the committed step to disk. All ranks call this at the same commit.
 
-        With wait=False, all ranks call this at the same commit. The first rank of each shard copies
-        its state to the memory of the node, and the writer process writes the copy. If there is no
-        memory for a copy, the rank writes the state itself before it returns. The other ranks only
-        write their random number generators.
-
-        With wait=True, only one rank of each shard is asked, and this can be any rank. The call
-        returns when the checkpoint, or its shard of it, is on disk. If a rank has not written its
-        generators in time, the checkpoint lacks them.
+        The first rank of each shard copies its state to the memory of the node, and the writer
+        process writes the copy. If there is no memory for a copy, the rank writes the state itself
+        before it returns. The other ranks only write their random number generators. If the storage
+        fails, the user gets a note.
 
         Args:
-            sharding_id: identifies the sharding metadata of the state; see `StateCopy`. Only with
-                wait=True.
-            shards: the shards that this process must write. Only with wait=True.
             keep, keep_every, compress: see `DiskRequest`.
-
-        Raises:
-            CheckpointMissing: this process does not have the step.
-            OSError: the storage has failed. With wait=False, the user gets a note instead.
         """
         disk, checkpoints = disk_module(), self._memory_checkpoints
         self.checkpoint_directory = directory
@@ -1109,18 +1102,11 @@ class Protected:
             self._world_size,
             self._shard.index,
             self._shard.num_shards,
-            attempt="end" if wait else str(self._generation),
+            attempt=str(self._generation),
             keep=keep,
             keep_every=keep_every,
             compress=compress,
         )
-        if wait:
-            self.wait_for_writer()
-            if self._final is not None or disk.newest_complete(directory) != step:
-                if step in self._generators.by_step:
-                    disk.write_rng(directory, step, self._rank, self._generators.by_step[step])
-                self._finish(request, step, sharding_id, shards)
-            return
         if self._writes and checkpoints is not None and checkpoints.is_writing_to_disk():
             self._note(
                 f"checkpoint of step {step} is skipped: the one before is still being written"
@@ -1137,6 +1123,40 @@ class Protected:
             self._copy_to_memory(step)
         elif checkpoints is not None:
             self._generators.pin(step, checkpoints.steps())
+
+    def persist_last(
+        self,
+        step: int,
+        request: DiskRequest,
+        sharding_id: int = 0,
+        shards: Sequence[int] = (0,),
+        is_stale: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Write the last checkpoint of the job, or some of its shards, and return when they are on
+        disk.
+
+        Any rank that has a shard can write it. If a rank has not written its random number
+        generators in time, the checkpoint lacks them.
+
+        Args:
+            request: this method sets its world size and its shard.
+            sharding_id: identifies the sharding metadata of the state; see `StateCopy`.
+            shards: the shards that this process must write.
+            is_stale: returns True if the missing shards will not come any more.
+
+        Raises:
+            CheckpointMissing: this process does not have the step, or another shard is missing.
+            OSError: the storage has failed.
+        """
+        disk, self.checkpoint_directory = disk_module(), request.directory
+        self.wait_for_writer()
+        has_changed = self._final is not None
+        if not has_changed and disk.newest_complete(request.directory) == step:
+            return
+        if step in self._generators.by_step:
+            disk.write_rng(request.directory, step, self._rank, self._generators.by_step[step])
+        for its, snapshot in self._last_shards(request, step, sharding_id, shards):
+            disk.write(its, snapshot, self._published, is_stale, is_last=True, replace=has_changed)
 
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""
@@ -1166,12 +1186,14 @@ class Protected:
         snapshot = self._final if self._final is not None else self._snapshot(step)
         return replace(snapshot, tree={**snapshot.tree, NAMES: self._names})
 
-    def _finish(
+    def _last_shards(
         self, request: DiskRequest, step: int, sharding_id: int, shards: Sequence[int]
-    ) -> None:
-        """Write the last checkpoint of the job, or a shard of it, in this thread."""
-        snapshot, has_changed = self._snapshot_to_write(step), self._final is not None
-        disk_module().write(request, snapshot, self._published, is_last=True, replace=has_changed)
+    ) -> Iterator[tuple[DiskRequest, StateSnapshot]]:
+        """Yield the request and the snapshot for each shard that `persist_last` must write."""
+        request = request._replace(
+            world_size=self._world_size, shard=self._shard.index, num_shards=self._shard.num_shards
+        )
+        yield request, self._snapshot_to_write(step)
 
     def _progress(self) -> None:
         """Tell the agent that this rank still makes progress."""
@@ -1179,10 +1201,10 @@ class Protected:
             self.page.progress()
 
 
-def _check_shards(ranks: Sequence[_Declaration], resume_point: ResumePoint) -> None:
+def _check_shards(configs: Sequence[_RankConfig], resume_point: ResumePoint) -> None:
     """Raise ConfigError if the shards of the ranks do not fit each other, or the resume point."""
-    num_shards, num_optimizers = ranks[0].num_shards, ranks[0].num_optimizers
-    for rank, its in enumerate(ranks):
+    num_shards, num_optimizers = configs[0].num_shards, configs[0].num_optimizers
+    for rank, its in enumerate(configs):
         if its.num_shards != num_shards:
             raise ConfigError(
                 f"the number of shards is {num_shards} on rank 0 and {its.num_shards} on rank "
@@ -1194,16 +1216,16 @@ def _check_shards(ranks: Sequence[_Declaration], resume_point: ResumePoint) -> N
                 f"{its.num_optimizers} on rank {rank}: protect the same objects on every rank"
             )
     for rank in resume_point.source_ranks:
-        if ranks[rank].num_old_shards != num_shards:
+        if configs[rank].old_num_shards != num_shards:
             raise ConfigError(
-                f"the number of shards has changed from {ranks[rank].num_old_shards} to "
+                f"the number of shards has changed from {configs[rank].old_num_shards} to "
                 f"{num_shards}: call job.shard() with the same number of shards each time the "
                 "train function is called"
             )
-    if absent := set(range(num_shards)) - {its.shard for its in ranks}:
+    if absent := set(range(num_shards)) - {its.shard for its in configs}:
         raise ConfigError(
             f"no rank has shard {min(absent)} of {num_shards}: each index from 0 to "
-            f"{num_shards - 1} must be passed to job.shard() by one of the {len(ranks)} ranks"
+            f"{num_shards - 1} must be passed to job.shard() by one of the {len(configs)} ranks"
         )
 
 

@@ -23,7 +23,7 @@ copied at each commit from then on, and only the copy is used after a fault.
 
 A process that has read its state from a memory checkpoint already has a copy of it. If the state is
 on the CPU, the process *borrows* this checkpoint as the rollback copy of its first step, because
-new host memory takes up to a second for each GiB.
+allocating host memory takes up to one second per GiB.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ from resilient.state.snapshot import (
 from resilient.torch_private.tensors import version_of
 
 STEPS_WITH_ROLLBACK = 2
-"""The number of steps at the start of a generation that always get a rollback copy. After them,
-it is known whether the script runs collectives between its optimizer step and the commit, and
-whether it changes parameters before the optimizer step."""
+"""The number of steps at the start of a generation that get a rollback copy. After them, it is
+known whether the script runs collectives between its optimizer step and the commit, and whether it
+changes parameters before the optimizer step. A process that borrows its copy needs only one."""
 
 
 class TensorState(NamedTuple):
@@ -171,7 +171,7 @@ class RollbackState:
             parameters, states = checkpoint.parameters, checkpoint.states
             self._borrowed = TensorState(live.step, live.generation, parameters, states, [], [])
         if self.num_commits == 0:
-            # The process that has made the checkpoint has already watched the script for a step.
+            # The checkpoint records what is known about the script, so one step is enough.
             self._num_early_steps = STEPS_WITH_ROLLBACK if self._borrowed is None else 1
         if self.is_sharded and self.num_commits and not (self.is_dirty or self.is_moved_early):
             # No optimizer has stepped, but a rank that is behind still needs the previous step.
@@ -184,10 +184,10 @@ class RollbackState:
             self._checksums = {key: checksum(live.parameters[key]) for key in static}
         # If the ranks vote, or the state is sharded, other ranks may not have committed this step.
         # Then the copy of the step before may still be needed, and must not be replaced now.
-        is_early = self.num_commits < (1 if self.is_sharded else self._num_early_steps)
+        copies_at_commit = self.num_commits < (1 if self.is_sharded else self._num_early_steps)
         if self._borrowed is not None:
             self.rollback, self._memory = self._borrowed, Copies()
-        elif self.is_moved_early or (is_early and not self.votes):
+        elif self.is_moved_early or (copies_at_commit and not self.votes):
             self._take_rollback(registry)
         if self.rollback is not None and self.rollback.step < live.step - 1:
             self.drop_rollback()
@@ -198,11 +198,13 @@ class RollbackState:
         return is_on_cpu and checkpoint.states.keys() == live.states.keys()
 
     def stop_borrowing(self) -> None:
-        """Copy a borrowed rollback copy, because other ranks may soon overwrite the checkpoint."""
+        """Drop or clone the borrowed tensors, because other ranks may soon overwrite them."""
         borrowed, self._borrowed = self._borrowed, None
-        if borrowed is not None and (
-            borrowed is self.rollback or borrowed is self._before_sections
-        ):
+        if borrowed is None:
+            return
+        if borrowed is self.rollback and self.held(borrowed.step) is not borrowed:
+            self.rollback = None  # the live state is intact
+        if borrowed is self.rollback or borrowed is self._before_sections:
             for tensors in (borrowed.parameters, borrowed.states):
                 tensors.update({key: tensor.clone() for key, tensor in tensors.items()})
 

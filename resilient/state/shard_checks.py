@@ -222,27 +222,27 @@ def find_inconsistency(
     """
     rank = dist.get_rank(group_of(group))
     tensors = {**registry.parameters, **{f"{n}/{slot}": t for n, slot, t in slots_of(registry)}}
-    shared = {}  # the tensors of which another rank has a part, too
+    replicated = {}
     for name, tensor in tensors.items():
         if (listed := layouts.find(name)) is not None:
             holders = layouts.tensors[listed].grid.holders
             if any(len(holders.cells[cell]) > 1 for cell in holders.cells_of(rank)):
-                shared[listed] = tensor
-    own = encode([_lost_optimizer_state(registry, old), checksums_of(shared)])
+                replicated[listed] = tensor
+    own = encode([_lost_optimizer_state(registry, old), checksums_of(replicated)])
     (gathered,) = gather_distinct([own], group)
     reports = {data: decode(data) for data in set(gathered)}
-    variants: dict[tuple[str, tuple[int, ...]], dict[int, list[int]]] = {}
+    ranks_by_checksum: dict[tuple[str, tuple[int, ...]], dict[int, list[int]]] = {}
     for other, data in enumerate(gathered):
         lost, checksums = reports[data]
         if lost:
             return f"rank {other} lacks the optimizer state {lost}"
         for name, checksum in checksums.items():
             cells = tuple(layouts.tensors[name].grid.holders.cells_of(other))
-            variants.setdefault((name, cells), {}).setdefault(checksum, []).append(other)
-    for (name, _), by_checksum in variants.items():
+            ranks_by_checksum.setdefault((name, cells), {}).setdefault(checksum, []).append(other)
+    for (name, _), by_checksum in ranks_by_checksum.items():
         if len(by_checksum) > 1:
-            one, two, *_ = by_checksum.values()
-            return f"{name} differs between the replicas on rank {one[0]} and rank {two[0]}"
+            first, second, *_ = by_checksum.values()
+            return f"{name} differs between the replicas on rank {first[0]} and rank {second[0]}"
     for name, layout in layouts.tensors.items():
         for cell, ranks in enumerate(layout.grid.holders.cells):
             if not ranks and size_of(box := layout.grid.box(cell)):

@@ -22,7 +22,7 @@ parts that its node has, including those that another node has sent.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -163,8 +163,8 @@ class ShardedState(Protected):
         self._param_names = {e.name: registry.param_names(e) for e in registry.optimizers}
         self._aliases = dict(registry.aliases)
         self._adopt(registry, resume_point, shards)
-        ranks = self._declare(registry, self._shard, self._copy_every)
-        self._agree_on_options(ranks, resume_point.step, generation, predecessor)
+        configs = self._gather_configs(registry, self._shard, self._copy_every)
+        self._agree_on_options(configs, resume_point.step, generation, predecessor)
         self._begin_copies(resume_point, group)
         self._say_what_is_copied(registry)
 
@@ -596,10 +596,10 @@ class ShardedState(Protected):
         assert self._placement is not None
         return to_snapshot(self._placement, step, self._share_of(step))
 
-    def _finish(
+    def _last_shards(
         self, request: DiskRequest, step: int, sharding_id: int, shards: Sequence[int]
-    ) -> None:
-        """Write shards that this process or its node has.
+    ) -> Iterator[tuple[DiskRequest, StateSnapshot]]:
+        """Yield shards that this process or its node has.
 
         Shard 0 comes last, because the publisher waits for all other shards.
         """
@@ -612,11 +612,10 @@ class ShardedState(Protected):
             placement, _, _, part = by_shard[shard]
             if part.rng:
                 disk_module().write_rng(self.checkpoint_directory, step, placement.rank, part.rng)
-            snapshot = to_snapshot(placement, step, part)
             request = request._replace(
                 world_size=size_of(placement.mesh), shard=shard, num_shards=placement.num_shards
             )
-            disk_module().write(request, snapshot, self._published, is_last=True)
+            yield request, to_snapshot(placement, step, part)
 
     # ------------------------------------------------------------ sending parts of idle processes
 

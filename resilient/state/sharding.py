@@ -615,7 +615,9 @@ def make_states(
     }
     for name, param in named:
         for key in slots.get(name, ()):
-            layout = layouts.tensors[layouts.find(f"{name}/{key}") or ""]
+            listed = layouts.find(f"{name}/{key}")
+            assert listed is not None
+            layout = layouts.tensors[listed]
             grid, dtype = layout.grid, dtype_of(layout.dtype)
             if key in optimizer.state[param]:
                 continue

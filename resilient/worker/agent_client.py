@@ -22,6 +22,7 @@ import signal
 import socket
 import threading
 import time
+from collections import deque
 from contextlib import suppress
 from types import FrameType
 from typing import Any
@@ -87,6 +88,7 @@ class AgentClient:
         self.page = Page(page_fd)
         self._is_open = False
         self._orders: queue.SimpleQueue[tuple[Order, Page | None]] = queue.SimpleQueue()
+        self._waiting: deque[Order] = deque()  # the orders in the queue, except `Import`
         self._lock = threading.Lock()
         self._inside: int | None = None  # the generation of the training thread
         self._entered_unix_ns = 0
@@ -146,11 +148,14 @@ class AgentClient:
         Returns:
             The order, and the progress page that was attached to it, if there is one.
         """
-        return self._orders.get()
+        order, page = self._orders.get()
+        if not isinstance(order, wire.Import):
+            self._waiting.popleft()
+        return order, page
 
     def has_order(self) -> bool:
-        """Return whether `next_order` would return at once."""
-        return not self._orders.empty()
+        """Return whether an order is waiting. `Import` does not count, because it is not urgent."""
+        return bool(self._waiting)
 
     def enter(self, generation: int, store: tuple[str, int], world_size: int) -> None:
         """Enter a generation. From now on, an abort of this generation shuts down its connections.
@@ -312,6 +317,8 @@ class AgentClient:
         for fd in fds:
             os.set_inheritable(fd, False)
             page = Page(fd)
+        if not isinstance(message, wire.Import):
+            self._waiting.append(message)
         self._orders.put((message, page))
 
     def _find_collective(self) -> None:

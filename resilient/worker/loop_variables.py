@@ -334,7 +334,8 @@ class LargeVariables:
         found = set()
         for function, names in checksums.items():
             values = self._values.get(function, {})
-            for name, number in names.items():
+            for name in names:
+                number = names[name] if isinstance(names, dict) else None  # older checkpoints
                 if name not in values or number not in (None, -1, _checksum(values[name])):
                     found.add(name)
         return found

@@ -35,6 +35,7 @@ from resilient.imports import import_all
 from resilient.node_memory import NodeMemory
 from resilient.page import Activity, Page
 from resilient.process_title import set_process_title, title_of_rank
+from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.fingerprint import Recorder
 from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.protect import Protected
@@ -813,18 +814,19 @@ class _Worker:
             return
         client.page.act(Activity.PERSISTING)
         try:
-            self._context.protected.persist(
-                order.step,
+            request = DiskRequest(
                 checkpoints.directory,
-                True,
-                order.sharding_id,
-                order.shards,
+                attempt=f"end{order.attempt}",
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,
                 compress=bool(checkpoints.compress),
             )
+            self._context.protected.persist_last(
+                order.step, request, order.sharding_id, order.shards, client.has_order
+            )
         except Exception as error:
-            client.send(wire.CheckpointOnDisk(None, f"{type(error).__name__}: {error}"))
+            if not client.has_order():  # else the leader has already decided what comes next
+                client.send(wire.CheckpointOnDisk(None, f"{type(error).__name__}: {error}"))
         else:
             # The worker that writes the first shard also completes the checkpoint.
             client.send(wire.CheckpointOnDisk(order.step if 0 in order.shards else None))

@@ -22,7 +22,7 @@ BOUNDS = (1, 1000)
     st.fractions(Fraction(1, 997), 10, max_denominator=997),
     st.sampled_from([1, 2, 5, 10, 100]),
 )
-def test_a_long_interval_becomes_the_smallest_one_that_costs_no_more(
+def test_the_interval_shrinks_to_the_smallest_one_within_the_budget(
     copy_s: Fraction, step_s: Fraction, percent: int
 ) -> None:
     n = interval(float(copy_s), float(step_s), percent / 100, last=1 << 60, bounds=(1, 1 << 60))

@@ -458,6 +458,29 @@ def test_a_job_that_cannot_continue_writes_its_peer_checkpoint_to_disk() -> None
     assert (persist.worker.node, persist.step, persist.shards) == ("a", 4, (0, 1, 2, 3))
 
 
+@pytest.mark.parametrize("has_written", [False, True])
+@pytest.mark.parametrize("has_replica", [False, True])
+def test_a_worker_dies_while_the_last_step_is_written(has_replica: bool, has_written: bool) -> None:
+    world = World(2, Parallel(tensor=(2,)), Config(num_spares=0, persists=True))
+    world.begin(5)
+    fill_memories(world, 4)
+    world.tell(ev.DrainRequested(15))
+    world.out(5, world.replica if has_replica else world.own)
+    first = [effect for effect in world.effects if isinstance(effect, ev.Persist)]
+    (dying,) = (persist.worker for persist in first if persist.shards == (1,))
+    if has_written:
+        world.tell(ev.Persisted(dying, None))
+    world.tell(ev.WorkerExited(dying, -9))
+    again = [effect for effect in world.effects if isinstance(effect, ev.Persist)][len(first) :]
+    if has_written:
+        assert again == []
+        return
+    assert {persist.step for persist in again} == {5 if has_replica else 4}
+    shards = sorted(shard for persist in again for shard in persist.shards)
+    assert shards == list(range(len(first))) and dying not in {its.worker for its in again}
+    assert {persist.attempt for persist in again}.isdisjoint(its.attempt for its in first)
+
+
 def test_an_older_step_is_named_where_only_it_is_whole() -> None:
     """Shards of one step count only with those of the same tables."""
     world = World(2, Parallel(tensor=(2,)), NO_SPARES)

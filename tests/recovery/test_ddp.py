@@ -126,7 +126,6 @@ def test_fewer_ranks_share_the_same_batches(launch, limit):
         assert epoch == 1 or set(samples.values()) == {1}, epoch
 
 
-@pytest.mark.slow
 def test_a_slow_rank_gets_fewer_samples(launch):
     """Each sample is still used once in each epoch, also if data workers load it in advance."""
     arguments = ("--steady", "--num-workers=1")

@@ -7,6 +7,7 @@ while the state is on its way.
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -269,6 +270,29 @@ def test_a_full_stop_and_a_start_on_another_mesh(name, launcher, whole, tmp_path
     assert begun > 7, "it began where the first one was stopped, not at a checkpoint before"
     unbroken = whole(Chain(second, 0, 0, (after,), ()))
     compare(tmp_path / "second", unbroken, exactly=before == after, num_untold=begun)
+
+
+@pytest.mark.parametrize(
+    ("parallel", "mesh", "steps"),
+    [slow("shard_data=True", (1, 2, 1), {6}), slow("tensor=(2,)", (1, 2, 2), {7, 8})],
+)
+def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
+    parallel, mesh, steps, launcher, whole, tmp_path
+):
+    """A replica writes the shard instead. Without one, the job writes its memory checkpoint."""
+    options = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every=1000")
+    options += ("--memory-checkpoint-every=3",)
+    toy = "drain:before:0:7 kill:persist_last:1:FROM"
+    job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy, STEPS="10")
+    assert job.wait() == 75, job.stderr
+    (step,) = map(int, re.findall(r"step (\d+) is on disk", job.stderr))
+    assert step in steps and re.search(r"rank 1 died \(SIGKILL\), at step [78]", job.stderr), (
+        job.stderr
+    )
+    again = alone(launcher, tmp_path / "second", mesh, parallel, *options, STEPS="10")
+    assert again.wait() == 0, again.stderr
+    unbroken = whole(Chain(parallel, 0, 0, (mesh,), ()), 10)
+    compare(tmp_path / "second", unbroken, exactly=True, num_untold=step)
 
 
 @pytest.mark.slow

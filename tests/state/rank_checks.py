@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
@@ -18,7 +19,7 @@ from resilient.core.resume_point import sources
 from resilient.errors import ConfigError
 from resilient.page import Page
 from resilient.state import checkpoint_writer, transfer
-from resilient.state.protect import Protected
+from resilient.state.protect import WHOLE, Protected, Shard
 from resilient.state.rollback import STEPS_WITH_ROLLBACK
 from resilient.state.snapshot import StateSnapshot
 from tests.waiting import wait_until
@@ -396,3 +397,30 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
             raise AssertionError("half a state was taken for a whole one")
         assert protected.state_copies() == ()
     del protected
+
+
+def shards_that_do_not_fit(rank: int, world_size: int, directory: Path) -> None:
+    """Each mistake raises the same ConfigError on both ranks, so that no rank waits for ever."""
+
+    def enter(protected: Protected, shard: Shard, kind=ResumeKind.INITIAL, **more: Any) -> None:
+        protected.protect(
+            {**_build(), **more},
+            resume_point=ResumePoint(kind, 0, (0, 1) if kind is ResumeKind.MEMORY else ()),
+            rank=rank,
+            world_size=world_size,
+            group=dist.group.WORLD,
+            shard=shard,
+        )
+
+    with pytest.raises(ConfigError, match="number of shards is 1 on rank 0 and 2 on rank 1"):
+        enter(Protected(), Shard(1, 2) if rank else WHOLE)
+    with pytest.raises(ConfigError, match="no rank has shard 1 of 2"):
+        enter(Protected(), Shard(0, 2))
+    more = {"second": torch.optim.SGD(Net().parameters())} if rank else {}
+    with pytest.raises(ConfigError, match="optimizers is 1 on rank 0 and 2 on rank 1"):
+        enter(Protected(), WHOLE, **more)
+    protected = Protected()
+    enter(protected, Shard(rank, 2))
+    protected.state_copies()
+    with pytest.raises(ConfigError, match="number of shards has changed from 2 to 1"):
+        enter(protected, WHOLE, ResumeKind.MEMORY)

@@ -555,7 +555,7 @@ def test_persist_when_asked(tmp_path):
     notes = []
     ranks[1]._note = notes.append
     ranks[2].release()
-    ranks[1].persist(3, str(tmp_path), wait=True)
+    ranks[1].persist_last(3, DiskRequest(str(tmp_path)))
     assert checkpoint_writer.newest_complete(tmp_path) == 3
     for rank in (0, 1):
         late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
@@ -568,7 +568,7 @@ def test_persist_when_asked(tmp_path):
     begin(late, ResumePoint(ResumeKind.DISK, 3), 2, 3)
     assert len(notes) == 1 and "rank 2" in notes[0], "it left none: said, and seeded"
     with pytest.raises(CheckpointMissing):
-        ranks[1].persist(9, str(tmp_path), wait=True)
+        ranks[1].persist_last(9, DiskRequest(str(tmp_path)))
 
 
 def test_a_rank_that_never_comes(tmp_path):

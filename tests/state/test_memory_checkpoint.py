@@ -113,6 +113,18 @@ def test_the_checkpoint_of_the_resume_point_stays_until_all_ranks_have_committed
     assert begin(new, 11)
 
 
+def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off():
+    memory = NodeMemory.create()
+    for step in (8, 16):  # all ranks die after each step
+        checkpoints = MemoryCheckpoints(memory, 0, print)
+        checkpoints.enter(step - 8, 0, *ALONE)
+        assert not checkpoints.can_borrow
+        assert begin(checkpoints, step, request=DiskRequest("nowhere"))
+        checkpoints._wait_copied()
+        memory.release(*memory.submitted())
+    assert checkpoints.steps() == [16] and memory.num_reserved_bytes(1) == 0
+
+
 def test_a_checkpoint_stays_if_the_sections_after_the_newest_one_are_dropped():
     checkpoints = ready(NodeMemory.create())
     for step in (4, 8, 8, 8):  # each section writes its step again

@@ -24,6 +24,7 @@ from resilient.errors import CheckpointMissing, ConfigError
 from resilient.node_memory import NodeMemory
 from resilient.page import Page
 from resilient.state import checkpoint_writer
+from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import decode, encode
 from resilient.state.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected
@@ -854,7 +855,7 @@ def test_a_process_that_continues_from_a_memory_checkpoint_makes_no_rollback_cop
     assert copied_steps == [0, 1]
 
 
-@pytest.mark.parametrize("where", ["optimizer", "data", "section"])
+@pytest.mark.parametrize("where", ["backward", "optimizer", "data", "section"])
 def test_a_borrowed_rollback_copy_outlives_its_memory_checkpoint(where):
     """A second fault interrupts the first step. Then other ranks overwrite the checkpoint."""
     build = BUILDS["AdamW"]
@@ -862,7 +863,9 @@ def test_a_borrowed_rollback_copy_outlives_its_memory_checkpoint(where):
     unbroken = Run(Protected(), build).train(8)
     torch.manual_seed(5)
     run, memory = continue_from_memory(build, 4)
-    if where == "optimizer":
+    if where == "backward":
+        run.backward()
+    elif where == "optimizer":
         run.half_step()
     elif where == "data":
         run.model.hidden.weight.data.mul_(2)
@@ -1017,7 +1020,7 @@ def test_the_last_checkpoint_has_the_weights_with_which_the_function_has_ended(t
         model.weight.fill_(7.0)
     protected.end_function()
     assert page.read().persisted_step is None
-    protected.persist(3, str(tmp_path), wait=True)
+    protected.persist_last(3, DiskRequest(str(tmp_path)))
     snapshot, _ = checkpoint_writer.load(tmp_path, 3, 0)
     assert (snapshot.parameters["model.weight"] == 7).all()
     assert page.read().persisted_step == 3

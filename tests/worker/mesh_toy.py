@@ -168,6 +168,11 @@ def fault(job: resilient.Job, where: str) -> None:
         if kind in ("kill", "saved-kill"):
             wait_for_others(kind, at, step)
             os.kill(os.getpid(), signal.SIGKILL)
+        if kind == "drain":
+            os.kill(os.getpid(), signal.SIGTERM)
+            while not job._context.client.is_aborted(job.generation):
+                time.sleep(0.001)
+            return
         if kind == "raise":
             raise OSError(f"struck {where}")
         # A peer's collective breaks, and so does the next one here.
@@ -195,10 +200,11 @@ def forget(state: Any) -> None:
 MISTAKES = {"swap": swap, "forget": forget}
 
 
-def inject_while_restoring(job: resilient.Job) -> None:
-    """Around what protect() does with the other ranks."""
+def inject_into_state(job: resilient.Job) -> None:
+    """Inject faults while the state is restored, and while the last checkpoint is written."""
     state = job._context.protected
-    for name in ("_gather_states", "_share_metadata", "_check_consistency", "_begin_copies"):
+    restoring = ("_gather_states", "_share_metadata", "_check_consistency", "_begin_copies")
+    for name in ("persist_last", *(restoring if job.generation else ())):
         call = getattr(type(state), name)
 
         def struck(*args: Any, name: str = name, call: Any = call) -> Any:
@@ -223,8 +229,7 @@ def main(job: resilient.Job) -> None:
     batches = job.batches(
         DATA, BATCH, num_microbatches=NUM_MICROBATCHES, epochs=None, max_steps=STEPS
     )
-    if job.generation:
-        inject_while_restoring(job)
+    inject_into_state(job)
     if "NOISE" in os.environ:
         torch.manual_seed(mesh.get_local_rank("dp"))
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, batches=batches)
