@@ -172,10 +172,13 @@ def _checkpoints(arguments: argparse.Namespace) -> int:
         found.append(summary)
     if not found:
         raise ConfigError(
-            f"{arguments.directory!r} has no checkpoint: give the --checkpoint-dir of a job"
+            f"{arguments.directory!r} has no checkpoint: give the --checkpoint-dir of a job. This "
+            "command cannot read the copies of --checkpoint-copy-to"
         )
     if arguments.json:
         print(json.dumps([dataclasses.asdict(summary) for summary in found], indent=1))
+    elif not arguments.verify:
+        print("Only the sizes of the files were checked. --verify also checks their contents.")
     is_damaged = any(summary.problem not in ("", UNFINISHED) for summary in found)
     return 1 if arguments.verify and is_damaged else 0
 

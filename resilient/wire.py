@@ -121,6 +121,7 @@ class CheckpointOnDisk(Message, frozen=True):
 
     step: int | None
     note: str = ""
+    attempt: int = 0
 
 
 class DrainRequest(Message, frozen=True):
@@ -209,6 +210,7 @@ class WriteCheckpoint(Message, frozen=True):
     sharding_id: int = 0
     shards: tuple[int, ...] = (0,)
     attempt: int = 0
+    from_memory: bool = False
 
 
 class LeaveRandom(Message, frozen=True):

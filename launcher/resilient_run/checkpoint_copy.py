@@ -299,12 +299,15 @@ class Storage:
                 if not manifest:
                     continue
                 name = checkpoint_name(step)
-                print(f"downloads checkpoint {name}, because {directory} has no newer one")
+                print(f"downloading step {step} from {self.url}, because {directory} lacks it")
                 try:
                     self._fetch(copy, manifest, directory / name)
                     return
                 except (ValueError, FileNotFoundError) as error:
                     print(f"checkpoint {name} in {self.url} is skipped: {error}")
+                    # Otherwise this copy would count as complete, and displace an intact one.
+                    with suppress(OSError):
+                        self.fs.mv(f"{copy}/{MANIFEST}", f"{copy}/{MANIFEST}.damaged")
 
     def _fetch(self, copy: str, manifest: bytes, target: Path) -> None:
         pending = target.with_name(f".pending-{target.name}-{secrets.token_hex(4)}")

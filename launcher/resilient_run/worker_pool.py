@@ -44,6 +44,7 @@ from resilient_run.rank_pages import RankPages
 from resilient_run.workers import WorkerProcess, ZygoteChannel
 from resilient_run.writer import WriterProcess
 
+FROZEN_WRITER_S = 5.0
 POLL_S = 0.1
 SPARE_DELAY_S = 0.25
 """Spares start a little later, because their start takes processor time from the first step."""
@@ -379,8 +380,24 @@ class WorkerPool:
         if 0 in effect.shards:
             for rank, page in self.rank_pages.orphaned(effect.step):
                 self._send(effect.worker, wire.LeaveRandom(effect.step, rank), (page.fd,))
-        order = wire.WriteCheckpoint(effect.step, effect.sharding_id, effect.shards, effect.attempt)
+        order = wire.WriteCheckpoint(
+            effect.step, effect.sharding_id, effect.shards, effect.attempt, effect.from_memory
+        )
         self._send(effect.worker, order)
+        if process := self.processes.get(effect.worker):
+            process.write_attempt = effect.attempt
+
+    def _kill_frozen_writers(self) -> None:
+        """Kill workers that a signal has stopped while they write the last checkpoint.
+
+        Another worker can then write the checkpoint. This method counts polls instead of seconds,
+        because the agent may have been stopped together with its workers.
+        """
+        for process in self.processes.values():
+            is_frozen = process.write_attempt is not None and diagnostics.is_stopped(process.pid)
+            process.num_frozen_polls = process.num_frozen_polls + 1 if is_frozen else 0
+            if process.num_frozen_polls * POLL_S > FROZEN_WRITER_S:
+                process.kill()
 
     def _abort_generation(self, effect: ev.AbortGeneration) -> None:
         self._abort(effect.generation, effect.workers, effect.reason)
@@ -555,6 +572,7 @@ class WorkerPool:
             if self._imports and not self._is_member(worker):
                 process.send(wire.Import(self._imports))
         elif isinstance(message, wire.Joined):
+            process.write_attempt = None  # the job continues instead
             self._see(ev.WorkerJoined(worker, message.generation))
         elif isinstance(message, wire.Restored):
             self.rank_pages.restored(worker)
@@ -562,7 +580,9 @@ class WorkerPool:
         elif isinstance(message, wire.Stepped):
             self._see(ev.WorkerStepped(worker, message.generation, message.step))
         elif isinstance(message, wire.CheckpointOnDisk):
-            self._see(ev.Persisted(worker, message.step, message.note))
+            if message.attempt == process.write_attempt:
+                process.write_attempt = None
+            self._see(ev.Persisted(worker, message.step, message.note, message.attempt))
         elif isinstance(message, wire.CollectiveFound):
             process.collective = message.name
         elif isinstance(message, wire.DrainRequest):
@@ -665,6 +685,8 @@ class WorkerPool:
             self._see(findings.pace)
         if findings.hung is not None and self.options.detect_hangs:
             self._see(worker_probe.with_stopped(findings.hung, self.processes))
+        if self.options.detect_hangs:
+            self._kill_frozen_writers()
         self._measure_work()
         self.writer.poll()
 

@@ -337,17 +337,20 @@ def _pace(draft: DecisionDraft, event: ev.PaceMeasured) -> None:
 def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
     """Note what is on disk. This may end the search for a checkpoint, or the job itself."""
     draft.know(persisted_step=event.step)
-    draft.set(shard_writers=draft.state.shard_writers - {event.worker})
     if draft.state.checkpoint_scan_worker == event.worker:
         draft.set(
             checkpoint_scan_worker=None, checkpoint_scan_needed=False, checkpoint_scan_done=True
         )
-    if draft.state.persisting == event.worker:
+    if draft.state.persisting is None or event.attempt != draft.state.write_attempt:
+        return
+    has_failed = event.worker in draft.state.shard_writers and bool(event.note)
+    draft.set(shard_writers=draft.state.shard_writers - {event.worker})
+    if draft.state.persisting == event.worker or has_failed:
         draft.set(persisting=None)
         assert draft.state.outcome is not None
         how = f"the newest step was not written to disk: {event.note}"
         if event.step is not None:
-            how = f"step {event.step} is on disk"
+            how = f"step {draft.state.persisted_step} is on disk"
         close(draft, draft.state.outcome, f"{draft.state.outcome_reason}; {how}")
 
 

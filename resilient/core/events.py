@@ -319,11 +319,13 @@ class Persisted:
 
     Attributes:
         step: the newest step that is complete on disk. None if there is none; the note may say why.
+        attempt: the value in the Persist that this event answers.
     """
 
     worker: Worker
     step: int | None
     note: str = ""
+    attempt: int = 0
 
 
 @dataclass(frozen=True)
@@ -487,6 +489,7 @@ class Persist:
         sharding_id: the sharding metadata of the copy; see StateCopy.
         shards: the shards that the worker writes.
         attempt: only shards of the same attempt are combined into a checkpoint.
+        from_memory: prefer the memory checkpoint of the node to the state of the worker.
     """
 
     worker: Worker
@@ -494,6 +497,7 @@ class Persist:
     sharding_id: int = 0
     shards: tuple[int, ...] = (0,)
     attempt: int = 0
+    from_memory: bool = False
 
 
 @dataclass(frozen=True)

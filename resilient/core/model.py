@@ -678,7 +678,7 @@ class State:
         killed_by_s: when the ranks that were killed last must be gone.
         persisting: the worker that writes the last step to disk, at the end of the job.
         shard_writers: the workers that still write further shards of that step.
-        num_last_writes: how often the leader has begun to write a sharded last step.
+        write_attempt: counts the attempts to write a sharded last step.
         outcome, outcome_reason: how the job ends, and why.
         grace_extended: the ranks with the last copies of the state have got extra time to leave the
             generation.
@@ -737,7 +737,7 @@ class State:
     killed_by_s: float | None = None
     persisting: Worker | None = None
     shard_writers: frozenset[Worker] = frozenset()
-    num_last_writes: int = 0
+    write_attempt: int = 0
     outcome: Outcome | None = None
     outcome_reason: str = ""
     grace_extended: bool = False

@@ -11,6 +11,7 @@ from __future__ import annotations
 import operator
 from collections import Counter
 from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from resilient.core import events as ev
 from resilient.core.draft import DecisionDraft
@@ -350,8 +351,8 @@ def _enforce(draft: DecisionDraft, inside: Ranks) -> None:
 
 def is_held_outside(draft: DecisionDraft) -> bool:
     """Return whether the ranks that have left the generation have copies of its newest step."""
-    newest, _ = _newest_held(draft)
-    held = newest.step if newest is not None else 0
+    last = _last_step(draft)
+    held = last.whole.step if last is not None else 0
     at_least = max(
         draft.state.committed_step, draft.state.plan.resume_point.step if draft.state.plan else 0
     )
@@ -792,8 +793,8 @@ def _waits_for_newer_step(draft: DecisionDraft) -> bool:
     returning = any(k.status in INSIDE and not k.killed for k in state.unranked.values())
     if not returning and not state.unreachable_nodes:
         return False
-    newest, _ = _newest_held(draft)
-    step = max(newest.step if newest is not None else 0, state.persisted_step or 0)
+    last = _last_step(draft)
+    step = max(last.whole.step if last is not None else 0, state.persisted_step or 0)
     if (
         step >= state.committed_step
         and not state.commit_status_unknown
@@ -956,42 +957,55 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str, *, given_up: bool =
         given_up: do not write to disk, because this has already failed.
     """
     draft.set(outcome=outcome, outcome_reason=reason)
-    newest, source_ranks = _newest_held(draft)
+    last = _last_step(draft)
     given_up = given_up or draft.drain_is_over
     on_disk = draft.state.persisted_step or 0
     if (
-        newest is not None
-        and newest.step > on_disk
+        last is not None
+        and last.whole.step > on_disk
         and draft.state.config.persists
         and not given_up
     ):
         if draft.state.persisting is None:  # else the workers are already writing
-            _begin_last_write(draft, newest, source_ranks)
+            _begin_last_write(draft, last)
         is_done = outcome is Outcome.DONE
         timeout_s = LAST_STEP_TIMEOUT_S if is_done else draft.state.config.grace_s
         draft.enter(Phase.COLLECTING, timeout_s)
-        draft.why(f"{reason}; writing step {newest.step} to disk")
+        draft.why(f"{reason}; writing step {last.whole.step} to disk")
         return
-    is_lost = newest is None and draft.state.committed_step > on_disk
+    is_lost = last is None and draft.state.committed_step > on_disk
     if is_lost and outcome is Outcome.DRAINED and draft.state.config.persists and not given_up:
         reason += "; the newest step was not written to disk, because no process has it any more"
     close(draft, outcome, reason)
 
 
-def _begin_last_write(draft: DecisionDraft, newest: Whole, writers: list[Worker]) -> None:
-    """Have the workers write the last step. `writers` has a worker for each shard."""
-    publisher, attempt = writers[0], draft.state.num_last_writes
-    draft.set(persisting=publisher, shard_writers=frozenset(writers) - {publisher})
-    if newest.num_shards > 1:
-        draft.set(num_last_writes=attempt + 1)
+class _LastStep(NamedTuple):
+    """The newest step that the job can write to disk when it ends.
+
+    Attributes:
+        writers: for each shard, a worker that has it.
+        from_memory: the step is whole only with the memory checkpoints of the nodes.
+    """
+
+    whole: Whole
+    writers: list[Worker]
+    from_memory: bool
+
+
+def _begin_last_write(draft: DecisionDraft, last: _LastStep) -> None:
+    """Have the workers write the last step."""
+    whole, writers, from_memory = last
+    attempt = draft.state.write_attempt + (whole.num_shards > 1)
+    publisher = writers[0]
+    others = frozenset(writers) - {publisher}
+    draft.set(persisting=publisher, shard_writers=others, write_attempt=attempt)
     for writer in dict.fromkeys(writers):
         shards = tuple(shard for shard, its in enumerate(writers) if its == writer)
-        draft.do(ev.Persist(writer, newest.step, newest.sharding_id, shards, attempt))
+        draft.do(ev.Persist(writer, whole.step, whole.sharding_id, shards, attempt, from_memory))
 
 
-def _newest_held(draft: DecisionDraft) -> tuple[Whole | None, list[Worker]]:
-    """Return the newest complete step that waiting workers have, and for each shard the first
-    worker that has it."""
+def _last_step(draft: DecisionDraft) -> _LastStep | None:
+    """Return the newest whole step that waiting workers have or can read, or None."""
     members = draft.state.plan.members if draft.state.plan is not None else ()
     outside = [
         (worker, known.state_copies)
@@ -1000,26 +1014,29 @@ def _newest_held(draft: DecisionDraft) -> tuple[Whole | None, list[Worker]]:
     ]
     held = draft.held()
     held += [(bit(len(members) + i), state_copies) for i, (_, state_copies) in enumerate(outside)]
+    in_nodes: Ranks = 0  # the bits that stand for the memories of nodes
     if draft.state.parallel is not None:  # a lost shard may be in the memory of a node
         waiting = draft.workers(draft.state.roster.waiting & ~draft.state.roster.killed)
         readers = {worker.node: worker for worker in (*dict(outside), *waiting)}
         in_memory = {worker: in_memory_of(draft.state, node) for node, worker in readers.items()}
         if is_newer_with(held, in_memory.values()):
-            held += [
-                (bit(i), its)
-                for i, its in enumerate(in_memory.values(), len(members) + len(outside))
-            ]
+            for place, its in enumerate(in_memory.values(), len(members) + len(outside)):
+                held.append((bit(place), its))
+                in_nodes |= bit(place)
             outside += in_memory.items()
     newest = newest_whole(held)
     if newest is None:
-        return None, []
+        return None
     inside = full(len(members))
-    found = []
+    writers = []
     for _, ranks in sorted(newest.source_ranks.items()):
+        # The state of a worker may include a section that has run after the memory checkpoint. So
+        # if one shard must come from the checkpoint, all others should come from it, too.
+        ranks = ranks & in_nodes or ranks
         workers = draft.workers(ranks & inside)[:1]
         workers += [outside[place][0] for place in iterate(ranks >> len(members))]
-        found.append(min(workers))
-    return newest, found
+        writers.append(min(workers))
+    return _LastStep(newest, writers, bool(in_nodes))
 
 
 def close(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:

@@ -24,6 +24,7 @@ from resilient.report.as_json import summary_to_json
 from resilient.report.journal import (
     FILE_NAME,
     UNREADABLE,
+    Journal,
     find_journal,
     newest_journal,
     read_journal,
@@ -73,7 +74,8 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 def _report(arguments: argparse.Namespace) -> int:
     path = find_journal(arguments.logdir)
-    summary = summarize(read_journal(path))
+    journal = read_journal(path)
+    summary = summarize(journal)
     if arguments.plot:
         over = curve_of(arguments.over, arguments.metric) if arguments.over else None
         curve = curve_of(arguments.logdir, arguments.metric)
@@ -90,6 +92,8 @@ def _report(arguments: argparse.Namespace) -> int:
         print(json.dumps(summary_to_json(summary), indent=2))
         return 0
     now = None if summary.outcome else _ask(os.path.join(os.path.dirname(path), STATUS_SOCKET))
+    if now is not None:
+        summary = _summary_until_now(journal, now)
     print(_summary_with_copies(summary, now))
     if path != arguments.logdir:  # the newest journal in this directory
         print(f"journal: {path}")
@@ -106,18 +110,24 @@ def _status(arguments: argparse.Namespace) -> int:
             print("no agent answers: the job was killed")
     else:
         print(printable(_now_text(now)))
-        summary = summarize(journal, journal.header.get("now", 0.0) + now["since_s"])
-        # The journal has only the steps after which something has happened.
-        num_steps = max([summary.num_steps, *now["steps"].values()])
-        summary = replace(summary, num_steps=num_steps)
+        summary = _summary_until_now(journal, now)
     print(_summary_with_copies(summary, now))
     if path != arguments.logdir:
         print(f"journal: {path}")
     return 0
 
 
+def _summary_until_now(journal: Journal, now: dict[str, Any]) -> Summary:
+    """Return the summary of a running job, with the time and the step that its agent reports."""
+    summary = summarize(journal, journal.header.get("now", 0.0) + now["since_s"])
+    # The journal has only the steps after which something has happened.
+    return replace(summary, num_steps=max([summary.num_steps, *now["steps"].values()]))
+
+
 def _now_text(now: dict[str, Any]) -> str:
     """Return the answer of the agent, with a line for each rank."""
+    if now.get("generation") == -1:
+        return f"now: {now['phase']}, no rank has started yet"
     lines = [
         f"now: {now['phase']}, generation {now.get('generation', '?')}, "
         f"{counted(now.get('world_size', '?'), 'rank')}, {counted(now.get('spares', '?'), 'spare')}"
@@ -143,7 +153,7 @@ def _summary_with_copies(summary: Summary, now: dict[str, Any] | None) -> str:
     lines = [
         # The agent knows newer steps than the journal.
         summary_text(replace(summary, persisted_step=None, bucket_step=None)),
-        f"copies of the state: {', '.join(copies) or 'none'}",
+        f"newest step in each copy: {', '.join(copies) or 'none'}",
         *(f"  if {fault}: {text}" for fault, text in now["setbacks"].items()),
     ]
     return printable("\n".join(lines))

@@ -22,7 +22,9 @@ def setbacks(step: int, copies: Mapping[str, int | None], world_size: int) -> di
         step: the number of committed steps.
         copies: the newest step in each place, or None if the place has no copy.
     """
-    texts = {"a rank with a replica dies": "no step is lost"} if world_size > 1 else {}
+    texts = (
+        {"a rank dies, and another rank has its state": "no step is lost"} if world_size > 1 else {}
+    )
     for fault, places in _SURVIVORS.items():
         if "peer" in places and "peer" not in copies:
             continue

@@ -223,9 +223,9 @@ class SimulatedAgent:
                 self._watched_hang = -1
                 for worker in workers:
                     self._with(worker, lambda process: process.abort(generation))
-            case ev.Persist(worker, step):
+            case ev.Persist(worker, step, attempt=attempt):
                 self.cluster.checks.on_persist(self)
-                self._with(worker, lambda process: process.persist(step))
+                self._with(worker, lambda process: process.persist(step, attempt))
             case ev.ScanCheckpoints(worker):
                 self._with(worker, lambda process: process.scan_checkpoints())
             case ev.Close(workers):

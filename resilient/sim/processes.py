@@ -351,16 +351,16 @@ class Process:
 
         self.later(self.cluster.rng.uniform(0.002, 0.05), done)
 
-    def persist(self, step: int) -> None:
+    def persist(self, step: int, attempt: int) -> None:
         rng = self.cluster.rng
         content = self.copy_at(step, or_memory=self.cluster.settings.parallel is not None)
 
         def done() -> None:
             if content is None or rng.random() < 0.1:
-                self.say(ev.Persisted(self.worker, None, "disk full"))
+                self.say(ev.Persisted(self.worker, None, "disk full", attempt))
                 return
             self.cluster.write_disk(step, content)
             self.persisted = step
-            self.say(ev.Persisted(self.worker, step))
+            self.say(ev.Persisted(self.worker, step, "", attempt))
 
         self.later(rng.choice([0.3, 3.0]), done)

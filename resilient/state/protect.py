@@ -51,6 +51,7 @@ from resilient.state.snapshot import (
 )
 from resilient.torch_private.process_groups import num_collectives
 from resilient.torch_private.tensors import local_tensor, scale_of, version_of
+from resilient.wire import WriteCheckpoint
 
 WRITE_TIMEOUT_S = 1200.0
 """A rank that writes a checkpoint itself counts as hanging after this time."""
@@ -503,7 +504,7 @@ class Protected:
         held = TensorState(
             step, self._generation, parameters, states, tensor_state, versions_of(tensor_state)
         )
-        self._tensor_state.live = held
+        self._tensor_state.live, self._tensor_state.is_dirty = held, False
         self._tensor_state.rollback = held if is_moved_early else None
         self._tensor_state.is_split, self._tensor_state.is_moved_early = is_split, is_moved_early
         self._tensor_state.is_static_moved = is_static_moved
@@ -1126,10 +1127,8 @@ class Protected:
 
     def persist_last(
         self,
-        step: int,
+        order: WriteCheckpoint,
         request: DiskRequest,
-        sharding_id: int = 0,
-        shards: Sequence[int] = (0,),
         is_stale: Callable[[], bool] = lambda: False,
     ) -> None:
         """Write the last checkpoint of the job, or some of its shards, and return when they are on
@@ -1140,22 +1139,20 @@ class Protected:
 
         Args:
             request: this method sets its world size and its shard.
-            sharding_id: identifies the sharding metadata of the state; see `StateCopy`.
-            shards: the shards that this process must write.
             is_stale: returns True if the missing shards will not come any more.
 
         Raises:
             CheckpointMissing: this process does not have the step, or another shard is missing.
             OSError: the storage has failed.
         """
-        disk, self.checkpoint_directory = disk_module(), request.directory
+        disk, step, self.checkpoint_directory = disk_module(), order.step, request.directory
         self.wait_for_writer()
         has_changed = self._final is not None
         if not has_changed and disk.newest_complete(request.directory) == step:
             return
         if step in self._generators.by_step:
             disk.write_rng(request.directory, step, self._rank, self._generators.by_step[step])
-        for its, snapshot in self._last_shards(request, step, sharding_id, shards):
+        for its, snapshot in self._last_shards(order, request):
             disk.write(its, snapshot, self._published, is_stale, is_last=True, replace=has_changed)
 
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
@@ -1187,13 +1184,13 @@ class Protected:
         return replace(snapshot, tree={**snapshot.tree, NAMES: self._names})
 
     def _last_shards(
-        self, request: DiskRequest, step: int, sharding_id: int, shards: Sequence[int]
+        self, order: WriteCheckpoint, request: DiskRequest
     ) -> Iterator[tuple[DiskRequest, StateSnapshot]]:
         """Yield the request and the snapshot for each shard that `persist_last` must write."""
         request = request._replace(
             world_size=self._world_size, shard=self._shard.index, num_shards=self._shard.num_shards
         )
-        yield request, self._snapshot_to_write(step)
+        yield request, self._snapshot_to_write(order.step)
 
     def _progress(self) -> None:
         """Tell the agent that this rank still makes progress."""

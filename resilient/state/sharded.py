@@ -22,7 +22,7 @@ parts that its node has, including those that another node has sent.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -59,6 +59,7 @@ from resilient.state.sharding import (
     with_states,
 )
 from resilient.state.snapshot import NAMES, PLACEMENT_KEY, StateSnapshot, local_of
+from resilient.wire import WriteCheckpoint
 
 _OWNER = ".owner"  # key in the metadata that an idle process sends
 _VALUES = ".values"
@@ -325,9 +326,17 @@ class ShardedState(Protected):
                 parts[its.shard] = _held_part(snapshot, its.generation, its.shard, *extra)
         return parts
 
-    def _shards_of(self, resume_point: ResumePoint) -> dict[int, _HeldPart]:
-        """Return the newest part for each shard that this process or its node has."""
-        parts = [*self._in_memory(resume_point).values(), *self._parts_of(resume_point).values()]
+    def _shards_of(
+        self, resume_point: ResumePoint, *, from_memory: bool = False
+    ) -> dict[int, _HeldPart]:
+        """Return the newest part for each shard that this process or its node has.
+
+        Args:
+            from_memory: of two parts from the same generation, prefer the memory checkpoint.
+        """
+        own, in_memory = self._parts_of(resume_point), self._in_memory(resume_point)
+        first, last = (own, in_memory) if from_memory else (in_memory, own)
+        parts = [*first.values(), *last.values()]
         return {its.placement.shard: its for its in sorted(parts, key=lambda its: its.generation)}
 
     def _extra(self) -> Node:
@@ -597,14 +606,16 @@ class ShardedState(Protected):
         return to_snapshot(self._placement, step, self._share_of(step))
 
     def _last_shards(
-        self, request: DiskRequest, step: int, sharding_id: int, shards: Sequence[int]
+        self, order: WriteCheckpoint, request: DiskRequest
     ) -> Iterator[tuple[DiskRequest, StateSnapshot]]:
         """Yield shards that this process or its node has.
 
         Shard 0 comes last, because the publisher waits for all other shards.
         """
-        by_shard = self._shards_of(ResumePoint(ResumeKind.MEMORY, step, sharding_id=sharding_id))
-        for shard in sorted(shards, reverse=True):
+        step = order.step
+        resume_point = ResumePoint(ResumeKind.MEMORY, step, sharding_id=order.sharding_id)
+        by_shard = self._shards_of(resume_point, from_memory=order.from_memory)
+        for shard in sorted(order.shards, reverse=True):
             if shard not in by_shard:
                 raise CheckpointMissing(
                     f"this process does not have shard {shard} of step {step}", step=step

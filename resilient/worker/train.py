@@ -770,7 +770,8 @@ class _Worker:
         from resilient.state.checkpoint_writer import newest_complete
 
         self._context.protected.checkpoint_directory = checkpoints.directory
-        step = newest_complete(checkpoints.directory, say)
+        is_first = os.environ.get("LOCAL_RANK", "0") == "0"  # all ranks skip the same checkpoints
+        step = newest_complete(checkpoints.directory, say if is_first else None)
         if step is not None:
             self._client.page.set_persisted(step)
 
@@ -810,7 +811,8 @@ class _Worker:
         """Write a checkpoint, or this worker's shard of it."""
         client, checkpoints = self._client, self._context.checkpoints
         if checkpoints is None:
-            client.send(wire.CheckpointOnDisk(None, "the job has no checkpoint directory"))
+            note = "the job has no checkpoint directory"
+            client.send(wire.CheckpointOnDisk(None, note, order.attempt))
             return
         client.page.act(Activity.PERSISTING)
         try:
@@ -821,15 +823,15 @@ class _Worker:
                 keep_every=checkpoints.keep_every,
                 compress=bool(checkpoints.compress),
             )
-            self._context.protected.persist_last(
-                order.step, request, order.sharding_id, order.shards, client.has_order
-            )
+            self._context.protected.persist_last(order, request, client.has_order)
         except Exception as error:
             if not client.has_order():  # else the leader has already decided what comes next
-                client.send(wire.CheckpointOnDisk(None, f"{type(error).__name__}: {error}"))
+                note = f"{type(error).__name__}: {error}"
+                client.send(wire.CheckpointOnDisk(None, note, order.attempt))
         else:
             # The worker that writes the first shard also completes the checkpoint.
-            client.send(wire.CheckpointOnDisk(order.step if 0 in order.shards else None))
+            step = order.step if 0 in order.shards else None
+            client.send(wire.CheckpointOnDisk(step, "", order.attempt))
         client.page.act(Activity.WAITING)
 
 

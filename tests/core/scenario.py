@@ -256,6 +256,12 @@ def _exited(line: Line, state: State) -> ev.Event:
     )
 
 
+def _persisted(line: Line, state: State) -> ev.Event:
+    """Return the answer to the newest attempt. The writer of a further shard names no step."""
+    note = "" if line.worker() in state.shard_writers else "disk full"
+    return ev.Persisted(line.worker(), line.number("step"), note, state.write_attempt)
+
+
 def _hung(line: Line, state: State) -> ev.Event:
     workers = tuple(parse_worker(word) for word in line.words)
     stopped = tuple(
@@ -325,7 +331,7 @@ EVENTS: dict[str, Callable[[Line, State], ev.Event]] = {
     "pace": lambda line, _: ev.PaceMeasured(float(line.words[0])),
     "health": lambda line, _: ev.HealthCheckFailed(parse_slot(line.words[0]), "bad"),
     "clean": lambda line, _: ev.HealthRestored(parse_slot(line.words[0])),
-    "persisted": lambda line, _: ev.Persisted(line.worker(), line.number("step"), "disk full"),
+    "persisted": _persisted,
     "drain": lambda line, _: ev.DrainRequested(
         int(line.words[0]) if line.words else 15,
         "force" in line.words,

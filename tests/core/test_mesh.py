@@ -469,7 +469,7 @@ def test_a_worker_dies_while_the_last_step_is_written(has_replica: bool, has_wri
     first = [effect for effect in world.effects if isinstance(effect, ev.Persist)]
     (dying,) = (persist.worker for persist in first if persist.shards == (1,))
     if has_written:
-        world.tell(ev.Persisted(dying, None))
+        world.tell(ev.Persisted(dying, None, "", first[0].attempt))
     world.tell(ev.WorkerExited(dying, -9))
     again = [effect for effect in world.effects if isinstance(effect, ev.Persist)][len(first) :]
     if has_written:
@@ -479,6 +479,25 @@ def test_a_worker_dies_while_the_last_step_is_written(has_replica: bool, has_wri
     shards = sorted(shard for persist in again for shard in persist.shards)
     assert shards == list(range(len(first))) and dying not in {its.worker for its in again}
     assert {persist.attempt for persist in again}.isdisjoint(its.attempt for its in first)
+    assert {persist.from_memory for persist in again} == {not has_replica}
+    for persist in again:  # late answers to the first attempt do not count
+        world.tell(ev.Persisted(persist.worker, None, "", first[0].attempt))
+    assert world.state.phase is Phase.COLLECTING
+    world.tell(ev.Persisted(again[-1].worker, None, "the disk is full", again[-1].attempt))
+    assert world.state.phase is Phase.CLOSED and "the disk is full" in world.state.outcome_reason
+
+
+def test_all_shards_of_the_last_step_come_from_memory_if_one_of_them_must() -> None:
+    """The workers may have run a section after the memory checkpoint of the same step."""
+    world = World(2, Parallel(tensor=(2,)), Config(num_spares=0, persists=True))
+    world.begin(5)
+    held = tuple(replace(world.own(rank, 5)[0], source="memory") for rank in range(4))
+    world.tell(ev.CheckpointsInMemory("b", held))
+    world.tell(ev.DrainRequested(15))
+    world.die("b/0")
+    world.out(5, world.own)
+    (persist,) = (effect for effect in world.effects if isinstance(effect, ev.Persist))
+    assert (persist.worker.node, persist.shards, persist.from_memory) == ("b", (0, 1, 2, 3), True)
 
 
 def test_an_older_step_is_named_where_only_it_is_whole() -> None:

@@ -338,7 +338,8 @@ class Walk:
             ok = self.rng.random() < 0.8
             if ok:
                 self.disk = effect.step
-            self.decide(ev.Persisted(effect.worker, effect.step if ok else None, "disk full"))
+            step, note = (effect.step, "") if ok else (None, "disk full")
+            self.decide(ev.Persisted(effect.worker, step, note, effect.attempt))
 
         self.tell(self.rng.choice([0.5, 5.0, 25.0]), persisted)
 

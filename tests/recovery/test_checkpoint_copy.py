@@ -224,6 +224,18 @@ def test_damaged_copies_are_skipped(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert sorted(os.listdir(tmp_path)) == ["all", "disk", "empty", "storage"]
 
 
+def test_a_damaged_copy_does_not_displace_an_intact_one(tmp_path: Path) -> None:
+    storage = Storage(f"file://{tmp_path}/storage", 2)
+    for step in (1, 2):
+        save(tmp_path / "disk", step)
+        storage.upload(tmp_path / "disk")
+    (Path(storage.copies()[0][1]) / "__0_0.distcp").write_bytes(b"damaged")
+    assert downloaded_step(storage.url, tmp_path / "empty") == 1
+    save(tmp_path / "empty", 3)
+    storage.upload(tmp_path / "empty")
+    assert [step for step, _ in storage.copies()] == [3, 1]
+
+
 def test_a_job_on_an_empty_disk_continues(
     launch: Callable[..., Launch], unbroken: Callable, tmp_path: Path
 ) -> None:
@@ -238,7 +250,7 @@ def test_a_job_on_an_empty_disk_continues(
     run = launch(*options, num_ranks=2).wait()
     assert run.code == 0, run.text()
     assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 3
-    assert "downloads checkpoint step-00000003" in run.stderr, run.text()
+    assert "downloading step 3 from file://" in run.stderr, run.text()
     assert_same_state(run, unbroken(num_ranks=2))
     step, copy = Storage(f"file://{storage}", KEEP).copies()[0]
     assert step == 20 and Path(copy, MANIFEST).exists(), "the job waits for its last upload"
@@ -283,13 +295,14 @@ def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
     copies = {"memory": 9, "disk": 7, "bucket": 7}
     job.wait_until(lambda: job.process.ask_status()["copies"] == copies, "all copies are complete")
     expected = (
-        "copies of the state: memory 9, disk 7, bucket 7\n"
-        "  if a rank with a replica dies: no step is lost\n"
+        "newest step in each copy: memory 9, disk 7, bucket 7\n"
+        "  if a rank dies, and another rank has its state: no step is lost\n"
         "  if all ranks die: 1 step back (memory)\n"
         "  if all nodes are lost: 3 steps back (disk)\n"
         "  if the disk is lost, too: 3 steps back (bucket)\n"
     )
-    assert expected in show("status") and expected in show("report")
+    for command in ("status", "report"):
+        assert expected in (shown := show(command)) and "running: 10 steps" in shown, shown
     for pid in job.process.pids().values():
         os.kill(pid, signal.SIGKILL)
     job.wait_until(lambda: job.process.ask_status()["generation"] > 0, "the recovery")

@@ -273,16 +273,20 @@ def test_a_full_stop_and_a_start_on_another_mesh(name, launcher, whole, tmp_path
 
 
 @pytest.mark.parametrize(
-    ("parallel", "mesh", "steps"),
-    [slow("shard_data=True", (1, 2, 1), {6}), slow("tensor=(2,)", (1, 2, 2), {7, 8})],
+    ("parallel", "mesh", "kind", "steps"),
+    [
+        slow("shard_data=True", (1, 2, 1), "kill", {6}),
+        slow("tensor=(2,)", (1, 2, 2), "kill", {7, 8}),
+        slow("tensor=(2,)", (1, 2, 2), "stop", {7, 8}),
+    ],
 )
 def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
-    parallel, mesh, steps, launcher, whole, tmp_path
+    parallel, mesh, kind, steps, launcher, whole, tmp_path
 ):
     """A replica writes the shard instead. Without one, the job writes its memory checkpoint."""
     options = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every=1000")
     options += ("--memory-checkpoint-every=3",)
-    toy = "drain:before:0:7 kill:persist_last:1:FROM"
+    toy = f"drain:before:0:7 {kind}:persist_last:1:FROM"
     job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy, STEPS="10")
     assert job.wait() == 75, job.stderr
     (step,) = map(int, re.findall(r"step (\d+) is on disk", job.stderr))

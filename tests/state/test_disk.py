@@ -36,6 +36,7 @@ from resilient.state.checkpoint_files import DiskRequest, step_dir
 from resilient.state.protect import Protected
 from resilient.state.snapshot import SECTIONS, StateSnapshot
 from resilient.stderr import say
+from resilient.wire import WriteCheckpoint
 from tests.state.rank_checks import _bits, _odd_tensors
 from tests.state.writing import writer_of
 
@@ -555,7 +556,7 @@ def test_persist_when_asked(tmp_path):
     notes = []
     ranks[1]._note = notes.append
     ranks[2].release()
-    ranks[1].persist_last(3, DiskRequest(str(tmp_path)))
+    ranks[1].persist_last(WriteCheckpoint(3), DiskRequest(str(tmp_path)))
     assert checkpoint_writer.newest_complete(tmp_path) == 3
     for rank in (0, 1):
         late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
@@ -568,7 +569,7 @@ def test_persist_when_asked(tmp_path):
     begin(late, ResumePoint(ResumeKind.DISK, 3), 2, 3)
     assert len(notes) == 1 and "rank 2" in notes[0], "it left none: said, and seeded"
     with pytest.raises(CheckpointMissing):
-        ranks[1].persist_last(9, DiskRequest(str(tmp_path)))
+        ranks[1].persist_last(WriteCheckpoint(9), DiskRequest(str(tmp_path)))
 
 
 def test_a_rank_that_never_comes(tmp_path):
@@ -719,6 +720,7 @@ def test_checkpoints_are_listed_newest_first(tmp_path, capsys):
         r"9 +3 h +\d\d\.\d KiB +1 +complete",
         r"8 +\d+ s +\d\d\.\d KiB +1 +__0_0\.distcp is cut short",
         r"7 +\d+ s +\? +\? +manifest\.json cannot be read \(No such file or directory\)",
+        r"Only the sizes of the files were checked\. --verify also checks their contents\.",
     ]
     assert code == 0
     for line, pattern in zip(out.splitlines(), patterns, strict=True):

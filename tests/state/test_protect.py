@@ -31,6 +31,7 @@ from resilient.state.protect import Protected
 from resilient.state.registry import ProtectedObjects
 from resilient.state.rng import RandomState
 from resilient.state.rollback import STEPS_WITH_ROLLBACK, RollbackState
+from resilient.wire import WriteCheckpoint
 from tests.forms import slow
 from tests.waiting import wait_until
 
@@ -882,6 +883,23 @@ def test_a_borrowed_rollback_copy_outlives_its_memory_checkpoint(where):
     assert_same(state_of(again.train(4).objects), state_of(unbroken.objects))
 
 
+def test_a_survivor_without_a_state_continues_from_the_memory_checkpoint():
+    """An error inside the optimizer step has left the state of the survivor half changed."""
+    build = BUILDS["AdamW"]
+    torch.manual_seed(5)
+    unbroken = Run(Protected(), build).train(8)
+    torch.manual_seed(5)
+    checkpoints = MemoryCheckpoints(NodeMemory.create(), 1, print)
+    run = Run(Protected(memory_checkpoints=checkpoints), build)
+    for _ in range(4):
+        run.train().protected.checkpoint_in_memory()
+    wait_until(lambda: 4 in checkpoints.steps(), "the copy is complete")
+    run.half_step()
+    assert run.protected.state_copies() == ()
+    again = Run(run.protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
+    assert_same(state_of(again.train(4).objects), state_of(unbroken.objects))
+
+
 def test_a_state_copy_names_the_generation_that_made_it():
     """A state that was committed in one generation is not another's until that one restored it."""
     build = BUILDS["SGD"]
@@ -1020,7 +1038,7 @@ def test_the_last_checkpoint_has_the_weights_with_which_the_function_has_ended(t
         model.weight.fill_(7.0)
     protected.end_function()
     assert page.read().persisted_step is None
-    protected.persist_last(3, DiskRequest(str(tmp_path)))
+    protected.persist_last(WriteCheckpoint(3), DiskRequest(str(tmp_path)))
     snapshot, _ = checkpoint_writer.load(tmp_path, 3, 0)
     assert (snapshot.parameters["model.weight"] == 7).all()
     assert page.read().persisted_step == 3

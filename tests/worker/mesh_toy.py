@@ -168,6 +168,8 @@ def fault(job: resilient.Job, where: str) -> None:
         if kind in ("kill", "saved-kill"):
             wait_for_others(kind, at, step)
             os.kill(os.getpid(), signal.SIGKILL)
+        if kind == "stop":
+            os.kill(os.getpid(), signal.SIGSTOP)
         if kind == "drain":
             os.kill(os.getpid(), signal.SIGTERM)
             while not job._context.client.is_aborted(job.generation):
