@@ -305,9 +305,10 @@ class Storage:
                     return
                 except (ValueError, FileNotFoundError) as error:
                     print(f"checkpoint {name} in {self.url} is skipped: {error}")
-                    # Otherwise this copy would count as complete, and displace an intact one.
-                    with suppress(OSError):
-                        self.fs.mv(f"{copy}/{MANIFEST}", f"{copy}/{MANIFEST}.damaged")
+                    # If a damaged copy counted as complete, an intact one would be deleted first.
+                    if isinstance(error, ValueError):
+                        with suppress(OSError):
+                            self.fs.mv(f"{copy}/{MANIFEST}", f"{copy}/{MANIFEST}.damaged")
 
     def _fetch(self, copy: str, manifest: bytes, target: Path) -> None:
         pending = target.with_name(f".pending-{target.name}-{secrets.token_hex(4)}")

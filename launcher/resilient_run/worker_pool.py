@@ -44,8 +44,9 @@ from resilient_run.rank_pages import RankPages
 from resilient_run.workers import WorkerProcess, ZygoteChannel
 from resilient_run.writer import WriterProcess
 
-FROZEN_WRITER_S = 5.0
 POLL_S = 0.1
+FROZEN_WRITER_TIMEOUT_S = 5.0
+"""A worker that writes the last checkpoint is killed if it stays stopped for this long."""
 SPARE_DELAY_S = 0.25
 """Spares start a little later, because their start takes processor time from the first step."""
 MIN_MODULES = 100
@@ -385,7 +386,7 @@ class WorkerPool:
         )
         self._send(effect.worker, order)
         if process := self.processes.get(effect.worker):
-            process.write_attempt = effect.attempt
+            process.unanswered_attempt = effect.attempt
 
     def _kill_frozen_writers(self) -> None:
         """Kill workers that a signal has stopped while they write the last checkpoint.
@@ -393,10 +394,14 @@ class WorkerPool:
         Another worker can then write the checkpoint. This method counts polls instead of seconds,
         because the agent may have been stopped together with its workers.
         """
+        if self.plan is None or self.plan.world_size == 1:
+            return  # no other worker has the state
         for process in self.processes.values():
-            is_frozen = process.write_attempt is not None and diagnostics.is_stopped(process.pid)
+            is_frozen = process.unanswered_attempt is not None and diagnostics.is_stopped(
+                process.pid
+            )
             process.num_frozen_polls = process.num_frozen_polls + 1 if is_frozen else 0
-            if process.num_frozen_polls * POLL_S > FROZEN_WRITER_S:
+            if process.num_frozen_polls * POLL_S > FROZEN_WRITER_TIMEOUT_S:
                 process.kill()
 
     def _abort_generation(self, effect: ev.AbortGeneration) -> None:
@@ -572,7 +577,7 @@ class WorkerPool:
             if self._imports and not self._is_member(worker):
                 process.send(wire.Import(self._imports))
         elif isinstance(message, wire.Joined):
-            process.write_attempt = None  # the job continues instead
+            process.unanswered_attempt = None  # it has joined a generation, so it writes no more
             self._see(ev.WorkerJoined(worker, message.generation))
         elif isinstance(message, wire.Restored):
             self.rank_pages.restored(worker)
@@ -580,8 +585,8 @@ class WorkerPool:
         elif isinstance(message, wire.Stepped):
             self._see(ev.WorkerStepped(worker, message.generation, message.step))
         elif isinstance(message, wire.CheckpointOnDisk):
-            if message.attempt == process.write_attempt:
-                process.write_attempt = None
+            if message.attempt == process.unanswered_attempt:
+                process.unanswered_attempt = None
             self._see(ev.Persisted(worker, message.step, message.note, message.attempt))
         elif isinstance(message, wire.CollectiveFound):
             process.collective = message.name

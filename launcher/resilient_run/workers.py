@@ -39,8 +39,8 @@ class WorkerProcess:
         is_silent: its end of the socket is closed, so no message can come any more.
         left: its report when it last left the train function.
         collective: its answer to the last `wire.FindCollective`; None until it has answered.
-        write_attempt: the attempt of the `wire.WriteCheckpoint` that it has not answered yet.
-        num_frozen_polls: for how many polls a signal has stopped it during that attempt.
+        unanswered_attempt: the attempt of a `wire.WriteCheckpoint` that it has not answered.
+        num_frozen_polls: how many consecutive polls have found it stopped in that attempt.
     """
 
     worker: Worker
@@ -55,7 +55,7 @@ class WorkerProcess:
     is_silent: bool = False
     left: wire.LeftAfterAbort | wire.Failed | wire.Finished | None = None
     collective: str | None = None
-    write_attempt: int | None = None
+    unanswered_attempt: int | None = None
     num_frozen_polls: int = 0
 
     def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:

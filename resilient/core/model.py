@@ -678,7 +678,7 @@ class State:
         killed_by_s: when the ranks that were killed last must be gone.
         persisting: the worker that writes the last step to disk, at the end of the job.
         shard_writers: the workers that still write further shards of that step.
-        write_attempt: counts the attempts to write a sharded last step.
+        write_attempt: identifies the current attempt to write that step; see `events.Persist`.
         outcome, outcome_reason: how the job ends, and why.
         grace_extended: the ranks with the last copies of the state have got extra time to leave the
             generation.

@@ -966,7 +966,7 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str, *, given_up: bool =
         and draft.state.config.persists
         and not given_up
     ):
-        if draft.state.persisting is None:  # else the workers are already writing
+        if draft.state.persisting is None:  # do not repeat an order that is being carried out
             _begin_last_write(draft, last)
         is_done = outcome is Outcome.DONE
         timeout_s = LAST_STEP_TIMEOUT_S if is_done else draft.state.config.grace_s
@@ -984,7 +984,7 @@ class _LastStep(NamedTuple):
 
     Attributes:
         writers: for each shard, a worker that has it.
-        from_memory: the step is whole only with the memory checkpoints of the nodes.
+        from_memory: at least one shard must come from a memory checkpoint.
     """
 
     whole: Whole
@@ -995,7 +995,10 @@ class _LastStep(NamedTuple):
 def _begin_last_write(draft: DecisionDraft, last: _LastStep) -> None:
     """Have the workers write the last step."""
     whole, writers, from_memory = last
-    attempt = draft.state.write_attempt + (whole.num_shards > 1)
+    attempt = 0
+    if whole.num_shards > 1:
+        # A new leader does not know the attempts of the old one, but its clock has another value.
+        attempt = max(draft.state.write_attempt + 1, int(1000 * draft.now_s))
     publisher = writers[0]
     others = frozenset(writers) - {publisher}
     draft.set(persisting=publisher, shard_writers=others, write_attempt=attempt)
@@ -1014,7 +1017,7 @@ def _last_step(draft: DecisionDraft) -> _LastStep | None:
     ]
     held = draft.held()
     held += [(bit(len(members) + i), state_copies) for i, (_, state_copies) in enumerate(outside)]
-    in_nodes: Ranks = 0  # the bits that stand for the memories of nodes
+    node_memories: Ranks = 0  # the bits that stand for the memories of nodes
     if draft.state.parallel is not None:  # a lost shard may be in the memory of a node
         waiting = draft.workers(draft.state.roster.waiting & ~draft.state.roster.killed)
         readers = {worker.node: worker for worker in (*dict(outside), *waiting)}
@@ -1022,7 +1025,7 @@ def _last_step(draft: DecisionDraft) -> _LastStep | None:
         if is_newer_with(held, in_memory.values()):
             for place, its in enumerate(in_memory.values(), len(members) + len(outside)):
                 held.append((bit(place), its))
-                in_nodes |= bit(place)
+                node_memories |= bit(place)
             outside += in_memory.items()
     newest = newest_whole(held)
     if newest is None:
@@ -1032,11 +1035,11 @@ def _last_step(draft: DecisionDraft) -> _LastStep | None:
     for _, ranks in sorted(newest.source_ranks.items()):
         # The state of a worker may include a section that has run after the memory checkpoint. So
         # if one shard must come from the checkpoint, all others should come from it, too.
-        ranks = ranks & in_nodes or ranks
+        ranks = ranks & node_memories or ranks
         workers = draft.workers(ranks & inside)[:1]
         workers += [outside[place][0] for place in iterate(ranks >> len(members))]
         writers.append(min(workers))
-    return _LastStep(newest, writers, bool(in_nodes))
+    return _LastStep(newest, writers, bool(node_memories))
 
 
 def close(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:

@@ -185,12 +185,13 @@ def _wait_shard(left: Path, target: Path, is_stale: Callable[[], bool]) -> bool:
     """Wait for a shard of another rank, and move it to `target`. Return False after the timeout.
 
     A large shard on slow storage can take much longer than shard 0. So the wait continues as long
-    as the files of the shard grow.
+    as the files of any shard grow, because one worker may write several shards in turn.
     """
+    any_shard = left.name.rpartition("-")[0]
 
     def num_bytes() -> int | None:
         try:
-            return sum(path.stat().st_size for path in left.parent.glob(f"{left.name}-*/*"))
+            return sum(path.stat().st_size for path in left.parent.glob(f"{any_shard}-*/*"))
         except OSError:  # the directory has just been renamed
             return None
 

@@ -1152,7 +1152,9 @@ class Protected:
             return
         if step in self._generators.by_step:
             disk.write_rng(request.directory, step, self._rank, self._generators.by_step[step])
-        for its, snapshot in self._last_shards(order, request):
+        for number, (its, snapshot) in enumerate(self._last_shards(order, request)):
+            if number and is_stale():
+                raise CheckpointMissing("the leader has abandoned this checkpoint", step=step)
             disk.write(its, snapshot, self._published, is_stale, is_last=True, replace=has_changed)
 
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
