@@ -313,7 +313,9 @@ class Summarizer:
             self.bucket_step = step if isinstance(step, int) else None
             return
         if record.event_json.get("type") == GAVE_UP:
-            if self.outcome is None:
+            # The agent first records the end of its workers, so the coordinator may have ended the
+            # job already. But these deaths are only the result of the reason in this record.
+            if self.outcome in (None, Outcome.UNRECOVERABLE):
                 self._end(record.now_s)
                 self.outcome, self.reason = Outcome.UNRECOVERABLE, record.reason
                 self.has_given_up = True

@@ -223,10 +223,15 @@ def test_everybody_dies(launch: Launcher) -> None:
     assert "no copy of step" in run.stderr
 
 
-def test_the_report_knows_how_far_it_was_when_the_zygote_is_lost(launch: Launcher) -> None:
-    run = launch("--nproc-per-node", 2, FAKE)
+@pytest.mark.parametrize("num_spares", [0, 1])
+def test_the_report_knows_how_far_it_was_when_the_zygote_is_lost(
+    launch: Launcher, num_spares: int
+) -> None:
+    run = launch("--nproc-per-node", 2, "--spares", num_spares, FAKE)
     wait_started(run, 0, 2)
     wait_step(run, 10)
+    if num_spares:
+        wait_spare(run)
     os.kill(children_of(run.pid)[0], signal.SIGKILL)
     assert run.wait() == 70
     assert "failed: 10 steps in" in run.stderr and "at step 10" in run.stderr, run.stderr

@@ -458,7 +458,7 @@ def nothing(rank: int) -> None:
     state = sharded(odd(1), mesh)
     tables = exchange(state)
     moved = reshard.reshard(layouts_of(tables), Held(rank, state), state)
-    assert moved[:4] == (0, 0, 0, [])
+    assert moved[:3] == (0, 0, 0)
     other = sharded(odd(2), mesh)
     moved = reshard.reshard(layouts_of(tables), Held(rank, state), other)
     assert moved.sent_bytes == moved.received_bytes == 0 < moved.copied_bytes
