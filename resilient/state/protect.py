@@ -111,7 +111,7 @@ WHOLE = Shard()
 
 
 class _RankConfig(NamedTuple):
-    """What each rank tells all other ranks when a generation begins.
+    """The values that each rank sends to all other ranks when a generation begins.
 
     Attributes:
         shard, num_shards: the shard that the rank protects in this generation.

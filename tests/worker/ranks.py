@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import faulthandler
 import gc
 import os
 import pickle
@@ -48,6 +49,7 @@ def run_ranks(
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
             os.close(read_fd)
             gc.freeze()  # the collector of this process has nothing to do with inherited objects
+            faulthandler.enable(2)  # for `_collect`
             _be_rank(rank, world_size, store, write_fd, fn, args)
         os.close(write_fd)
         pids.append(pid)
@@ -75,6 +77,7 @@ def _collect(
     """What each rank wrote, and the ranks that had to be killed for being late."""
     outputs = [b""] * len(pids)
     late: list[int] = []
+    is_aborted = False
     deadline_s = time.monotonic() + timeout_s
     with selectors.DefaultSelector() as selector:
         for read_fd in pipes:
@@ -84,7 +87,9 @@ def _collect(
             if not events:
                 late = sorted(pipes.values())
                 for rank in late:
-                    os.kill(pids[rank], signal.SIGKILL)
+                    # SIGABRT makes the rank print its stacks, which show why it hangs.
+                    os.kill(pids[rank], signal.SIGKILL if is_aborted else signal.SIGABRT)
+                is_aborted = True
                 deadline_s = time.monotonic() + 5
             for key, _ in events:
                 data = os.read(key.fd, 1 << 20)
