@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import sys
 import tempfile
 import uuid
 import zlib
@@ -71,6 +72,10 @@ def _order(item: pytest.Item) -> tuple[bool, int, Path]:
 
 
 def pytest_collection_finish() -> None:
+    if "torch" in sys.modules:  # some tests leave a process group behind, and later tests fork
+        from resilient.torch_private.gloo import freeze_gc_in_forked_children
+
+        freeze_gc_in_forked_children()
     prepare_to_fork()
 
 

@@ -34,10 +34,13 @@ gloo has three weak points, and each needs a remedy:
 from __future__ import annotations
 
 import ctypes
+import functools
+import gc
 import os
 import select
 import socket
 import struct
+import threading
 import time
 from typing import Any
 
@@ -208,6 +211,32 @@ def _register_and_keep(group: Any, device: Any, kind: Any, back_end: Any = None)
         _kept.add(id(back_end))
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(back_end))
     _register(group, device, kind, back_end)
+
+
+@functools.cache  # the hooks cannot be removed, so they are registered only once
+def freeze_gc_in_forked_children() -> None:
+    """Prevent forked children, such as data-loader workers, from collecting inherited objects.
+
+    After a recovery, an unreachable reference cycle may still hold the old process group. Its
+    destructor waits for the threads of gloo, which a forked child does not have. A child that
+    collects this cycle therefore hangs or crashes.
+    """
+    forking = threading.local()
+
+    def before() -> None:
+        # The hooks of other libraries run first in the child, and they can trigger a collection.
+        forking.was_enabled = gc.isenabled()
+        gc.disable()
+
+    def after() -> None:
+        if forking.was_enabled:
+            gc.enable()
+
+    def after_in_child() -> None:
+        gc.freeze()
+        after()
+
+    os.register_at_fork(before=before, after_in_parent=after, after_in_child=after_in_child)
 
 
 # ---------------------------------------------------------------- finding gloo's sockets

@@ -463,6 +463,7 @@ class _Worker:
         client = self._client
         taken_over = new_process.continue_order(self._context)
         gloo.keep_back_ends(False)  # `groups.leave` destroys them in another thread
+        gloo.freeze_gc_in_forked_children()
         client.open()
         client.page.act(Activity.WAITING)
         self._find_checkpoint()

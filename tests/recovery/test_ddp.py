@@ -228,6 +228,55 @@ def test_a_batch_that_was_drawn_one_step_early(launch, tmp_path):
     assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines())
 
 
+TRAINER_CLASS = """
+import gc, torch, resilient
+
+class Samples(torch.utils.data.Dataset):
+    def __len__(self):
+        return 48
+    def __getitem__(self, index):
+        if torch.utils.data.get_worker_info():
+            gc.collect()
+        return torch.full((4,), index / 48)
+
+class Trainer:
+    def __init__(self, model):
+        self.model = model
+        self.callbacks = [self.report]  # a reference cycle, which holds the process group
+    def report(self):
+        print(self.model.module.weight.tolist(), flush=True)
+
+@resilient.train
+def main(job):
+    gc.disable()  # the Trainer of the first call still exists when the data workers are forked
+    torch.manual_seed(0)
+    trainer = Trainer(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1)))
+    optimizer = torch.optim.SGD(trainer.model.parameters(), lr=0.1)
+    loader = job.loader(Samples(), 2, num_workers=1)
+    job.protect(model=trainer.model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(1):
+        for x in loader:
+            trainer.model(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    if job.rank == 1:
+        trainer.report()
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_data_workers_do_not_destroy_the_group_of_an_earlier_generation(launch, tmp_path):
+    (tmp_path / "trainer_class.py").write_text(TRAINER_CLASS)
+    job = {"script": tmp_path / "trainer_class.py", "num_ranks": 2}
+    unbroken = launch(**job).wait()
+    run = launch("--inject=kill:rank=1,step=5", **job).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    assert "data worker" not in run.stderr, run.text()
+    assert run.stdout == unbroken.stdout != ""
+
+
 def test_a_second_call_finds_what_the_first_one_found(launch):
     """Options, global numbers and random numbers are not those that the first call has left."""
     script = SCRIPT.with_name("plain_script.py")

@@ -6,17 +6,20 @@ severing can end the wait (gloo's own timeout here is 30 minutes).
 
 from __future__ import annotations
 
+import gc
 import socket
 import time
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch.distributed as dist
 
 from resilient import wire
 from resilient.torch_private import gloo
 from tests.warm import WarmServer
 from tests.worker.harness import Agent, Worker
+from tests.worker.ranks import run_ranks
 
 OUT_S = 3.0
 
@@ -227,3 +230,22 @@ def test_only_the_connection_to_the_store_is_shut_down() -> None:
             listener.settimeout(5)
             with socket.create_connection(("127.0.0.1", port)):
                 listener.accept()[0].close()  # the listening socket still accepts
+
+
+def test_a_forked_child_does_not_destroy_an_inherited_group(tmp_path: Path) -> None:
+    """The first automatic collection comes at different moments, also within the fork hooks."""
+
+    def collect(rank: int) -> bool:
+        gc.collect()
+        return gc.isenabled()
+
+    for num_allocations_left in range(4, 40, 4):
+        gc.collect()
+        cycle: list[Any] = [dist.ProcessGroupGloo(dist.HashStore(), 0, 1)]
+        cycle.append(cycle)
+        del cycle
+        num_missing = gc.get_threshold()[0] - gc.get_count()[0] - num_allocations_left
+        allocated: list[Any] = [[] for _ in range(num_missing)]
+        assert run_ranks(tmp_path, 1, collect) == [True]
+        assert gc.isenabled()
+        del allocated

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import faulthandler
-import gc
 import os
 import pickle
 import selectors
@@ -48,7 +47,6 @@ def run_ranks(
             # The ranks go when the test does, however it ends.
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
             os.close(read_fd)
-            gc.freeze()  # the collector of this process has nothing to do with inherited objects
             faulthandler.enable(2)  # for `_collect`
             _be_rank(rank, world_size, store, write_fd, fn, args)
         os.close(write_fd)
@@ -105,13 +103,14 @@ def _be_rank(
     rank: int, world_size: int, store: Path, write_fd: int, fn: Callable[..., Any], args: Any
 ) -> None:
     try:
+        shared = dist.FileStore(str(store), world_size)
+        timeout = timedelta(seconds=30)
         dist.init_process_group(
-            "gloo",
-            store=dist.FileStore(str(store), world_size),
-            rank=rank,
-            world_size=world_size,
-            timeout=timedelta(seconds=30),
+            "gloo", store=shared, rank=rank, world_size=world_size, timeout=timeout
         )
+        # If a rank ended while another rank is still connecting, gloo would raise an error there.
+        shared.set(f"connected/{rank}", "")
+        shared.wait([f"connected/{other}" for other in range(world_size)], timeout)
         answer: tuple[bool, Any] = (True, fn(rank, *args))
     except BaseException:
         answer = (False, traceback.format_exc())
