@@ -487,6 +487,20 @@ def test_a_worker_dies_while_the_last_step_is_written(has_replica: bool, has_wri
     assert world.state.phase is Phase.CLOSED and "the disk is full" in world.state.outcome_reason
 
 
+def test_a_new_leader_does_not_reuse_an_attempt_of_the_old_leader() -> None:
+    """The two leaders have the same state, but begin to write the last step at different times."""
+    attempts = []
+    for delay_s in (0.0, 0.5):
+        world = World(2, Parallel(tensor=(2,)), Config(num_spares=0, persists=True))
+        world.begin(5)
+        world.later(delay_s)
+        world.tell(ev.DrainRequested(15))
+        world.out(5, world.own)
+        attempts += {its.attempt for its in world.effects if isinstance(its, ev.Persist)}
+    old, new = attempts
+    assert old != new
+
+
 def test_all_shards_of_the_last_step_come_from_memory_if_one_of_them_must() -> None:
     """The workers may have run a section after the memory checkpoint of the same step."""
     world = World(2, Parallel(tensor=(2,)), Config(num_spares=0, persists=True))

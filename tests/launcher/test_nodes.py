@@ -15,7 +15,8 @@ FAKE = Path(__file__).with_name("fake_worker.py")
 PRINT_ROLE = """
 import json, os
 names = ("ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "WORLD_SIZE")
-print(json.dumps({"environment": {name: os.environ[name] for name in names}}))
+line = json.dumps({"environment": {name: os.environ[name] for name in names}})
+print(line + "\\n", end="")  # in one piece, because all ranks print
 """
 
 

@@ -230,10 +230,11 @@ for number in range(100):
     module.__file__ = __file__
     sys.modules[module.__name__] = module
 with open(os.environ["IMPORTS"], "a") as file:
-    file.write("imported\\n")
+    file.write(f"{os.getpid()}\\n")
 """
 IMPORTS_HEAVY = """
-import os, sys, time
+import os, pathlib, sys
+from tests.waiting import wait_until
 is_imported = "datasets" in sys.modules
 assert "accelerate" not in sys.modules
 os.environ["HEAVY_MODE"] = "quick"
@@ -242,14 +243,13 @@ assert datasets.MODE == "quick"
 parameter = torch.nn.Parameter(torch.zeros(1))
 parameter.grad = torch.ones(1)
 torch.optim.SGD([parameter], lr=0.1).step()
+
+def is_successor_idle():
+    pids = pathlib.Path(os.environ["IMPORTS"]).read_text().split()
+    return len(pids) == 2 and ") S " in pathlib.Path(f"/proc/{pids[1]}/stat").read_text()
+
 if not is_imported:
-    with open(os.environ["IMPORTS"]) as file:
-        file.read()
-        for _ in range(500):
-            if "imported" in file.read():
-                break
-            time.sleep(0.01)
-    time.sleep(0.1)
+    wait_until(is_successor_idle, "the successor of the zygote has imported the package")
     sys.exit(1)
 """
 
@@ -265,8 +265,8 @@ def test_a_restart_does_not_import_everything_again(launch: Launcher) -> None:
     )
     script = launch.script(IMPORTS_HEAVY, "site-packages/script.py")
     env = {"IMPORTS": str(launch.base / "imports")}
-    run = launch("--nproc-per-node", 1, "--max-restarts", 3, script, env=env)
-    assert run.wait() == 0, run.stderr
+    run = launch("--nproc-per-node", 1, "--max-restarts", 1, script, env=env)
+    assert run.wait() == 0 and "Traceback" not in run.stderr, run.stderr
 
 
 def test_tee_redirect_and_filter(launch: Launcher) -> None:

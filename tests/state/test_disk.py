@@ -764,10 +764,10 @@ def test_a_replaced_checkpoint_keeps_the_generators_of_all_ranks(tmp_path: Path)
     assert [checkpoint_writer.rng_of(tmp_path, 3, rank) for rank in range(2)] == [b"old", b"new"]
 
 
-@pytest.mark.parametrize("grows", [True, False])
-def test_the_publisher_waits_as_long_as_the_files_of_a_shard_grow(tmp_path, monkeypatch, grows):
-    """Each poll takes ten seconds on this clock, and the shard is complete after five minutes."""
-    unfinished, now_s = tmp_path / ".shard-step-00000003-7-00001-slow", 0
+@pytest.mark.parametrize(("shard", "grows"), [(1, True), (2, True), (1, False)])
+def test_the_publisher_waits_while_the_files_of_any_shard_grow(tmp_path, monkeypatch, shard, grows):
+    """Each poll takes ten seconds on this clock, and the shards are complete after five minutes."""
+    unfinished, now_s = tmp_path / f".shard-step-00000003-7-0000{shard}-slow", 0
     unfinished.mkdir()
 
     def sleep(_: float) -> None:
@@ -775,12 +775,13 @@ def test_the_publisher_waits_as_long_as_the_files_of_a_shard_grow(tmp_path, monk
         now_s += 10
         (unfinished / "data").write_bytes(bytes(now_s * grows))
         if now_s == 300:
-            checkpoint_writer.leave_shard(tmp_path, make_snapshot(3), 1, "7")
+            for number in (1, 2):
+                checkpoint_writer.leave_shard(tmp_path, make_snapshot(3), number, "7")
 
     clock = SimpleNamespace(monotonic=lambda: now_s, sleep=sleep)
     monkeypatch.setattr(checkpoint_writer, "time", clock)
     checkpoint_writer.write_rng(tmp_path, 3, 0, b"rng")
-    request = DiskRequest(str(tmp_path), 1, num_shards=2, attempt="7")
+    request = DiskRequest(str(tmp_path), 1, num_shards=3, attempt="7")
     problem = checkpoint_writer.try_write(request, make_snapshot(3), print)
-    assert ("shard 1 of 2 is missing" in problem) != grows
+    assert ("shard 1 of 3 is missing" in problem) != grows
     assert step_dir(tmp_path, 3).exists() == grows

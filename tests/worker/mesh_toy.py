@@ -28,6 +28,7 @@ from torch.distributed.tensor.parallel import (
 
 import resilient
 from resilient.state.snapshot import local_of
+from tests.waiting import wait_until
 
 OUT = Path(os.environ["OUT"])
 STEPS = int(os.environ.get("STEPS", "10"))
@@ -163,8 +164,11 @@ def fault(job: resilient.Job, where: str) -> None:
                 time.sleep(0.01)
             marker.touch()
             return
-        while kind == "saved-kill" and {p.name[:5] for p in OUT.parent.glob("disk/*")} != {"step-"}:
-            time.sleep(0.01)  # until a checkpoint is complete, and its hidden files are gone
+        if kind == "saved-kill":
+            wait_until(
+                lambda: {path.name[:5] for path in OUT.parent.glob("disk/*")} == {"step-"},
+                "a checkpoint is complete, and its hidden files are gone",
+            )
         if kind in ("kill", "saved-kill"):
             wait_for_others(kind, at, step)
             os.kill(os.getpid(), signal.SIGKILL)
@@ -172,8 +176,7 @@ def fault(job: resilient.Job, where: str) -> None:
             os.kill(os.getpid(), signal.SIGSTOP)
         if kind == "drain":
             os.kill(os.getpid(), signal.SIGTERM)
-            while not job._context.client.is_aborted(job.generation):
-                time.sleep(0.001)
+            wait_until(lambda: job._context.client.is_aborted(job.generation), "an abort")
             return
         if kind == "raise":
             raise OSError(f"struck {where}")
