@@ -221,16 +221,21 @@ def freeze_gc_in_forked_children() -> None:
     destructor waits for the threads of gloo, which a forked child does not have. A child that
     collects this cycle therefore hangs or crashes.
     """
-    forking = threading.local()
+    lock = threading.RLock()  # all threads share one collector, so they must fork one at a time
+    was_enabled = False
 
     def before() -> None:
-        # The hooks of other libraries run first in the child, and they can trigger a collection.
-        forking.was_enabled = gc.isenabled()
+        # Disable the collector until the child has frozen its objects. The fork hooks of other
+        # libraries run first in the child, and they could trigger a collection.
+        nonlocal was_enabled
+        lock.acquire()
+        was_enabled = gc.isenabled()
         gc.disable()
 
     def after() -> None:
-        if forking.was_enabled:
+        if was_enabled:
             gc.enable()
+        lock.release()
 
     def after_in_child() -> None:
         gc.freeze()

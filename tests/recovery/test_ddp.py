@@ -248,7 +248,7 @@ class Trainer:
 
 @resilient.train
 def main(job):
-    gc.disable()  # the Trainer of the first call still exists when the data workers are forked
+    gc.disable()  # keep the Trainer of the first call alive until the data workers are forked
     torch.manual_seed(0)
     trainer = Trainer(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1)))
     optimizer = torch.optim.SGD(trainer.model.parameters(), lr=0.1)
@@ -266,7 +266,6 @@ main()
 """
 
 
-@pytest.mark.slow
 def test_data_workers_do_not_destroy_the_group_of_an_earlier_generation(launch, tmp_path):
     (tmp_path / "trainer_class.py").write_text(TRAINER_CLASS)
     job = {"script": tmp_path / "trainer_class.py", "num_ranks": 2}

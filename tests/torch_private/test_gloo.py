@@ -233,7 +233,9 @@ def test_only_the_connection_to_the_store_is_shut_down() -> None:
 
 
 def test_a_forked_child_does_not_destroy_an_inherited_group(tmp_path: Path) -> None:
-    """The first automatic collection comes at different moments, also within the fork hooks."""
+    """Each iteration triggers the first automatic garbage collection at a different point,
+    including inside the fork hooks."""
+    gloo.freeze_gc_in_forked_children()
 
     def collect(rank: int) -> bool:
         gc.collect()
@@ -244,8 +246,8 @@ def test_a_forked_child_does_not_destroy_an_inherited_group(tmp_path: Path) -> N
         cycle: list[Any] = [dist.ProcessGroupGloo(dist.HashStore(), 0, 1)]
         cycle.append(cycle)
         del cycle
-        num_missing = gc.get_threshold()[0] - gc.get_count()[0] - num_allocations_left
-        allocated: list[Any] = [[] for _ in range(num_missing)]
+        num_padding_objects = gc.get_threshold()[0] - gc.get_count()[0] - num_allocations_left
+        padding: list[Any] = [[] for _ in range(num_padding_objects)]
         assert run_ranks(tmp_path, 1, collect) == [True]
         assert gc.isenabled()
-        del allocated
+        del padding
