@@ -1,12 +1,11 @@
-# Every target sets up .venv by itself, and again only when pyproject.toml or constraints.txt changed.
+# Each target creates the virtual environment that it needs, and updates it when pyproject.toml or
+# constraints.txt has changed.
 
 PYTHON ?= python3
 TORCH  ?= $(shell sed -n 's/^torch==//p' constraints.txt)
-VENV   := .venv
 # `make test TORCH=2.14.1` has an environment of its own, with that release of torch.
-ifeq ($(origin TORCH),command line)
-VENV   := .venv-torch-$(TORCH)
-endif
+SUFFIX := $(if $(filter-out file,$(origin TORCH)),-torch-$(TORCH))
+VENV   := .venv$(SUFFIX)
 BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c $(VENV)/constraints.txt
 
@@ -18,11 +17,11 @@ export PYTHONUNBUFFERED := 1
 # Many interpreters import the same modules, so let them share the compiled bytecode.
 export PYTHONDONTWRITEBYTECODE :=
 
-# Three tests run at a time, because most of a test is waiting. The tests of one file share references, so
-# one process runs all of them.
-BESIDE := -n 3 --dist loadfile --no-loadscope-reorder
+# Three tests run at a time, because tests spend most of their time waiting. The tests in a file share
+# their reference runs, so one process runs all of them.
+XDIST_FLAGS := -n 3 --dist loadfile --no-loadscope-reorder
 
-# On a machine without a network, the GPU tests use its Python and torch, and the packages in BUNDLE.
+# Without network access, the GPU tests use the installed Python and torch, and the packages in BUNDLE.
 BUNDLE        ?= build/gpu-bundle
 BUNDLE_PYTHON ?= 3.12
 BUNDLE_TAGS   := manylinux_2_28_x86_64 manylinux_2_17_x86_64 manylinux2014_x86_64 manylinux2010_x86_64
@@ -37,7 +36,7 @@ help:
 	@echo 'make test-all           run all tests, including the slow ones and those on several hosts'
 	@echo 'make test-frameworks    test Hugging Face Trainer, Accelerate and Lightning'
 	@echo 'make test-multinode     test several hosts with a real etcd (needs root for network namespaces)'
-	@echo 'make test-security      run the tests that docs/security.md relies on'
+	@echo 'make test-security      run the tests that verify the claims in docs/security.md'
 	@echo 'make test-gpu           run the tests that need a GPU (docs/gpu.md)'
 	@echo 'make test-gpu-bare      run them with PYTHON and its torch, after make gpu-bundle'
 	@echo 'make docs               build the documentation site in build/site'
@@ -65,7 +64,7 @@ lint: $(VENV)/.dev
 	$(BIN)/lint-imports --no-cache
 
 test: lint
-	$(BIN)/python -m pytest $(BESIDE) -m 'not slow' --ignore=tests/gpu tests
+	$(BIN)/python -m pytest $(XDIST_FLAGS) -m 'not slow' --ignore=tests/gpu tests
 
 test-fast: $(VENV)/.dev
 	$(BIN)/python -m pytest -n 2 -m 'not slow' tests/core tests/sim tests/report tests/test_imports.py
@@ -94,7 +93,7 @@ test-gpu-bare:
 ci: test test-multinode
 
 # The frameworks have an environment of their own, because they install many packages.
-test-frameworks: VENV := .venv-frameworks
+test-frameworks: VENV := .venv$(SUFFIX)-frameworks
 test-frameworks:
 	@$(MAKE) --no-print-directory VENV=$(VENV) $(VENV)/.frameworks
 	$(VENV)/bin/python -m pytest -n 3 --dist worksteal tests/recovery/frameworks
@@ -104,7 +103,7 @@ $(VENV)/.frameworks: $(VENV)/.dev
 	@touch $@
 
 test-all: lint
-	$(BIN)/python -m pytest $(BESIDE) --timeout 1800 tests
+	$(BIN)/python -m pytest $(XDIST_FLAGS) --timeout 1800 tests
 	$(BIN)/python -m pytest -n 3 --dist worksteal --timeout 1800 multinode_tests
 	@$(MAKE) --no-print-directory test-frameworks
 

@@ -1,7 +1,7 @@
 """Starts the warm server for all tests, and checks that no test leaves a process behind.
 
-Each process that a test starts inherits a mark in its environment. If a process with this mark is
-still alive at the end, pytest fails. The mark also finds processes that have got a new parent.
+If a descendant of pytest is still alive at the end, pytest fails. Each program that a test starts
+also inherits a mark in its environment, which identifies orphaned processes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.warm_server import prepare_to_fork
 
 MARK = "RESILIENT_TEST_SESSION"
 LEFTOVER_WAIT_S = 10.0
-LONG_TESTS = {"recovery", "launcher", "worker", "rendezvous"}
+LONG_TEST_DIRS = {"recovery", "launcher", "worker", "rendezvous"}
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -36,8 +36,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # A test runs several processes on a few cores, so more threads would only slow it down.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     if not hasattr(config, "workerinput"):  # the workers of pytest-xdist share this server
-        tempfile.gettempdir()  # pytest's own directories stay where they are
-        # Jobs that are killed leave temporary files.
+        tempfile.gettempdir()  # cache the original directory, so that pytest keeps using it
+        # Killed jobs leave temporary files behind, so use a directory that is removed at the end.
         os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="rt-")
         config.warm_server = start_server()  # type: ignore[attr-defined]
 
@@ -67,12 +67,13 @@ def _order(item: pytest.Item) -> tuple[bool, int, Path]:
     Long tests come first, so that no worker ends much later than the others. Among them, files that
     mostly compute are mixed with files that mostly wait, so that no core is idle.
     """
-    is_long = item.path.parent.name in LONG_TESTS
+    is_long = item.path.parent.name in LONG_TEST_DIRS
     return not is_long, zlib.crc32(item.path.name.encode()), item.path
 
 
 def pytest_collection_finish() -> None:
-    if "torch" in sys.modules:  # some tests leave a process group behind, and later tests fork
+    # A forked child must not destroy a process group that an earlier test has left behind.
+    if "torch" in sys.modules:
         from resilient.torch_private.gloo import freeze_gc_in_forked_children
 
         freeze_gc_in_forked_children()
@@ -82,12 +83,14 @@ def pytest_collection_finish() -> None:
 @pytest.hookimpl(trylast=True)  # pytest first tears down the fixtures of an interrupted test
 def pytest_sessionfinish(session: pytest.Session) -> None:
     server = getattr(session.config, "warm_server", None)
+    # Look for leftovers before the server ends, because its children die with it.
+    server_pid = None if server is None else server.pid
+    wait_at_most(LEFTOVER_WAIT_S, lambda: not _leftovers(server_pid))
+    left = _leftovers(server_pid)
     if server is not None:
         server.kill()
         server.wait()
         shutil.rmtree(os.environ["TMPDIR"], ignore_errors=True)
-    wait_at_most(LEFTOVER_WAIT_S, lambda: not _leftovers())
-    left = _leftovers()
     output = getattr(session.config, "workeroutput", None)
     if output is not None:  # this is a worker of pytest-xdist, and the controller reports for it
         output["left"] = left
@@ -108,17 +111,20 @@ def pytest_testnodedown(node: Any) -> None:
     node.config.left_by_workers = [*known, *getattr(node, "workeroutput", {}).get("left", [])]
 
 
-def _leftovers() -> list[str]:
-    """Return one line for each living process that has the mark of this pytest run."""
+def _leftovers(server_pid: int | None) -> list[str]:
+    """Return one line for each living process of this pytest run, except for the warm server."""
     mark, found = os.environ[MARK], []
+    descendants = set(psutil.Process().children(recursive=True))
     for process in psutil.process_iter():
         try:
-            if process.pid == os.getpid() or process.environ().get(MARK) != mark:
+            if process.pid in (os.getpid(), server_pid) or process.status() == psutil.STATUS_ZOMBIE:
+                continue
+            if process not in descendants and process.environ().get(MARK) != mark:
                 continue
             command = " ".join(process.cmdline())
             if "resource_tracker" in command and process.ppid() == os.getpid():
                 continue  # this helper of multiprocessing exits together with this process
             found.append(f"pid {process.pid}: {command[:200]}")
         except psutil.Error:
-            continue  # it has ended, is a zombie, or is not ours
+            continue  # the process has ended, or belongs to another user
     return found

@@ -28,7 +28,7 @@ def both_forms(name: str, short: int, long: int) -> pytest.MarkDecorator:
 
 
 def examples(short: int, long: int, *strategies: Any) -> Callable[[Callable[..., None]], Any]:
-    """Decorate like `hypothesis.given`, with `short` examples. `make test-all` also runs `long`."""
+    """Run a test with `short` Hypothesis examples, and in `make test-all` also with `long`."""
 
     def decorate(test: Callable[..., None]) -> Any:
         @both_forms("num_examples", short, long)

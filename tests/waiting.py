@@ -1,4 +1,4 @@
-"""Waits for conditions, in tests and in training scripts whose test waits for something."""
+"""Polling helpers for tests and their training scripts."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from typing import TypeVar
 T = TypeVar("T")
 WAIT_S = 30.0
 POLL_S = 0.01
-PATIENCE_S = 15.0
+LAST_STEP_PAUSE_S = 15.0
 ENDLESS = 1_000_000
-"""The number of steps of a job that ends when the test says so: see `is_last_step`."""
+"""A step count so large that the job runs until the test stops it. See `is_last_step`."""
 
 
 def wait_at_most(timeout_s: float, condition: Callable[[], T]) -> T:
@@ -38,12 +38,12 @@ def wait_until(
 
     Args:
         what: the condition in words, for the error message.
-        seen: returns what the error message shows in addition.
+        seen: returns additional details for the error message.
     Raises:
         AssertionError: the condition is still false after the timeout.
     """
     value = wait_at_most(timeout_s, condition)
-    assert value, f"not in {timeout_s:g} s: {what}; seen: {seen()}"
+    assert value, f"timed out after {timeout_s:g} s while waiting for: {what}; seen: {seen()}"
     return value
 
 
@@ -52,24 +52,26 @@ async def wait_until_async(
 ) -> None:
     """Do the same as `wait_until`, while the event loop runs."""
     deadline_s = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline_s, f"not in {timeout_s:g} s: {what}"
+    while True:
+        is_last = time.monotonic() > deadline_s
+        if condition():
+            return
+        assert not is_last, f"timed out after {timeout_s:g} s while waiting for: {what}"
         await asyncio.sleep(POLL_S)
 
 
 def pause(out: Path, seconds: float, steps_left: int) -> None:
     """Make a step longer, until the test creates the file `hurry` in `out`.
 
-    The last steps take longer and longer. So the run does not end before the test has seen what it
-    waits for, even if the machine is slow.
+    The last steps are the longest, which gives a test on a slow machine more time.
     """
-    until_s = time.monotonic() + max(seconds, PATIENCE_S / (1 + steps_left))
+    until_s = time.monotonic() + max(seconds, LAST_STEP_PAUSE_S / (1 + steps_left))
     while time.monotonic() < until_s and not (out / "hurry").exists():
         time.sleep(min(seconds, 0.1))
 
 
 def is_last_step(out: Path, step: int) -> bool:
-    """Return whether a job without a number of steps ends after this one.
+    """Return whether a job without a fixed number of steps should end after this step.
 
     It ends a few steps after the test has created the file `hurry` in `out`. The first rank that
     asks decides for all ranks: only one of them can create the link, whose content never changes.

@@ -1,4 +1,4 @@
-"""The client of the warm server, which has imported torch and forks the processes of all tests.
+"""The client of the warm server, which has imported torch and forks processes for the tests.
 
 Importing torch takes 5 s of processor time, but a fork takes almost none. `tests/conftest.py`
 starts the server. The server imports torch when the first test connects to it.
@@ -17,17 +17,17 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-VARIABLE = "RESILIENT_WARM_SERVER"
+SOCKET_VARIABLE = "RESILIENT_WARM_SERVER"
 """The environment variable with the socket name of the server, for the workers of pytest-xdist."""
-ANSWER_S = 30.0
+REPLY_TIMEOUT_S = 30.0
 
 
 def start_server() -> subprocess.Popen[bytes]:
     """Start the server. It dies with this process, and its children die with the server."""
-    os.environ[VARIABLE] = f"resilient-warm-server-{uuid.uuid4().hex}"
+    os.environ[SOCKET_VARIABLE] = f"resilient-warm-server-{uuid.uuid4().hex}"
     path = [str(ROOT), str(ROOT / "launcher"), os.environ.get("PYTHONPATH", "")]
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        listener.bind(f"\0{os.environ[VARIABLE]}")
+        listener.bind(f"\0{os.environ[SOCKET_VARIABLE]}")
         listener.listen()
         return subprocess.Popen(
             [sys.executable, "-m", "tests.warm_server", str(listener.fileno()), str(os.getpid())],
@@ -46,13 +46,13 @@ class WarmServer:
     """A connection to the warm server. Closing the connection does not end any process."""
 
     def __init__(self) -> None:
-        self._statuses: dict[int, int] = {}  # of processes that have ended, by pid
+        self._statuses: dict[int, int] = {}  # the exit status of each exited process, by pid
         self._channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._channel.connect(f"\0{os.environ[VARIABLE]}")
-        # The server imports torch before it answers. This wait has no timeout, because the machine
-        # may be slow. If the server dies, the connection is closed.
-        self._take_in()
-        self._channel.settimeout(ANSWER_S)
+        self._channel.connect(f"\0{os.environ[SOCKET_VARIABLE]}")
+        # The server imports torch before it answers. Only pytest's timeout limits this wait.
+        # If the server dies, the connection is closed.
+        self._receive()
+        self._channel.settimeout(REPLY_TIMEOUT_S)
 
     def fork(
         self,
@@ -74,7 +74,7 @@ class WarmServer:
             "env": dict(env or {}),
         }
         socket.send_fds(self._channel, [json.dumps(request).encode()], fds)
-        while "status" in (answer := self._take_in()):
+        while "status" in (answer := self._receive()):
             pass
         self._statuses.pop(answer["pid"], None)
         return answer["pid"]
@@ -82,7 +82,7 @@ class WarmServer:
     def status_of(self, pid: int) -> int | None:
         """Return the exit code, or the negative signal number, or None while the process runs."""
         while select.select([self._channel], [], [], 0)[0]:
-            self._take_in()
+            self._receive()
         return self._statuses.get(pid)
 
     def fileno(self) -> int:
@@ -92,7 +92,7 @@ class WarmServer:
     def close(self) -> None:
         self._channel.close()
 
-    def _take_in(self) -> dict[str, int]:
+    def _receive(self) -> dict[str, int]:
         data = self._channel.recv(10_000)
         assert data, "the warm server has ended"
         answer: dict[str, int] = json.loads(data)

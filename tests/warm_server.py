@@ -2,7 +2,7 @@
 
 Each request from `tests.warm` is one datagram with JSON, and carries the file descriptors of the
 new process. The server answers with the pid, and later with the exit status. The new process calls
-a function by name, near the bottom of the stack.
+the requested function after `serve` has returned, so that its call stack is shallow.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, NoReturn
 from resilient_run.hugepages import collapse_heap
 from resilient_run.zygote import die_with_parent
 
-SCRIPTS_IMPORT = (
+PRELOADED_MODULES = (
     "torch.distributed.fsdp",
     "torch.distributed.pipelining",
     "torch.distributed.tensor.parallel",
@@ -56,7 +56,7 @@ def import_once() -> None:
     import resilient_run.cli  # noqa: F401
     from resilient_run.zygote import DEFAULT_PRELOAD
 
-    for name in (*DEFAULT_PRELOAD, *SCRIPTS_IMPORT):
+    for name in (*DEFAULT_PRELOAD, *PRELOADED_MODULES):
         with contextlib.suppress(ImportError):  # some are optional
             importlib.import_module(name)
 
@@ -66,10 +66,10 @@ def import_once() -> None:
 
 
 def prepare_to_fork() -> None:
-    """Make forks cheap: freeze the garbage collector's objects, and move the heap to huge pages.
+    """Make forks cheap by calling `gc.freeze()` and moving the heap to huge pages.
 
-    Otherwise each new process would copy the objects that its garbage collector visits, and a large
-    page table.
+    Otherwise each child would copy a large page table, and every page that its garbage collector
+    touches.
     """
     gc.collect()
     gc.freeze()
@@ -88,7 +88,7 @@ def serve(listener: socket.socket) -> Call:
                 channel, _ = listener.accept()
                 credentials = channel.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
                 if struct.unpack("3i", credentials)[1] != os.getuid():
-                    channel.close()  # any user of the machine can connect
+                    channel.close()  # reject other users; anyone can connect to an abstract socket
                     continue
                 selector.register(channel, selectors.EVENT_READ)
                 _answer(channel, {"ready": True})
@@ -115,7 +115,7 @@ def serve(listener: socket.socket) -> Call:
                 for other in list(selector.get_map().values()):
                     os.close(other.fd)
                 selector.close()
-                return _become(json.loads(data), fds)
+                return _set_up_child(json.loads(data), fds)
             for fd in fds:
                 os.close(fd)
             pidfd = os.pidfd_open(pid)
@@ -131,8 +131,8 @@ def _answer(channel: socket.socket, answer: dict[str, Any]) -> None:
         pass  # the client has disconnected
 
 
-def _become(request: dict[str, Any], fds: list[int]) -> Call:
-    """Set up a new process, and return its call. For `fds`, see `WarmServer.fork`."""
+def _set_up_child(request: dict[str, Any], fds: list[int]) -> Call:
+    """Set up the child, and return the function to call. For `fds`, see `WarmServer.fork`."""
     for number in (1, 2):
         fd = fds.pop(0)
         os.dup2(fd, number)
@@ -140,12 +140,12 @@ def _become(request: dict[str, Any], fds: list[int]) -> Call:
     os.setsid()
     os.chdir(request["cwd"])
     os.environ.update(request["env"])
-    tempfile.tempdir = None  # importing torch has cached the directory of the server
+    tempfile.tempdir = None  # the import of torch has cached the server's temporary directory
     signal.signal(signal.SIGINT, signal.default_int_handler)
     return Call(request["function"], [*request["arguments"], *fds])
 
 
-def end_at_once(code: int | None) -> NoReturn:
+def exit_without_finalizing(code: int | None) -> NoReturn:
     """Exit like the interpreter, but do not finalize the modules.
 
     Finalizing torch takes more processor time than a short job.
@@ -165,4 +165,4 @@ if __name__ == "__main__":
     import_once()
     call = serve(listener)
     module, _, name = call.function.partition(":")
-    end_at_once(getattr(importlib.import_module(module), name)(*call.arguments))
+    exit_without_finalizing(getattr(importlib.import_module(module), name)(*call.arguments))

@@ -487,8 +487,8 @@ def test_a_worker_dies_while_the_last_step_is_written(has_replica: bool, has_wri
     assert world.state.phase is Phase.CLOSED and "the disk is full" in world.state.outcome_reason
 
 
-def test_a_new_leader_does_not_reuse_an_attempt_of_the_old_leader() -> None:
-    """The two leaders have the same state, but begin to write the last step at different times."""
+def test_the_id_of_a_write_attempt_depends_on_the_clock() -> None:
+    """Otherwise a new leader could reuse an id of the old leader, and mix their shards."""
     attempts = []
     for delay_s in (0.0, 0.5):
         world = World(2, Parallel(tensor=(2,)), Config(num_spares=0, persists=True))
@@ -496,7 +496,7 @@ def test_a_new_leader_does_not_reuse_an_attempt_of_the_old_leader() -> None:
         world.later(delay_s)
         world.tell(ev.DrainRequested(15))
         world.out(5, world.own)
-        attempts += {its.attempt for its in world.effects if isinstance(its, ev.Persist)}
+        attempts += {effect.attempt for effect in world.effects if isinstance(effect, ev.Persist)}
     old, new = attempts
     assert old != new
 

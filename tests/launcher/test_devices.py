@@ -10,7 +10,7 @@ SCRIPT = """
 import os
 told = [os.environ.get(name) for name in ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER",
                                           "RESILIENT_OWN_DEVICE")]
-print("/".join(map(str, told)) + "\\n", end="")  # in one piece, because all ranks print
+print("/".join(map(str, told)) + "\\n", end="")  # one write, so that lines do not interleave
 """
 
 

@@ -16,7 +16,7 @@ PRINT_ROLE = """
 import json, os
 names = ("ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "WORLD_SIZE")
 line = json.dumps({"environment": {name: os.environ[name] for name in names}})
-print(line + "\\n", end="")  # in one piece, because all ranks print
+print(line + "\\n", end="")  # one write, so that lines do not interleave
 """
 
 

@@ -255,7 +255,7 @@ if not is_imported:
 
 
 def test_a_restart_does_not_import_everything_again(launch: Launcher) -> None:
-    """Except a package that starts a thread, since a process with threads cannot be forked."""
+    """A package that starts a thread is imported again, because a fork would not be safe."""
     packages = launch.base / "site-packages"
     packages.mkdir()
     (packages / "datasets.py").write_text(HEAVY)
@@ -332,10 +332,12 @@ def test_asked_to_stop_twice(launch: Launcher) -> None:
 def test_user_signals_are_passed_on(launch: Launcher) -> None:
     launch.script(
         "import os, signal\n"
-        "line = b'usr1 ' + os.environb[b'RANK'] + b'\\n'\n"
-        "signal.signal(signal.SIGUSR1, lambda *_: os.write(1, line))\n"  # print() writes by words
-        "print('up', flush=True)\n"
-        "signal.pause()\n"
+        "from tests.waiting import wait_until\n"
+        "received = []\n"
+        "signal.signal(signal.SIGUSR1, lambda *_: received.append(True))\n"
+        "os.write(1, b'up\\n')\n"
+        "wait_until(lambda: received, 'SIGUSR1 arrives')\n"
+        "os.write(1, b'usr1 ' + os.environb[b'RANK'] + b'\\n')\n"
     )
     run = launch("--nproc-per-node", 2, "script.py")
     run.wait_line("up", 2)

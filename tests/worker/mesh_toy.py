@@ -8,9 +8,11 @@ and step, and at the end the whole parameters and optimizer state that its stage
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +30,7 @@ from torch.distributed.tensor.parallel import (
 
 import resilient
 from resilient.state.snapshot import local_of
-from tests.waiting import wait_until
+from tests.waiting import wait_at_most
 
 OUT = Path(os.environ["OUT"])
 STEPS = int(os.environ.get("STEPS", "10"))
@@ -147,6 +149,11 @@ def wait_for_others(kind: str, at: str, step: str) -> None:
         time.sleep(0.001)
 
 
+def wait_for(condition: Callable[[], bool]) -> None:
+    """Only the test limits this wait. The job would treat a timeout error as a fault."""
+    wait_at_most(math.inf, condition)
+
+
 def fault(job: resilient.Job, where: str) -> None:
     for word in TOY:
         kind, at, rank, step = word.split(":")
@@ -160,15 +167,11 @@ def fault(job: resilient.Job, where: str) -> None:
             MISTAKES[kind](job._context.protected)
             return
         if kind == "hold":  # until the test removes the marker
-            while marker.exists():
-                time.sleep(0.01)
+            wait_for(lambda marker=marker: not marker.exists())
             marker.touch()
             return
-        if kind == "saved-kill":
-            wait_until(
-                lambda: {path.name[:5] for path in OUT.parent.glob("disk/*")} == {"step-"},
-                "a checkpoint is complete, and its hidden files are gone",
-            )
+        if kind == "saved-kill":  # until a checkpoint is complete, and its hidden files are gone
+            wait_for(lambda: {path.name[:5] for path in OUT.parent.glob("disk/*")} == {"step-"})
         if kind in ("kill", "saved-kill"):
             wait_for_others(kind, at, step)
             os.kill(os.getpid(), signal.SIGKILL)
@@ -176,7 +179,7 @@ def fault(job: resilient.Job, where: str) -> None:
             os.kill(os.getpid(), signal.SIGSTOP)
         if kind == "drain":
             os.kill(os.getpid(), signal.SIGTERM)
-            wait_until(lambda: job._context.client.is_aborted(job.generation), "an abort")
+            wait_for(lambda: job._context.client.is_aborted(job.generation))
             return
         if kind == "raise":
             raise OSError(f"struck {where}")

@@ -1,4 +1,4 @@
-"""Runs a function on several forked ranks with a gloo group, and brings their results back."""
+"""Runs a function on several forked ranks with a gloo group, and returns their results."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch._dynamo  # the first optimizer imports it: once here, not in every rank
+import torch._dynamo  # optimizers import this module, so import it once for all ranks
 import torch.distributed as dist
 
 _PR_SET_PDEATHSIG = 1
 
 # The ranks are forked from this process, so autograd must not start threads here. Its first
-# backward pass starts one thread for each GPU. Once DTensor was used, a CUDA build counts a GPU
-# even if there is none. So make the first backward pass now, unless there is a real GPU.
+# backward pass starts one thread for each GPU. After DTensor has been used, a CUDA build reports
+# one GPU even if there is none. So run the first backward pass now, unless there is a real GPU.
 torch.set_num_threads(1)
 if not torch.cuda.is_available():
     torch.ones(1, requires_grad=True).backward()
@@ -33,30 +33,36 @@ if not torch.cuda.is_available():
 def run_ranks(
     directory: Path, world_size: int, fn: Callable[..., Any], *args: Any, timeout_s: float = 60.0
 ) -> list[Any]:
-    """Returns fn(rank, *args) of every rank, made with the default group of that world joined.
+    """Call `fn(rank, *args)` on each rank of a new default process group, and return the results.
 
-    A rank that is killed gives its exit status instead (negative: a signal). Raises AssertionError
-    with the traceback of a rank that raised, or naming the ranks that did not end in time.
+    The result of a killed rank is its negative signal number.
+
+    Raises:
+        AssertionError: a rank has raised an exception or has timed out.
     """
-    store = directory / f"store-{time.monotonic_ns()}"
+    store_path = directory / f"store-{time.monotonic_ns()}"
     pipes, pids = {}, []
-    for rank in range(world_size):
-        read_fd, write_fd = os.pipe()
-        pid = os.fork()
-        if pid == 0:
-            # The ranks go when the test does, however it ends.
-            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-            os.close(read_fd)
-            faulthandler.enable(2)  # for `_collect`
-            _be_rank(rank, world_size, store, write_fd, fn, args)
-        os.close(write_fd)
-        pids.append(pid)
-        pipes[read_fd] = rank
     try:
-        outputs, late = _collect(pids, pipes, timeout_s)
-        statuses = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
+        for rank in range(world_size):
+            read_fd, write_fd = os.pipe()
+            pid = os.fork()
+            if pid == 0:
+                # The kernel kills the rank when the pytest process exits.
+                ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+                os.close(read_fd)
+                faulthandler.enable(2)  # print the stacks when `_collect` sends SIGABRT
+                _run_rank(rank, world_size, store_path, write_fd, fn, args)
+            os.close(write_fd)
+            pids.append(pid)
+            pipes[read_fd] = rank
+        outputs, timed_out = _collect(pids, pipes, timeout_s)
+    except BaseException:  # for example, pytest's timeout or Ctrl-C
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+        raise
     finally:
-        store.unlink(missing_ok=True)
+        statuses = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
+        store_path.unlink(missing_ok=True)
     results = []
     for rank, status in enumerate(statuses):
         if not outputs[rank]:
@@ -65,16 +71,16 @@ def run_ranks(
         ok, value = pickle.loads(outputs[rank])
         assert ok, f"rank {rank} raised:\n{value}"
         results.append(value)
-    assert not late, f"ranks {late} did not end within {timeout_s} s"
+    assert not timed_out, f"ranks {timed_out} did not end within {timeout_s} s"
     return results
 
 
 def _collect(
     pids: list[int], pipes: dict[int, int], timeout_s: float
 ) -> tuple[list[bytes], list[int]]:
-    """What each rank wrote, and the ranks that had to be killed for being late."""
+    """Return the output of each rank, and the ranks that were killed after the timeout."""
     outputs = [b""] * len(pids)
-    late: list[int] = []
+    timed_out: list[int] = []
     is_aborted = False
     deadline_s = time.monotonic() + timeout_s
     with selectors.DefaultSelector() as selector:
@@ -83,8 +89,8 @@ def _collect(
         while pipes:
             events = selector.select(max(0.0, deadline_s - time.monotonic()))
             if not events:
-                late = sorted(pipes.values())
-                for rank in late:
+                timed_out = sorted(pipes.values())
+                for rank in timed_out:
                     # SIGABRT makes the rank print its stacks, which show why it hangs.
                     os.kill(pids[rank], signal.SIGKILL if is_aborted else signal.SIGABRT)
                 is_aborted = True
@@ -96,21 +102,21 @@ def _collect(
                     selector.unregister(key.fd)
                     os.close(key.fd)
                     del pipes[key.fd]
-    return outputs, late
+    return outputs, timed_out
 
 
-def _be_rank(
-    rank: int, world_size: int, store: Path, write_fd: int, fn: Callable[..., Any], args: Any
+def _run_rank(
+    rank: int, world_size: int, store_path: Path, write_fd: int, fn: Callable[..., Any], args: Any
 ) -> None:
     try:
-        shared = dist.FileStore(str(store), world_size)
+        store = dist.FileStore(str(store_path), world_size)
         timeout = timedelta(seconds=30)
         dist.init_process_group(
-            "gloo", store=shared, rank=rank, world_size=world_size, timeout=timeout
+            "gloo", store=store, rank=rank, world_size=world_size, timeout=timeout
         )
-        # If a rank ended while another rank is still connecting, gloo would raise an error there.
-        shared.set(f"connected/{rank}", "")
-        shared.wait([f"connected/{other}" for other in range(world_size)], timeout)
+        # Wait until all ranks have connected. If one exited earlier, gloo would fail on the others.
+        store.set(f"connected/{rank}", "")
+        store.wait([f"connected/{other}" for other in range(world_size)], timeout)
         answer: tuple[bool, Any] = (True, fn(rank, *args))
     except BaseException:
         answer = (False, traceback.format_exc())
