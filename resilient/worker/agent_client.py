@@ -232,6 +232,29 @@ class AgentClient:
             # this may be never. But Python writes the number of the signal to this file descriptor
             # at once, and the control thread reads it.
             signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
+            self._restore_signals_in_forked_children()
+
+    def _restore_signals_in_forked_children(self) -> None:
+        """Give each forked child the signal handlers from before `open`.
+
+        `multiprocessing` terminates its processes with SIGTERM. With the handlers of the worker,
+        such a process would survive the signal, and would ask the agent to drain the job.
+        """
+        forking = threading.local()
+
+        def before() -> None:
+            # Block the signals, because one of them can arrive before the child has run its hook.
+            forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+            signal.pthread_sigmask(signal.SIG_BLOCK, self._old_handlers)
+
+        def after() -> None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+        def after_in_child() -> None:
+            self.restore_signals()
+            after()
+
+        os.register_at_fork(before=before, after_in_parent=after, after_in_child=after_in_child)
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         """Handle SIGTERM or SIGINT, unless the control thread has received the signal."""

@@ -129,10 +129,15 @@ def train(
             result = None  # free the value of an earlier call
             first.write()
             job.before_protect = first.keep_changed
+            pid = os.getpid()
             with groups.made_already() if init_process_group else nullcontext():
                 try:
                     result = fn(job, *args, **kwargs)
-                except SystemExit as error:
+                except BaseException as error:
+                    if os.getpid() != pid:
+                        _exit_forked_child(error)
+                    if not isinstance(error, SystemExit):
+                        raise
                     frames = traceback.extract_tb(error.__traceback__)
                     advice = "Use `return` to end the function, or raise an exception"
                     if frames and frames[-1].filename == argparse.__file__:
@@ -249,6 +254,26 @@ def _plain_values(values: Mapping[str, Any]) -> dict[str, Any]:
         with suppress(NotKept, ConfigError):
             found[name] = refer(value)
     return found
+
+
+def _exit_forked_child(error: BaseException) -> NoReturn:
+    """End a child of `os.fork()` that has left the train function with an exception.
+
+    The child must not report to the agent as if it were the rank. It also must not finalize the
+    interpreter, because the destructor of a process group would wait for threads of the parent.
+    """
+    status = 1
+    try:
+        if not isinstance(error, SystemExit):
+            failure.strip_own_frames(error)
+            traceback.print_exception(error)
+        elif isinstance(error.code, int | None):
+            status = error.code or 0
+        else:
+            write(str(error.code))
+        sys.stdout.flush()
+    finally:
+        os._exit(status)
 
 
 def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:

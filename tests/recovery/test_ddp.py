@@ -228,8 +228,8 @@ def test_a_batch_that_was_drawn_one_step_early(launch, tmp_path):
     assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines())
 
 
-TRAINER_CLASS = """
-import gc, torch, resilient
+FORKS = """
+import gc, multiprocessing, os, sys, time, torch, resilient
 
 class Samples(torch.utils.data.Dataset):
     def __len__(self):
@@ -246,6 +246,21 @@ class Trainer:
     def report(self):
         print(self.model.module.weight.tolist(), flush=True)
 
+def use_other_processes():
+    context = multiprocessing.get_context("fork")
+    with context.Pool(1) as pool:  # the end of this block sends SIGTERM
+        assert pool.map(abs, [-1]) == [1]
+    process = context.Process(target=time.sleep, args=(100,))
+    process.start()
+    process.terminate()
+    process.join()
+    assert process.exitcode == -15
+    for end, status in ((sys.exit, 0), (lambda: sys.exit(3), 3), (lambda: 1 / 0, 1)):
+        pid = os.fork()
+        if pid == 0:
+            end()
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == status
+
 @resilient.train
 def main(job):
     gc.disable()  # keep the Trainer of the first call alive until the data workers are forked
@@ -259,6 +274,7 @@ def main(job):
             trainer.model(x).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
+        use_other_processes()
     if job.rank == 1:
         trainer.report()
 
@@ -266,13 +282,15 @@ main()
 """
 
 
-def test_data_workers_do_not_destroy_the_group_of_an_earlier_generation(launch, tmp_path):
-    (tmp_path / "trainer_class.py").write_text(TRAINER_CLASS)
-    job = {"script": tmp_path / "trainer_class.py", "num_ranks": 2}
+def test_forked_children_do_not_disturb_the_job(launch, tmp_path):
+    """A child must neither destroy an old process group, nor report its own end to the agent."""
+    (tmp_path / "forks.py").write_text(FORKS)
+    job = {"script": tmp_path / "forks.py", "num_ranks": 2}
     unbroken = launch(**job).wait()
     run = launch("--inject=kill:rank=1,step=5", **job).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    assert "data worker" not in run.stderr, run.text()
+    assert not re.search(r"data worker \d", run.stderr), run.text()
+    assert "ZeroDivisionError" in run.stderr, run.text()
     assert run.stdout == unbroken.stdout != ""
 
 
