@@ -225,8 +225,8 @@ def freeze_gc_in_forked_children() -> None:
     was_enabled = False
 
     def before() -> None:
-        # Disable the collector until the child has frozen its objects. The fork hooks of other
-        # libraries run first in the child, and they could trigger a collection.
+        # Disable the collector until the child has frozen its objects. Fork hooks that were
+        # registered earlier run first in the child, and they could trigger a collection.
         nonlocal was_enabled
         lock.acquire()
         was_enabled = gc.isenabled()

@@ -107,6 +107,7 @@ class AgentClient:
         self._abort_seen = threading.Event()
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._old_handlers: dict[int, Any] = {}
+        self._pid = os.getpid()
 
     @classmethod
     def from_environment(cls) -> AgentClient | None:
@@ -232,32 +233,41 @@ class AgentClient:
             # this may be never. But Python writes the number of the signal to this file descriptor
             # at once, and the control thread reads it.
             signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
-            self._restore_signals_in_forked_children()
+        self._register_fork_hooks()
 
-    def _restore_signals_in_forked_children(self) -> None:
-        """Give each forked child the signal handlers from before `open`.
+    def _register_fork_hooks(self) -> None:
+        """Let SIGTERM end a forked child, and keep the child's signals away from the agent.
 
-        `multiprocessing` terminates its processes with SIGTERM. With the handlers of the worker,
-        such a process would survive the signal, and would ask the agent to drain the job.
+        `multiprocessing` terminates its processes with SIGTERM. With the handler of the worker,
+        such a process would survive the signal, and would ask the agent to drain the job. The child
+        still ignores SIGINT, so that a data-loader worker keeps serving data during a drain.
         """
         forking = threading.local()
 
         def before() -> None:
-            # Block the signals, because one of them can arrive before the child has run its hook.
+            # A signal can arrive before the child has run its hook. Interrupted must not be raised
+            # in a fork hook either, because Python would skip the rest of that hook.
             forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
-            signal.pthread_sigmask(signal.SIG_BLOCK, self._old_handlers)
+            signal.pthread_sigmask(signal.SIG_BLOCK, [_INTERRUPT_SIGNAL, *self._old_handlers])
 
         def after() -> None:
             signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
         def after_in_child() -> None:
-            self.restore_signals()
+            self._unset_wakeup_fd()
+            if signal.getsignal(signal.SIGTERM) == self._on_signal:
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
             after()
 
         os.register_at_fork(before=before, after_in_parent=after, after_in_child=after_in_child)
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         """Handle SIGTERM or SIGINT, unless the control thread has received the signal."""
+        if os.getpid() != self._pid:
+            if signum == signal.SIGTERM:  # a handler of the script has called this handler
+                signal.signal(signum, signal.SIG_DFL)
+                signal.raise_signal(signum)
+            return
         wakeup_fd = signal.set_wakeup_fd(-1)
         if wakeup_fd != -1:
             signal.set_wakeup_fd(wakeup_fd, warn_on_full_buffer=False)
@@ -275,10 +285,14 @@ class AgentClient:
             if signal.getsignal(signum) == self._on_signal:
                 signal.signal(signum, handler)
         if self._old_handlers:
-            wakeup_fd = signal.set_wakeup_fd(-1)
-            if wakeup_fd not in (-1, self._wake_write):
-                signal.set_wakeup_fd(wakeup_fd)
+            self._unset_wakeup_fd()
         self._old_handlers = {}
+
+    def _unset_wakeup_fd(self) -> None:
+        """Stop writing signals to the control thread. Keep a descriptor that the script has set."""
+        wakeup_fd = signal.set_wakeup_fd(-1)
+        if wakeup_fd not in (-1, self._wake_write):
+            signal.set_wakeup_fd(wakeup_fd)
 
     def _request_drain(self, signum: int) -> None:
         """Ask the agent to drain the job."""

@@ -147,6 +147,8 @@ def train(
                     ).with_traceback(error.__traceback__) from None
                 finally:
                     job._context.client.is_interruptible = False
+            if os.getpid() != pid:
+                _exit_forked_child(SystemExit())
 
         try:
             try:
@@ -257,7 +259,7 @@ def _plain_values(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _exit_forked_child(error: BaseException) -> NoReturn:
-    """End a child of `os.fork()` that has left the train function with an exception.
+    """End a child of `os.fork()` that has left the train function.
 
     The child must not report to the agent as if it were the rank. It also must not finalize the
     interpreter, because the destructor of a process group would wait for threads of the parent.
@@ -266,7 +268,7 @@ def _exit_forked_child(error: BaseException) -> NoReturn:
     try:
         if not isinstance(error, SystemExit):
             failure.strip_own_frames(error)
-            traceback.print_exception(error)
+            write("".join(traceback.format_exception(error)).rstrip())
         elif isinstance(error.code, int | None):
             status = error.code or 0
         else:

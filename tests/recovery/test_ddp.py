@@ -229,7 +229,8 @@ def test_a_batch_that_was_drawn_one_step_early(launch, tmp_path):
 
 
 FORKS = """
-import gc, multiprocessing, os, sys, time, torch, resilient
+import gc, multiprocessing, os, signal, sys, torch, resilient
+from tests.waiting import wait_until
 
 class Samples(torch.utils.data.Dataset):
     def __len__(self):
@@ -250,11 +251,15 @@ def use_other_processes():
     context = multiprocessing.get_context("fork")
     with context.Pool(1) as pool:  # the end of this block sends SIGTERM
         assert pool.map(abs, [-1]) == [1]
-    process = context.Process(target=time.sleep, args=(100,))
-    process.start()
-    process.terminate()
-    process.join()
-    assert process.exitcode == -15
+    ours = signal.getsignal(signal.SIGTERM)
+    for handler in (lambda *args: ours(*args), ours):  # Lightning wraps the handler in this way
+        signal.signal(signal.SIGTERM, handler)
+        process = context.Process(target=wait_until, args=(bool, "SIGTERM arrives"))
+        process.start()
+        os.kill(process.pid, signal.SIGINT)
+        process.terminate()
+        process.join()
+        assert process.exitcode == -signal.SIGTERM
     for end, status in ((sys.exit, 0), (lambda: sys.exit(3), 3), (lambda: 1 / 0, 1)):
         pid = os.fork()
         if pid == 0:
@@ -275,6 +280,9 @@ def main(job):
             optimizer.step()
             optimizer.zero_grad()
         use_other_processes()
+    if (pid := os.fork()) == 0:
+        return
+    assert os.waitpid(pid, 0)[1] == 0
     if job.rank == 1:
         trainer.report()
 
