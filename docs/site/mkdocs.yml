@@ -36,6 +36,7 @@ nav:
       - Exactness: exactness.md
       - Parallelism: parallel.md
       - Simulator: simulator.md
+      - GPU emulator: emulator.md
       - Benchmarks: benchmarks.md
       - Dependencies: dependencies.md
   - API reference: api.md

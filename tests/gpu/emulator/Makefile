@@ -1,0 +1,25 @@
+# Builds the emulator into the virtual environment of PYTHON. This environment needs a CUDA build of
+# torch, and the rest of the CUDA headers from the packages nvidia-cuda-crt and nvidia-cuda-cccl.
+
+SITE := $(shell $(PYTHON) -c "import sysconfig; print(sysconfig.get_path('platlib'))")
+OUT  := $(SITE)/gpu_emulator
+INCLUDES := $(addprefix -isystem $(SITE)/,torch/include nvidia/cu13/include nvidia/nccl/include)
+LINK := $(CXX) -std=c++20 -O1 -shared -fPIC -pthread $(INCLUDES)
+
+$(SITE)/gpu_emulator.pth: __init__.py $(OUT)/kernels.so $(OUT)/runtime.so $(OUT)/nvml.so
+	@cp __init__.py $(OUT)
+	@echo 'import gpu_emulator; gpu_emulator.activate()' >$@
+
+# torch opens the driver and NVML by name. It finds a library with this name that is already loaded.
+$(OUT)/runtime.so: runtime.cpp nccl.cpp emulator.h | $(OUT)
+	@$(LINK) -o $@ runtime.cpp nccl.cpp -Wl,-soname,libcuda.so.1
+
+$(OUT)/nvml.so: $(OUT)/runtime.so
+	@$(LINK) -o $@ -Wl,-soname,libnvidia-ml.so.1,--no-as-needed $<
+
+$(OUT)/kernels.so: kernels.cpp emulator.h $(SITE)/torch/version.py | $(OUT)
+	@$(LINK) -o $@ $< -L$(SITE)/torch/lib -ltorch_cpu -lc10 -lc10_cuda
+
+$(OUT):
+	@command -v $(CXX) >/dev/null || { echo 'the emulator needs g++: apt-get install g++'; exit 1; }
+	@mkdir $@

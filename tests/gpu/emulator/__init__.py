@@ -1,0 +1,65 @@
+"""Emulates GPUs for the unchanged CUDA build of torch; see docs/emulator.md.
+
+The Makefile in this directory installs this file into a virtual environment as `gpu_emulator`,
+and lets every interpreter of this environment call `activate` when it starts.
+"""
+
+import ctypes
+import os
+import sys
+from importlib.machinery import PathFinder
+
+MAX_GPUS = 8
+
+
+class Usage(ctypes.Structure):
+    """The use of the GPUs by one process. emulator.h has the same layout."""
+
+    _fields_ = (
+        ("used_bytes", ctypes.c_int64 * MAX_GPUS),
+        ("has_context", ctypes.c_int64 * MAX_GPUS),
+        ("num_syncs", ctypes.c_int64),
+        ("to_device_bytes", ctypes.c_int64),
+        ("to_host_bytes", ctypes.c_int64),
+        ("nccl_bytes", ctypes.c_int64),
+        ("num_communicators", ctypes.c_int64),
+    )
+
+
+def usages(directory):
+    """Return (pid, usage) for each process that has used the GPUs of this EMULATOR_DIR."""
+    found = []
+    for name in os.listdir(directory):
+        with open(os.path.join(directory, name), "rb") as file:
+            data = file.read().ljust(ctypes.sizeof(Usage), b"\0")  # the file may be new
+        found.append((int(name.partition("-")[0]), Usage.from_buffer_copy(data)))
+    return found
+
+
+def activate():
+    """Emulate GPUs in this process if it imports torch."""
+    sys.meta_path.insert(0, _TorchFinder())
+    sys.modules["triton"] = None  # so that torch compiles no kernel
+
+
+class _TorchFinder:
+    def find_spec(self, name, path=None, target=None):
+        spec = PathFinder.find_spec(name, path) if name == "torch" else None
+        if spec is not None:
+            execute = spec.loader.exec_module
+            spec.loader.exec_module = lambda torch: _import_torch(torch, execute)
+        return spec
+
+
+def _import_torch(torch, execute):
+    directory = os.path.dirname(__file__)
+    # The symbols of a global library hide those of the libraries that are loaded after it.
+    ctypes.CDLL(os.path.join(directory, "runtime.so"), ctypes.RTLD_GLOBAL)
+    ctypes.CDLL(os.path.join(directory, "nvml.so"))
+    execute(torch)
+    ctypes.CDLL(os.path.join(directory, "kernels.so")).replace_kernels()
+    # These libraries have no counterpart on the CPU.
+    torch.backends.cudnn.enabled = False
+    torch.backends.cuda.enable_cudnn_sdp(False)
+    torch.backends.cuda.enable_flash_sdp(False)
+    torch.backends.cuda.enable_mem_efficient_sdp(False)

@@ -1,0 +1,308 @@
+// Replaces NCCL. The ranks of a communicator are connected by Unix sockets, and a collective is
+// work on a stream. Three properties of NCCL matter for a recovery, and all are kept:
+//
+// * A collective waits for ever for a dead rank, and so does the creation of a communicator.
+// * After an abort, a collective stops waiting, and ends without an error.
+// * It still passes its buffer on to the next rank. So a rank that was never aborted can get wrong
+//   values. NCCL's kernels do so because the abort flag only ends their wait (prims_simple.h and
+//   prims_ll.h).
+#include <c10/util/BFloat16.h>
+#include <c10/util/Half.h>
+#include <nccl.h>
+#include <poll.h>
+#include <sys/socket.h>
+#include <sys/un.h>
+#include <unistd.h>
+
+#include <cstring>
+#include <map>
+#include <random>
+#include <set>
+#include <utility>
+#include <vector>
+
+#include "emulator.h"
+using namespace emulator;
+
+// A communicator is never freed, so that a late call of torch finds a state and does not crash.
+struct ncclComm {
+  std::string id;
+  int rank, size, gpu;
+  std::vector<int> sockets = std::vector<int>(size, -1);  // by rank
+  std::atomic<bool> is_aborted, is_destroyed;
+  std::atomic<uint64_t> num_launched, num_done;
+
+  int neighbour(int distance) const { return (rank + size + distance) % size; }
+};
+
+namespace {
+constexpr int64_t COMMUNICATOR_BYTES = 16 << 20;
+enum Direction { SEND = POLLOUT, RECEIVE = POLLIN };
+struct Message {
+  Direction direction;
+  int peer;
+  char* data;
+  size_t num_bytes;  // that are still to be moved
+};
+
+const char* last_error_text = "";
+// The messages between ncclGroupStart and ncclGroupEnd move together.
+thread_local int group_depth;
+thread_local std::map<std::pair<ncclComm_t, cudaStream_t>, std::vector<Message>> grouped;
+
+// Moves as much of a message as its socket allows now. Returns whether anything has moved.
+bool advance(ncclComm_t comm, Message& message) {
+  int& fd = comm->sockets[message.peer];
+  ssize_t moved = message.direction == SEND
+                      ? send(fd, message.data, message.num_bytes, MSG_DONTWAIT | MSG_NOSIGNAL)
+                      : recv(fd, message.data, message.num_bytes, MSG_DONTWAIT);
+  if (moved > 0) {
+    message.data += moved;
+    message.num_bytes -= moved;
+  } else if (moved == 0 || errno != EAGAIN) {
+    close(std::exchange(fd, -1));  // as over NVLink, no error shows that the peer is gone
+  }
+  return moved > 0;
+}
+
+// Moves all messages at the same time. After an abort, it gives up as soon as it has to wait.
+void exchange(ncclComm_t comm, std::vector<Message> messages) {
+  std::vector<Message*> own[2];  // a rank may send to itself, which needs no socket
+  for (Message& message : messages)
+    if (message.peer == comm->rank) own[message.direction == RECEIVE].push_back(&message);
+  for (size_t i = 0; i < own[0].size(); i++) {
+    memmove(own[1].at(i)->data, own[0][i]->data, own[0][i]->num_bytes);
+    own[0][i]->num_bytes = own[1][i]->num_bytes = 0;
+  }
+  while (!is_context_lost()) {
+    std::erase_if(messages, [](auto& message) { return message.num_bytes == 0; });
+    std::set<std::pair<int, Direction>> busy;  // messages on the same path keep their order
+    std::vector<pollfd> waits;
+    bool has_moved = false;
+    for (Message& message : messages) {
+      if (!busy.emplace(message.peer, message.direction).second) continue;
+      has_moved |= advance(comm, message);
+      waits.push_back({comm->sockets[message.peer], short(message.direction)});
+    }
+    if (messages.empty() || (comm->is_aborted && !has_moved)) return;
+    if (!has_moved) poll(waits.data(), waits.size(), 1);
+  }
+}
+
+// Returns the bytes of all ranks, which travel around a ring.
+std::string gather(ncclComm_t comm, const void* own, size_t num_bytes) {
+  std::string all(num_bytes * comm->size, 0);
+  auto part = [&](int distance) { return &all[comm->neighbour(distance) * num_bytes]; };
+  memcpy(part(0), bytes_of(own), num_bytes);
+  for (int hop = 1; hop < comm->size; hop++)
+    exchange(comm, {{SEND, comm->neighbour(1), part(1 - hop), num_bytes},
+                    {RECEIVE, comm->neighbour(-1), part(-hop), num_bytes}});
+  return all;
+}
+
+void wait_for_turn(ncclComm_t comm, uint64_t turn) {
+  while (comm->num_done < turn && !is_context_lost()) usleep(100);
+}
+
+// The operations of a communicator run in the order of their launches, on whichever streams.
+ncclResult_t launch(ncclComm_t comm, cudaStream_t stream, size_t num_bytes, Work work) {
+  uint64_t turn = comm->num_launched++;
+  usage->nccl_bytes += num_bytes;
+  cudaError_t error = enqueue(stream, [=] {
+    wait_for_turn(comm, turn);
+    if (!comm->is_destroyed) work();
+    comm->num_done++;
+  });
+  return error ? ncclUnhandledCudaError : ncclSuccess;
+}
+
+// Calls a function with a zero of the C++ type, and returns the size of this type.
+size_t with_type(ncclDataType_t type, auto function) {
+  auto call = [&](auto zero) { return function(zero), sizeof zero; };
+  switch (type) {
+    case ncclInt8: return call(int8_t());
+    case ncclInt32: case ncclUint32: return call(int32_t());
+    case ncclInt64: case ncclUint64: return call(int64_t());
+    case ncclFloat16: return call(c10::Half(0));
+    case ncclBfloat16: return call(c10::BFloat16(0));
+    case ncclFloat32: return call(float());
+    case ncclFloat64: return call(double());
+    default: return call(uint8_t());
+  }
+}
+size_t size_of(ncclDataType_t type) { return with_type(type, [](auto) {}); }
+
+// Reduces `total` elements in the order of the ranks, and keeps `count` of them from `first` on.
+ncclResult_t reduce(const void* in, void* out, size_t total, size_t first, size_t count,
+                    ncclDataType_t type, ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
+  return launch(comm, stream, total * size_of(type), [=] {
+    std::string all = gather(comm, in, total * size_of(type));
+    with_type(type, [&]<class T>(T) {
+      for (size_t i = 0; i < count; i++) {
+        const T* values = (T*)all.data() + first + i;
+        T a = values[0];
+        for (int rank = 1; rank < comm->size; rank++) {
+          T b = values[rank * total];
+          a = op == ncclMax ? std::max(a, b) : op == ncclMin ? std::min(a, b)
+              : op == ncclProd ? T(a * b) : T(a + b);
+        }
+        ((T*)bytes_of(out))[i] = op == ncclAvg ? T(a / T(comm->size)) : a;
+      }
+    });
+  });
+}
+
+ncclResult_t post(Message message, ncclComm_t comm, cudaStream_t stream) {
+  ncclGroupStart();
+  grouped[{comm, stream}].push_back(message);
+  return ncclGroupEnd();
+}
+
+// Returns a socket that is bound or connected to the address of a rank, or -1 if this has failed.
+int open_socket(ncclComm_t comm, int rank, decltype(connect) bind_or_connect) {
+  sockaddr_un address{AF_UNIX};
+  snprintf(address.sun_path + 1, sizeof address.sun_path - 1, "%s.%d", comm->id.c_str(), rank);
+  int fd = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+  return bind_or_connect(fd, (sockaddr*)&address, sizeof address) ? close(fd), -1 : fd;
+}
+
+// Each rank connects to the ranks before it, and accepts the ranks after it.
+void connect_ranks(ncclComm_t comm) {
+  int listener = open_socket(comm, comm->rank, bind);
+  listen(listener, MAX_GPUS);
+  for (int peer = 0; peer < comm->rank; peer++) {
+    for (int num_tries = 1; (comm->sockets[peer] = open_socket(comm, peer, connect)) < 0;)
+      usleep(500 * num_tries++);
+    send(comm->sockets[peer], &comm->rank, sizeof(int), MSG_NOSIGNAL);
+  }
+  for (int num_missing = comm->size - 1 - comm->rank, peer; num_missing > 0;) {
+    int fd = accept4(listener, nullptr, nullptr, SOCK_CLOEXEC);
+    if (recv(fd, &peer, sizeof peer, MSG_WAITALL) != sizeof peer) continue;
+    comm->sockets[peer] = fd;
+    num_missing--;
+  }
+  close(listener);
+}
+
+// The caller gets the communicator only at the end, so nobody can abort its creation.
+ncclResult_t create(ncclComm_t* created, std::string id, int size, int rank) {
+  usage->num_communicators++;
+  auto* comm = new ncclComm{id, rank, size, current_gpu()};
+  connect_ranks(comm);
+  char gpu = comm->gpu;
+  std::string gpus = gather(comm, &gpu, 1);
+  if (std::set(gpus.begin(), gpus.end()).size() < gpus.size())
+    return last_error_text = "Duplicate GPU detected", ncclInvalidUsage;
+  // NCCL has a runtime of its own, so torch learns of a full memory only from this text.
+  if (!reserve(comm->gpu, COMMUNICATOR_BYTES))
+    return last_error_text = "Cuda failure 2 'out of memory'", ncclUnhandledCudaError;
+  *created = comm;
+  return ncclSuccess;
+}
+}  // namespace
+
+extern "C" {
+// ---------------------------------------------------------------- communicators
+
+ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
+  std::random_device random;
+  *id = {};
+  snprintf(id->internal, sizeof id->internal, "emulated-nccl-%x-%x", random(), random());
+  return ncclSuccess;
+}
+ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank,
+                                    ncclConfig_t*) {
+  return create(comm, id.internal, size, rank);
+}
+ncclResult_t ncclCommFinalize(ncclComm_t comm) {
+  wait_for_turn(comm, comm->num_launched);
+  return is_context_lost() ? ncclUnhandledCudaError : ncclSuccess;
+}
+ncclResult_t ncclCommDestroy(ncclComm_t comm) {
+  ncclResult_t result = ncclCommFinalize(comm);
+  if (comm->is_destroyed.exchange(true)) return ncclInvalidArgument;
+  for (int& fd : comm->sockets) close(std::exchange(fd, -1));
+  usage->used_bytes[comm->gpu] -= COMMUNICATOR_BYTES;
+  return result;
+}
+ncclResult_t ncclCommAbort(ncclComm_t comm) {
+  if (!comm) return ncclSuccess;
+  comm->is_aborted = true;
+  return ncclCommDestroy(comm);
+}
+ncclResult_t ncclCommGetAsyncError(ncclComm_t, ncclResult_t* error) {
+  return *error = ncclSuccess;
+}
+ncclResult_t ncclCommCount(const ncclComm_t comm, int* size) {
+  return *size = comm->size, ncclSuccess;
+}
+ncclResult_t ncclCommUserRank(const ncclComm_t comm, int* rank) {
+  return *rank = comm->rank, ncclSuccess;
+}
+const char* ncclGetLastError(ncclComm_t) { return last_error_text; }
+
+// ---------------------------------------------------------------- messages and collectives
+
+ncclResult_t ncclGroupStart() { return group_depth++, ncclSuccess; }
+ncclResult_t ncclGroupEnd() {
+  if (--group_depth > 0) return ncclSuccess;
+  for (auto& [place, messages] : std::exchange(grouped, {})) {
+    size_t num_bytes = 0;
+    for (auto& message : messages) num_bytes += message.direction == SEND ? message.num_bytes : 0;
+    auto work = std::bind(exchange, place.first, messages);
+    if (ncclResult_t error = launch(place.first, place.second, num_bytes, work)) return error;
+  }
+  return ncclSuccess;
+}
+ncclResult_t ncclSend(const void* data, size_t count, ncclDataType_t type, int peer,
+                      ncclComm_t comm, cudaStream_t stream) {
+  return post({SEND, peer, bytes_of(data), count * size_of(type)}, comm, stream);
+}
+ncclResult_t ncclRecv(void* data, size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
+                      cudaStream_t stream) {
+  return post({RECEIVE, peer, bytes_of(data), count * size_of(type)}, comm, stream);
+}
+ncclResult_t ncclAlltoAll(const void* in, void* out, size_t count, ncclDataType_t type,
+                          ncclComm_t comm, cudaStream_t stream) {
+  ncclGroupStart();
+  for (size_t peer = 0, num_bytes = count * size_of(type); peer < size_t(comm->size); peer++) {
+    ncclSend((char*)in + peer * num_bytes, count, type, peer, comm, stream);
+    ncclRecv((char*)out + peer * num_bytes, count, type, peer, comm, stream);
+  }
+  return ncclGroupEnd();
+}
+ncclResult_t ncclAllReduce(const void* in, void* out, size_t count, ncclDataType_t type,
+                           ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
+  return reduce(in, out, count, 0, count, type, op, comm, stream);
+}
+ncclResult_t ncclReduce(const void* in, void* out, size_t count, ncclDataType_t type,
+                        ncclRedOp_t op, int root, ncclComm_t comm, cudaStream_t stream) {
+  return reduce(in, out, count, 0, root == comm->rank ? count : 0, type, op, comm, stream);
+}
+ncclResult_t ncclReduceScatter(const void* in, void* out, size_t count, ncclDataType_t type,
+                               ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
+  return reduce(in, out, count * comm->size, count * comm->rank, count, type, op, comm, stream);
+}
+ncclResult_t ncclAllGather(const void* in, void* out, size_t count, ncclDataType_t type,
+                           ncclComm_t comm, cudaStream_t stream) {
+  size_t num_bytes = count * size_of(type);
+  return launch(comm, stream, num_bytes, [=] {
+    gather(comm, in, num_bytes).copy(bytes_of(out), std::string::npos);
+  });
+}
+// The bytes travel along a chain that begins at the root.
+ncclResult_t ncclBroadcast(const void* in, void* out, size_t count, ncclDataType_t type, int root,
+                           ncclComm_t comm, cudaStream_t stream) {
+  size_t num_bytes = count * size_of(type);
+  return launch(comm, stream, num_bytes, [=] {
+    int previous = comm->neighbour(-1), next = comm->neighbour(1);
+    if (comm->rank == root) memmove(bytes_of(out), bytes_of(in), num_bytes);
+    else exchange(comm, {{RECEIVE, previous, bytes_of(out), num_bytes}});
+    if (next != root) exchange(comm, {{SEND, next, bytes_of(out), num_bytes}});
+  });
+}
+ncclResult_t ncclBcast(void* data, size_t count, ncclDataType_t type, int root, ncclComm_t comm,
+                       cudaStream_t stream) {
+  return ncclBroadcast(data, data, count, type, root, comm, stream);
+}
+}

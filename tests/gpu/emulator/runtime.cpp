@@ -1,0 +1,484 @@
+// Replaces the CUDA runtime, and the few calls of the driver and of NVML that torch makes.
+//
+// The memory of a GPU is memory of the host. A stream is a queue of work with a thread, and an
+// event is a mark in such a queue. Every call that is missing here reaches the real libcudart,
+// which finds no driver and returns an error.
+#include <fcntl.h>
+#include <signal.h>
+#include <sys/file.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <condition_variable>
+#include <cstring>
+#include <deque>
+#include <filesystem>
+#include <map>
+#include <mutex>
+#include <thread>
+#include <utility>
+#include <utility>
+#include <vector>
+
+#include "emulator.h"
+using namespace emulator;
+using Clock = std::chrono::steady_clock;
+using Lock = std::unique_lock<std::mutex>;
+
+struct CUgraph_st : std::vector<Work> {};
+struct CUstream_st {
+  int device;
+  std::deque<Work> queue;
+  std::atomic<uint64_t> num_queued, num_done;
+  std::condition_variable has_work;
+  bool has_thread = false;
+  CUgraph_st* capture = nullptr;  // gets all work instead of the queue
+};
+struct CUevent_st {
+  // The time at which the stream has reached the newest record. It is zero until then.
+  std::shared_ptr<std::atomic<Clock::time_point>> time;
+  CUgraph_st* capture = nullptr;
+};
+
+namespace {
+constexpr size_t MAX_QUEUED = 1024;  // a launch blocks if so much work is waiting
+constexpr int PRIVATE_MEMORY = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
+constexpr int PINNED = -1;
+struct Block {
+  size_t num_bytes;
+  int device;  // or PINNED
+};
+
+// These objects are never destroyed, because the threads of the streams outlive main().
+auto& mutex = *new std::mutex;  // guards the streams and the blocks
+auto& progress = *new std::condition_variable;
+auto& streams = *new std::vector<CUstream_st*>;  // begins with the default stream of each device
+auto& blocks = *new std::map<uintptr_t, Block>;
+std::vector<int> visible_gpus;  // maps the number of a device in this process to its GPU
+std::atomic<cudaError_t> sticky_error;
+thread_local cudaError_t last_error;
+thread_local int current_device;
+
+int num_gpus() { return setting("EMULATOR_GPUS", MAX_GPUS); }
+int64_t capacity_bytes() { return setting("EMULATOR_MEMORY_MIB", 4096) << 20; }
+cudaError_t result(cudaError_t error) { return error ? last_error = error : error; }
+
+// Starts a thread that takes no signals, because they are meant for the threads of Python.
+void start_thread(Work work) {
+  sigset_t all, old;
+  sigfillset(&all);
+  pthread_sigmask(SIG_SETMASK, &all, &old);
+  std::thread(std::move(work)).detach();
+  pthread_sigmask(SIG_SETMASK, &old, nullptr);
+}
+
+// Maps the usage of this process. In EMULATOR_DIR, it is a file that other processes can read. The
+// file is locked until the process ends or calls exec, which is when a driver frees its memory.
+Usage* map_usage() {
+  int fd = -1;
+  if (const char* directory = getenv("EMULATOR_DIR")) {
+    std::string path = std::string(directory) + "/" + std::to_string(getpid()) + "-XXXXXX";
+    fd = mkostemp(path.data(), O_CLOEXEC);
+    if (fd < 0 || flock(fd, LOCK_EX) || ftruncate(fd, sizeof(Usage))) perror(directory), abort();
+  }
+  int flags = fd < 0 ? PRIVATE_MEMORY : MAP_SHARED;
+  return (Usage*)mmap(nullptr, sizeof(Usage), PROT_READ | PROT_WRITE, flags, fd, 0);
+}
+
+int64_t used_bytes(int gpu) {
+  const char* directory = getenv("EMULATOR_DIR");
+  if (!directory) return usage->used_bytes[gpu];
+  int64_t sum = 0;
+  for (auto& file : std::filesystem::directory_iterator(directory)) {
+    Usage theirs;
+    int fd = open(file.path().c_str(), O_RDONLY | O_CLOEXEC);
+    bool is_alive = flock(fd, LOCK_SH | LOCK_NB) != 0;
+    if (is_alive && read(fd, &theirs, sizeof theirs) > 0) sum += theirs.used_bytes[gpu];
+    close(fd);
+  }
+  return sum;
+}
+
+// Like cuInit, this reads the environment once, starts a thread, and makes forks useless.
+void initialise() {
+  std::string all = "0,1,2,3,4,5,6,7";
+  std::istringstream list(getenv("CUDA_VISIBLE_DEVICES") ?: all);
+  for (int gpu; list >> gpu && 0 <= gpu && gpu < num_gpus(); list.ignore()) {
+    streams.push_back(new CUstream_st{int(visible_gpus.size())});
+    visible_gpus.push_back(gpu);
+  }
+  if (visible_gpus.empty()) return void(sticky_error = cudaErrorNoDevice);
+  int flags = PRIVATE_MEMORY | MAP_FIXED_NOREPLACE;
+  if (mmap((void*)BASE, 2 * SPAN, PROT_NONE, flags, -1, 0) != (void*)BASE) abort();
+  usage = map_usage();
+  pthread_atfork(nullptr, nullptr, [] { sticky_error = cudaErrorInitializationError; });
+  start_thread([] { pause(); });
+}
+
+// Returns the error with which every call fails now.
+cudaError_t status() {
+  static std::once_flag once;
+  std::call_once(once, initialise);
+  return result(sticky_error);
+}
+
+// Most calls begin with this macro. They create a context on the current GPU of their thread.
+#define NEEDS_CONTEXT                             \
+  if (cudaError_t error = status()) return error; \
+  usage->has_context[current_gpu()] = true
+
+// Returns the block that contains an address, or nullptr for ordinary memory of the host.
+const Block* block_of(const void* pointer) {
+  Lock lock(mutex);
+  auto after = blocks.upper_bound(uintptr_t(pointer));
+  if (after == blocks.begin()) return nullptr;
+  auto& [start, block] = *--after;
+  return uintptr_t(pointer) < start + block.num_bytes ? &block : nullptr;
+}
+
+CUstream_st& stream_of(cudaStream_t handle) {
+  Lock lock(mutex);
+  return handle <= cudaStreamPerThread ? *streams[current_device] : *handle;
+}
+
+void serve(CUstream_st& stream) {
+  long lag_us = setting("EMULATOR_LAG_US", 0);
+  for (Lock lock(mutex);; stream.num_done++, progress.notify_all()) {
+    // An idle stream has no thread, so that tests can count the threads of a process.
+    stream.has_thread = stream.has_work.wait_for(lock, std::chrono::milliseconds(100),
+                                                 [&] { return !stream.queue.empty(); });
+    if (!stream.has_thread) return;
+    Work work = std::move(stream.queue.front());
+    stream.queue.pop_front();
+    lock.unlock();
+    if (lag_us) usleep(lag_us);
+    if (!sticky_error) work();
+    work = nullptr;  // its destructor may call the runtime, so it must run without the lock
+    lock.lock();
+  }
+}
+
+cudaError_t run(cudaStream_t stream, Work work) {
+  if (!is_idle(stream)) return enqueue(stream, work);
+  work();
+  return cudaSuccess;
+}
+
+cudaError_t wait_until(std::function<bool()> condition) {
+  Lock lock(mutex);
+  progress.wait(lock, [&] { return sticky_error || condition(); });
+  return result(sticky_error);
+}
+
+cudaError_t wait_for_stream(CUstream_st& stream) {
+  if (stream.capture) return result(cudaErrorStreamCaptureUnsupported);
+  return wait_until([&, goal = stream.num_queued.load()] { return stream.num_done >= goal; });
+}
+
+cudaError_t wait_for_device(int device) {
+  Lock lock(mutex);
+  std::vector<CUstream_st*> all = streams;
+  lock.unlock();
+  for (auto* stream : all)
+    if (stream->device == device && !stream->capture) wait_for_stream(*stream);
+  usage->num_syncs++;
+  return result(sticky_error);
+}
+
+bool is_reached(const CUevent_st& event) {
+  return !event.time || event.time->load() != Clock::time_point();
+}
+}  // namespace
+
+Usage* emulator::usage;
+int emulator::current_gpu() { return visible_gpus[current_device]; }
+bool emulator::is_context_lost() { return sticky_error; }
+
+long emulator::setting(const char* name, long otherwise) {
+  return getenv(name) ? atol(getenv(name)) : otherwise;
+}
+
+bool emulator::reserve(int gpu, int64_t num_bytes) {
+  if (used_bytes(gpu) + num_bytes > capacity_bytes()) return false;
+  usage->used_bytes[gpu] += num_bytes;
+  return true;
+}
+
+bool emulator::is_idle(cudaStream_t handle) {
+  static bool lags = setting("EMULATOR_LAG_US", 0);
+  auto& stream = stream_of(handle);
+  return !lags && !stream.capture && stream.num_done == stream.num_queued;
+}
+
+cudaError_t emulator::enqueue(cudaStream_t handle, Work work) {
+  auto& stream = stream_of(handle);
+  Lock lock(mutex);
+  if (stream.capture) return stream.capture->push_back(work), cudaSuccess;
+  progress.wait(lock, [&] { return sticky_error || stream.queue.size() < MAX_QUEUED; });
+  if (!std::exchange(stream.has_thread, true)) start_thread([&stream] { serve(stream); });
+  stream.num_queued++;
+  stream.queue.push_back(std::move(work));
+  stream.has_work.notify_one();
+  return result(sticky_error);
+}
+
+void emulator::lose_context() {
+  Lock lock(mutex);
+  sticky_error = cudaErrorAssert;
+  progress.notify_all();
+}
+
+extern "C" {
+// ---------------------------------------------------------------- devices and errors
+
+cudaError_t cudaGetDeviceCount(int* count) {
+  cudaError_t error = status();
+  *count = visible_gpus.size();
+  return error == cudaErrorAssert ? cudaSuccess : error;
+}
+cudaError_t cudaGetDevice(int* device) {
+  int count;
+  *device = current_device;
+  return cudaGetDeviceCount(&count);
+}
+cudaError_t cudaSetDevice(int device) {
+  int count;
+  if (cudaError_t error = cudaGetDeviceCount(&count)) return error;
+  if (device < 0 || device >= count) return result(cudaErrorInvalidDevice);
+  current_device = device;
+  usage->has_context[current_gpu()] = true;  // as since CUDA 12
+  return cudaSuccess;
+}
+cudaError_t cudaGetLastError() {
+  return sticky_error == cudaErrorAssert ? cudaErrorAssert : std::exchange(last_error, cudaSuccess);
+}
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
+  if (cudaError_t error = status()) return error;
+  *properties = {.name = "Emulated GPU", .totalGlobalMem = size_t(capacity_bytes()),
+                 .warpSize = 32, .maxThreadsPerBlock = 1024, .major = 9, .multiProcessorCount = 132,
+                 .pciBusID = visible_gpus.at(device), .maxThreadsPerMultiProcessor = 2048};
+  return cudaSuccess;
+}
+cudaError_t cudaDriverGetVersion(int* version) { return *version = CUDART_VERSION, cudaSuccess; }
+cudaError_t cudaDeviceCanAccessPeer(int* can, int, int) { return *can = false, cudaSuccess; }
+cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
+  *least = 0, *greatest = -5;
+  return cudaSuccess;
+}
+cudaError_t cudaDeviceSynchronize() {
+  NEEDS_CONTEXT;
+  return wait_for_device(current_device);
+}
+
+// ---------------------------------------------------------------- memory
+
+cudaError_t cudaMemGetInfo(size_t* free_bytes, size_t* total_bytes) {
+  NEEDS_CONTEXT;
+  *total_bytes = capacity_bytes();
+  *free_bytes = *total_bytes - used_bytes(current_gpu());
+  return cudaSuccess;
+}
+cudaError_t cudaMalloc(void** pointer, size_t num_bytes) {
+  NEEDS_CONTEXT;
+  static uintptr_t next = BASE;  // no address is used twice, so a use after cudaFree crashes
+  num_bytes = (num_bytes + 4095) / 4096 * 4096;
+  if (!reserve(current_gpu(), num_bytes)) return result(cudaErrorMemoryAllocation);
+  Lock lock(mutex);
+  blocks[next] = {num_bytes, current_device};
+  *pointer = (void*)std::exchange(next, next + num_bytes + (2 << 20));
+  mprotect(bytes_of(*pointer), num_bytes, PROT_READ | PROT_WRITE);
+  madvise(bytes_of(*pointer), num_bytes, MADV_DONTFORK);
+  memset(bytes_of(*pointer), 0x7f, num_bytes);  // nobody may rely on zeros in new memory
+  return cudaSuccess;
+}
+// This call waits for the device, so it hangs behind a collective that hangs.
+cudaError_t cudaFree(void* pointer) {
+  NEEDS_CONTEXT;
+  if (!pointer) return cudaSuccess;
+  Block block = *block_of(pointer);
+  if (cudaError_t error = wait_for_device(block.device)) return error;
+  Lock lock(mutex);
+  blocks.erase(uintptr_t(pointer));
+  mmap(bytes_of(pointer), block.num_bytes, PROT_NONE, PRIVATE_MEMORY | MAP_FIXED, -1, 0);
+  usage->used_bytes[visible_gpus[block.device]] -= block.num_bytes;
+  return cudaSuccess;
+}
+cudaError_t cudaHostRegister(void* pointer, size_t num_bytes, unsigned) {
+  NEEDS_CONTEXT;
+  if (!num_bytes) return result(cudaErrorInvalidValue);
+  if (block_of(pointer)) return result(cudaErrorHostMemoryAlreadyRegistered);
+  Lock lock(mutex);
+  blocks[uintptr_t(pointer)] = {num_bytes, PINNED};
+  return cudaSuccess;
+}
+cudaError_t cudaHostUnregister(void* pointer) {
+  NEEDS_CONTEXT;
+  wait_for_device(current_device);
+  Lock lock(mutex);
+  return result(blocks.erase(uintptr_t(pointer)) ? cudaSuccess : cudaErrorHostMemoryNotRegistered);
+}
+cudaError_t cudaHostAlloc(void** pointer, size_t num_bytes, unsigned flags) {
+  *pointer = aligned_alloc(4096, num_bytes + 1);
+  return cudaHostRegister(*pointer, num_bytes + 1, flags);
+}
+cudaError_t cudaFreeHost(void* pointer) {
+  cudaError_t error = cudaHostUnregister(pointer);
+  if (!error) free(pointer);
+  return error;
+}
+cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void* pointer) {
+  NEEDS_CONTEXT;
+  *attributes = {cudaMemoryTypeUnregistered};
+  if (const Block* block = block_of(pointer)) {
+    auto type = block->device == PINNED ? cudaMemoryTypeHost : cudaMemoryTypeDevice;
+    *attributes = {type, std::max(0, block->device), (void*)pointer, (void*)pointer};
+  }
+  return cudaSuccess;
+}
+// Only a copy with pinned memory is asynchronous. Other memory is free again when the call returns.
+cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t num_bytes, cudaMemcpyKind,
+                            cudaStream_t stream) {
+  NEEDS_CONTEXT;
+  if (!is_on_device(from)) usage->to_device_bytes += num_bytes;
+  if (!is_on_device(to)) usage->to_host_bytes += num_bytes;
+  if (!block_of(from) && !is_idle(stream)) {
+    std::string staged((const char*)from, num_bytes);
+    return enqueue(stream, [=] { staged.copy(bytes_of(to), num_bytes); });
+  }
+  cudaError_t error = run(stream, [=] { memmove(bytes_of(to), bytes_of(from), num_bytes); });
+  return block_of(to) ? error : wait_for_stream(stream_of(stream));
+}
+
+// ---------------------------------------------------------------- streams and events
+
+cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
+  NEEDS_CONTEXT;
+  Lock lock(mutex);
+  *stream = streams.emplace_back(new CUstream_st{current_device});
+  return cudaSuccess;
+}
+cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+  NEEDS_CONTEXT;
+  usage->num_syncs++;
+  return wait_for_stream(stream_of(stream));
+}
+cudaError_t cudaStreamQuery(cudaStream_t handle) {
+  NEEDS_CONTEXT;
+  auto& stream = stream_of(handle);
+  return stream.num_done == stream.num_queued ? cudaSuccess : cudaErrorNotReady;
+}
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
+  NEEDS_CONTEXT;
+  *event = new CUevent_st;
+  return cudaSuccess;
+}
+cudaError_t cudaEventDestroy(cudaEvent_t event) {
+  delete event;
+  return status();
+}
+cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
+  NEEDS_CONTEXT;
+  *event = {nullptr, stream_of(stream).capture};
+  if (event->capture) return cudaSuccess;
+  event->time = std::make_shared<std::atomic<Clock::time_point>>();
+  return run(stream, [time = event->time] { *time = Clock::now(); });
+}
+cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  return cudaEventRecordWithFlags(event, stream, 0);
+}
+cudaError_t cudaEventQuery(cudaEvent_t event) {
+  if (cudaError_t error = status()) return error;
+  return is_reached(*event) ? cudaSuccess : cudaErrorNotReady;
+}
+cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  NEEDS_CONTEXT;
+  usage->num_syncs++;
+  return wait_until([record = *event] { return is_reached(record); });
+}
+cudaError_t cudaEventElapsedTime(float* time_ms, cudaEvent_t start, cudaEvent_t end) {
+  NEEDS_CONTEXT;
+  if (!start->time || !end->time) return result(cudaErrorInvalidResourceHandle);
+  if (!is_reached(*start) || !is_reached(*end)) return result(cudaErrorNotReady);
+  *time_ms = (end->time->load() - start->time->load()).count() / 1e6;
+  return cudaSuccess;
+}
+cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
+  NEEDS_CONTEXT;
+  if (event->capture) stream_of(stream).capture = event->capture;  // the stream joins the capture
+  if (is_reached(*event)) return cudaSuccess;
+  return enqueue(stream, [record = *event] { wait_until([&] { return is_reached(record); }); });
+}
+
+// ---------------------------------------------------------------- graphs, which are lists of work
+
+cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode) {
+  stream_of(stream).capture = new CUgraph_st;
+  return cudaSuccess;
+}
+cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* graph) {
+  *graph = stream_of(stream).capture;
+  Lock lock(mutex);
+  for (auto* other : streams)
+    if (other->capture == *graph) other->capture = nullptr;
+  return cudaSuccess;
+}
+cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* state) {
+  NEEDS_CONTEXT;
+  *state = stream_of(stream).capture ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone;
+  return cudaSuccess;
+}
+cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* state,
+                                     unsigned long long* id, cudaGraph_t* graph,
+                                     const cudaGraphNode_t**, const cudaGraphEdgeData**, size_t*) {
+  if (id) *id = uintptr_t(stream_of(stream).capture);
+  if (graph) *graph = stream_of(stream).capture;
+  return cudaStreamIsCapturing(stream, state);
+}
+cudaError_t cudaGraphGetNodes(cudaGraph_t graph, cudaGraphNode_t*, size_t* count) {
+  return *count = graph->size(), cudaSuccess;
+}
+cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t* executable, cudaGraph_t graph,
+                                          unsigned long long) {
+  return *executable = (cudaGraphExec_t)graph, cudaSuccess;
+}
+cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t stream) {
+  NEEDS_CONTEXT;
+  for (const Work& work : *(cudaGraph_t)executable) run(stream, work);
+  return cudaSuccess;
+}
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
+cudaError_t cudaGraphDestroy(cudaGraph_t) { return cudaSuccess; }
+cudaError_t cudaGraphExecDestroy(cudaGraphExec_t) { return cudaSuccess; }
+
+// ---------------------------------------------------------------- the driver and NVML
+
+int cuDevicePrimaryCtxGetState(int device, unsigned*, int* is_active) {
+  return *is_active = usage && usage->has_context[visible_gpus.at(device)], 0;
+}
+int cuCtxGetCurrent(void** context) {
+  return *context = usage && usage->has_context[current_gpu()] ? usage : nullptr, 0;
+}
+static int not_supported() { return cudaErrorNotSupported; }
+
+cudaError_t cudaGetDriverEntryPointByVersion(const char* symbol, void** function, unsigned,
+                                             unsigned long long,
+                                             cudaDriverEntryPointQueryResult* found) {
+  std::string_view name = symbol;
+  *function = name == "cuDevicePrimaryCtxGetState" ? (void*)cuDevicePrimaryCtxGetState
+              : name == "cuCtxGetCurrent"          ? (void*)cuCtxGetCurrent
+              : name.starts_with("cuLogs")         ? nullptr  // torch can do without these
+                                                   : (void*)not_supported;
+  if (found) *found = cudaDriverEntryPointSuccess;
+  return cudaSuccess;
+}
+
+// With NVML, torch counts the GPUs without initialising CUDA, and describes a full memory.
+int nvmlInit() { return 0; }
+int nvmlInit_v2() { return 0; }
+int nvmlDeviceGetCount_v2(unsigned* count) { return *count = num_gpus(), 0; }
+int nvmlDeviceGetHandleByPciBusId_v2(const char*, void**) { return 0; }
+int nvmlDeviceGetComputeRunningProcesses(void*, unsigned* count, void*) { return *count = 0, 0; }
+int nvmlDeviceGetNvLinkRemoteDeviceType() { return not_supported(); }
+int nvmlDeviceGetNvLinkRemotePciInfo_v2() { return not_supported(); }
+int nvmlSystemGetCudaDriverVersion_v2() { return not_supported(); }
+}
