@@ -53,7 +53,7 @@ class Flag:
 
 def regroup_with_resilient(store: Any, rank: int, fault: Flag) -> None:
     """Shut the connections down until the collective has ended, then create another group."""
-    groups.leave_lost_operations(fault.is_set)
+    gloo.leave_lost_operations(fault.is_set)
     has_left = threading.Event()
     aborted = gloo.Aborted()
 

@@ -5,7 +5,10 @@ steps run in turns with and without `job.shard`. With it, the ranks vote and tak
 before the optimizer step. The benchmark also prints the time of the vote and of the copy. Most of
 the vote is spent waiting for the slowest rank.
 
-Run: python bench/vote_cost.py [--ranks 2 4] [--steps 200] [--width 1024]
+With `--gpu-votes`, it measures the two votes that each step on GPUs has. They run over gloo on
+the CPU, so they need no GPU. The ranks only sleep between them.
+
+Run: python bench/vote_cost.py [--gpu-votes] [--ranks 2 4] [--steps 200] [--width 1024]
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from torch import nn
 import resilient
 from resilient.state.rollback import RollbackState
 from resilient.worker import train
-from resilient.worker.job import Job
+from resilient.worker.votes import Votes
 
 WARMUP_STEPS = 10
 
@@ -51,7 +54,7 @@ def rank_main(rank: int, num_ranks: int, num_steps: int, width: int, votes: bool
     vote_s: list[float] = []
     copy_s: list[float] = []
     step_s: list[float] = []
-    timed(Job, "_hold_vote", vote_s)
+    timed(Votes, "wait_for_all", vote_s)
     timed(RollbackState, "_take_rollback", copy_s)
 
     @resilient.train
@@ -84,7 +87,27 @@ def rank_main(rank: int, num_ranks: int, num_steps: int, width: int, votes: bool
         out.write_text(json.dumps(found))
 
 
-def run(num_ranks: int, num_steps: int, width: int, votes: bool, out: Path) -> list[list[float]]:
+def gpu_votes_main(rank: int, num_ranks: int, num_steps: int, width: int, votes: bool, out: Path):
+    """Measure how long the votes of a step hold up the training thread."""
+    dist.init_process_group("gloo")
+    torch.accelerator.synchronize = lambda device: None
+    voter, times_s = Votes(torch.device("cuda"), num_ranks, lambda: None), []
+    for _ in range(num_steps):
+        time.sleep(0.002)
+        dist.barrier()  # as the exchange of the gradients, which ends on all ranks together
+        start_s = time.perf_counter()
+        voter.before_optimizer()
+        with voter.committing():
+            pass
+        times_s.append(time.perf_counter() - start_s)
+    dist.barrier()
+    if rank == 0:
+        out.write_text(json.dumps([times_s[WARMUP_STEPS:]]))
+
+
+def run(
+    num_ranks: int, num_steps: int, width: int, votes: bool, out: Path, main: Any = rank_main
+) -> list[list[float]]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     pids = []
@@ -97,7 +120,7 @@ def run(num_ranks: int, num_steps: int, width: int, votes: bool, out: Path) -> l
                 os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
                 if rank or votes:  # print the notes only once
                     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
-                rank_main(rank, num_ranks, num_steps, width, votes, out)
+                main(rank, num_ranks, num_steps, width, votes, out)
                 code = 0
             finally:
                 os._exit(code)
@@ -115,11 +138,16 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--runs", type=int, default=3, help="of each")
+    parser.add_argument("--gpu-votes", action="store_true")
     options = parser.parse_args()
     assert train  # imported before the ranks are forked
     with tempfile.TemporaryDirectory() as directory:
         out = Path(directory, "times")
         for num_ranks in options.ranks:
+            if options.gpu_votes:
+                (added_s,) = run(num_ranks, options.steps, 0, True, out, gpu_votes_main)
+                print(f"{num_ranks} ranks: {1e3 * statistics.median(added_s):.2f} ms in each step")
+                continue
             plain_s: list[float] = []
             times_s: list[list[float]] = [[], [], []]
             for _ in range(options.runs):

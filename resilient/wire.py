@@ -162,8 +162,8 @@ class Start(Message, frozen=True):
         injections: the faults to inject that are still to happen (`--inject`).
         mesh: the sizes of the axes (pp, dp, tp), or None if the train function needs no mesh.
         donors: for each `Donate` of this generation, in order, the rank that receives the state.
-        enters_once: a process can call the train function only once. So a worker that has called it
-            before continues in a new process.
+        in_new_process: a worker that has called the train function before continues in a new
+            process.
     """
 
     generation: int
@@ -178,7 +178,7 @@ class Start(Message, frozen=True):
     injections: tuple[str, ...] = ()
     mesh: tuple[int, int, int] | None = None
     donors: tuple[int, ...] = ()
-    enters_once: bool = False
+    in_new_process: bool = False
 
 
 class Donate(Message, frozen=True):

@@ -151,6 +151,8 @@ class Console:
             ranks = f"{plan.world_size} ranks continue"
             if plan.world_size == 1:
                 ranks = "1 rank continues"
+            if plan.in_new_processes:
+                ranks += " in new processes"
             self.say(
                 f"generation {plan.generation}{after}: {ranks} from step "
                 f"{plan.resume_point.step} (from {source or _memory_of(plan, last)}{note})"

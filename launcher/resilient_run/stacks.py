@@ -37,9 +37,10 @@ _WAITS = (
     os.path.join(TORCH_DIRECTORY, "nn", "parallel") + os.sep,
     *(
         os.path.join(OWN_DIRECTORY, "worker", f"{name}.py")
-        for name in ("groups", "agent_client", "nccl")
+        for name in ("groups", "agent_client", "nccl", "votes")
     ),
     os.path.join(OWN_DIRECTORY, "state", "transfer.py"),
+    os.path.join(OWN_DIRECTORY, "torch_private", "gloo.py"),
 )
 """Code in which a rank waits for other ranks."""
 
@@ -165,10 +166,10 @@ def parse(text: str, rank: int) -> RankStack | None:
     if called and called[0][2] == _NEXT_ORDER:
         return RankStack(rank, place="the end of the train function", waits=True)
     # Without `resilient.train`, DistributedDataParallel waits for gradients in C++, in the backward
-    # pass. With it, the wait is in one of the files above, or `Job._wait_device` waits for NCCL.
+    # pass. With it, the wait is in one of the files above.
     has_job = any(path.startswith(OWN_DIRECTORY) for path, _, _ in frames)
-    in_torch = "_wait_device" if has_job else "_engine_run_backward"
-    waits = any(name == in_torch or path.startswith(_WAITS) for path, _, name in called)
+    is_in_backward = any(name == "_engine_run_backward" for _, _, name in called)
+    waits = (is_in_backward and not has_job) or any(path.startswith(_WAITS) for path, *_ in called)
     if waits:
         function = _name_of_call(called)
     elif any(path.startswith(_DATA_DIRECTORY) for path, _, _ in called):

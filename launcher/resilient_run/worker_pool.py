@@ -27,7 +27,7 @@ from resilient import wire
 from resilient.core import events as ev
 from resilient.core.detector import Detector
 from resilient.core.mesh import show
-from resilient.core.model import ErrorInfo, Member, Plan, StateCopy, Worker
+from resilient.core.model import ErrorInfo, Harm, Member, Plan, StateCopy, Worker
 from resilient.core.slow_ranks import WorkSummary
 from resilient.errors import ConfigError
 from resilient.health.host import num_oom_kills
@@ -125,7 +125,7 @@ class WorkerPool:
         self._kill_when_forked: set[Worker] = set()
         self._terminated: set[Worker] = set()
         self._may_persist = True
-        self._enters_once = False  # see wire.Start
+        self._enters_once = False  # a process can call the train function only once
         self._reentry_errors: set[tuple[str, str]] = set()  # the type and the frame of each error
         self._imports: tuple[str, ...] = ()  # modules that the train function needs
         self._has_zygote = True
@@ -344,7 +344,7 @@ class WorkerPool:
                 injections=injections,
                 mesh=plan.mesh,
                 donors=tuple(rank for _, rank in plan.donors),
-                enters_once=self._enters_once,
+                in_new_process=self._enters_once or plan.in_new_processes,
             )
             self._send(member.worker, start, () if page is None else (page.fd,))
             process = self.processes.get(member.worker)
@@ -435,10 +435,11 @@ class WorkerPool:
         state.
         """
         assert process.left is not None and self.plan is not None
-        copies, step = process.left.state_copies, self.plan.resume_point.step
-        # The same choice as in `Protected.take_out`.
-        taken = [copy for copy in copies if copy.step == step] or copies
-        state_copies = tuple(taken[:1])
+        copies, wanted = process.left.state_copies, self.plan.resume_point
+        # The same choice as in `take_out` of `Protected` and of `ShardedState`.
+        same_mesh = [copy for copy in copies if copy.sharding_id == wanted.sharding_id]
+        taken = [copy for copy in same_mesh if copy.step == wanted.step]
+        state_copies = tuple(taken if taken or wanted.sharding_id else same_mesh[:1])
         persisted_step = process.left.persisted_step
         report = wire.LeftAfterAbort(generation, process.left.step, state_copies, persisted_step)
         self._see(_report_of(process.worker, report))
@@ -662,6 +663,8 @@ class WorkerPool:
         `error` was raised when a process called the train function again. Only the second error of
         the same kind counts, because the first one may be a coincidence.
         """
+        if error.harm is Harm.MEMORY:  # the coordinator handles this, see `Plan.in_new_processes`
+            return
         kind = error.type_name, error.frame
         if kind in self._reentry_errors and not self._enters_once:
             self._enters_once = True

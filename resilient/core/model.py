@@ -132,8 +132,9 @@ class ErrorInfo:
         harm: what the error has damaged.
         in_section: the error was raised in work between two steps. This work does not run again at
             the same step, so the same error may come at any later step.
-        reentered: a process raised the error before `job.protect`, when it called the train
-            function again. A new process may not raise it.
+        reentered: a process raised the error when it called the train function again, and a new
+            process may not raise it. This is any error before `job.protect`, or a full memory
+            before the first commit.
         at_import: an import failed soon after the start of an unmodified script. It would fail
             again after a restart.
         mismatch: the rank has left the train function because the states of the ranks differ.
@@ -262,6 +263,8 @@ class Plan:
         parallel: the options from which the mesh was chosen.
         donors: workers of idle slots that have a part of the state which no rank has. Each comes
             with the rank that receives this part.
+        in_new_processes: workers that have trained before continue in new processes, because one of
+            them had too little memory for the recovery.
     """
 
     generation: int
@@ -273,6 +276,7 @@ class Plan:
     idle: tuple[Slot, ...] = ()
     parallel: Parallel | None = None
     donors: tuple[tuple[Worker, int], ...] = ()
+    in_new_processes: bool = False
 
     @property
     def world_size(self) -> int:

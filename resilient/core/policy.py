@@ -128,6 +128,16 @@ def judge(state: State) -> FaultVerdict:
     return FaultVerdict(state, None, f"continuing after: {what}", excluded)
 
 
+def is_too_full_to_recover(cause: Fault | None) -> bool:
+    """Return whether the root cause is a survivor that had too little memory for the recovery.
+
+    All survivors then continue in new processes. The others are probably as full, and finding this
+    out for one after the other would take a generation each.
+    """
+    error = None if cause is None else cause.error
+    return error is not None and error.reentered and error.harm is Harm.MEMORY
+
+
 def _is_repeated(state: State) -> bool:
     """Return whether the generation has only repeated steps, because it began from an older
     checkpoint.

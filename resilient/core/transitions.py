@@ -51,7 +51,7 @@ from resilient.core.model import (
     Status,
     Worker,
 )
-from resilient.core.policy import count_deaths, judge
+from resilient.core.policy import count_deaths, is_too_full_to_recover, judge
 from resilient.core.ranks import Ranks, bit, from_ranks, full, iterate
 from resilient.core.ranks import count as count_ranks
 from resilient.core.resume_point import (
@@ -841,6 +841,8 @@ def _publish(draft: DecisionDraft, plan: Plan, newcomers: Iterable[Worker]) -> N
     Args:
         newcomers: workers without a rank that get one in this plan.
     """
+    if is_too_full_to_recover(draft.state.root_cause):
+        plan = replace(plan, in_new_processes=True)
     _hand_over(draft, plan, newcomers)
     # A worker that was started for a slot, but has no rank now, becomes a spare. It can then
     # replace any rank on its node.

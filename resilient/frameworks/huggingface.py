@@ -336,7 +336,7 @@ class HuggingFaceAdapter(TrainerCallback):
             try:
                 self._log_save_evaluate(tr_loss, grad_norm, *arguments, learning_rate=learning_rate)
                 self._sums.read()
-                job._sections.wait_for_all()
+                job._votes.wait_for_all()
                 if not is_epoch_end:
                     section.end()
             finally:
@@ -345,7 +345,7 @@ class HuggingFaceAdapter(TrainerCallback):
         if is_epoch_end:
             self._state.is_over = control.should_training_stop
             self._loader.end_epoch(self._epochs.num_ended + 1)
-            job._sections.wait_for_all()
+            job._votes.wait_for_all()
             self._epochs.end()
 
 

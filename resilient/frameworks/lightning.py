@@ -300,7 +300,7 @@ class LightningAdapter:
             self._end_step(data_fetcher)
             state.is_step_open = False
             if self._section is not None:
-                self._job._sections.wait_for_all()
+                self._job._votes.wait_for_all()
                 self._section.end()
         finally:
             if self._section is not None:
@@ -322,7 +322,7 @@ class LightningAdapter:
         self._means.end_epoch()
         self._state.is_epoch_open = False
         self._loader.end_epoch(self._epochs.num_ended + 1)
-        self._job._sections.wait_for_all()
+        self._job._votes.wait_for_all()
         self._epochs.end()
 
 

@@ -69,6 +69,7 @@ class _PlanRecord(msgspec.Struct, frozen=True, array_like=True):
     shards: tuple[tuple[()], tuple[int, ...], int] = ((), (), 1)  # the first value is unused
     mesh: _MeshRecord | None = None
     mismatch: Mismatch | None = None
+    in_new_processes: bool = False
 
 
 class _MeshRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -273,6 +274,7 @@ def _encode_plan(plan: Plan) -> _PlanRecord:
         more,
         None if bare else mesh,
         known.mismatch,
+        plan.in_new_processes,
     )
 
 
@@ -318,6 +320,7 @@ def _decode_plan(plan: _PlanRecord) -> Plan:
         tuple(Slot(*slot) for slot in mesh.idle),
         mesh.parallel,
         tuple((Worker(node, number), rank) for node, number, rank in mesh.donors),
+        plan.in_new_processes,
     )
 
 

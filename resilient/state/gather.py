@@ -1,5 +1,4 @@
-"""Collectives that gather numbers and bytes from all ranks, on a device that the process group
-supports."""
+"""Collectives that gather numbers and bytes from all ranks, over gloo."""
 
 from __future__ import annotations
 
@@ -10,20 +9,34 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from resilient.state.transfer import device_of
+from resilient.torch_private import gloo
+from resilient.torch_private.process_groups import process_groups
+
+_OWN_GROUP = "resilient"
+
+
+def make_own_group() -> None:
+    """Create a gloo group that takes the place of the default group in `group_of`.
+
+    This is for jobs on GPUs. There, a thread of the script may use the default group on the CPU at
+    any time, as `async_save` of torch does. All ranks must call this function.
+    """
+    dist.new_group(backend="gloo", group_desc=_OWN_GROUP)
 
 
 def group_of(group: Any) -> Any:
-    """Return the group, or the default group instead of None."""
-    return dist.group.WORLD if group is None else group
+    """Return the group in which the runtime talks to the ranks of a group. None: all ranks."""
+    if group is not None and group is not dist.group.WORLD:
+        return group
+    return next((own for own in process_groups() if own.group_desc == _OWN_GROUP), dist.group.WORLD)
 
 
 def gather_words(words: Sequence[int], group: Any) -> list[list[int]]:
     """Return the numbers of every rank. All ranks must pass equally many."""
     group = group_of(group)
-    mine = torch.tensor(words, dtype=torch.int64, device=device_of(group))
+    mine = torch.tensor(words, dtype=torch.int64, device="cpu")
     gathered = [torch.empty_like(mine) for _ in range(dist.get_world_size(group))]
-    dist.all_gather(gathered, mine, group=group)
+    gloo.wait(dist.all_gather(gathered, mine, group=group, async_op=True))
     return [numbers.tolist() for numbers in gathered]
 
 
@@ -37,10 +50,9 @@ def gather(data: bytes, group: Any) -> list[bytes]:
     mine = torch.zeros(most, dtype=torch.uint8)
     if data:
         mine[: len(data)] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-    mine = mine.to(device_of(group))
     gathered = [torch.empty_like(mine) for _ in sizes]
-    dist.all_gather(gathered, mine, group=group)
-    return [bytes(t[:size].cpu().numpy()) for t, size in zip(gathered, sizes, strict=True)]
+    gloo.wait(dist.all_gather(gathered, mine, group=group, async_op=True))
+    return [bytes(t[:size].numpy()) for t, size in zip(gathered, sizes, strict=True)]
 
 
 def gather_distinct(blobs: Sequence[bytes], group: Any) -> list[list[bytes]]:
@@ -74,7 +86,6 @@ def _each_once(data: bytes, keys: Sequence[tuple[int, ...]], group: Any) -> list
         if key[0]:
             if dist.get_rank(group) == rank:
                 content = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-            content = content.to(device_of(group))
-            dist.broadcast(content, group=group, group_src=rank)
-        found[key] = bytes(content.cpu().numpy())
+            gloo.wait(dist.broadcast(content, group=group, group_src=rank, async_op=True))
+        found[key] = bytes(content.numpy())
     return [found[key] for key in keys]

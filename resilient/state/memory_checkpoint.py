@@ -45,6 +45,7 @@ from resilient.node_memory import (
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode
 from resilient.state.snapshot import StateSnapshot, Tensors, ToHost, local_of, versions_of
+from resilient.state.threads import start_thread
 
 AUTOMATIC = -1
 """Stands for the smallest number of steps with which the checkpoints cost SHARE_OF_TIME."""
@@ -743,10 +744,7 @@ class _Copy:
         self._on_cpu = [pair for pair in pairs if pair[1].device.type == "cpu"]
         self._to_host = ToHost()
         self._to_host.start([pair for pair in pairs if pair[1].device.type != "cpu"])
-        self._thread = threading.Thread(
-            target=self._run, name="resilient-memory-checkpoint", daemon=True
-        )
-        self._thread.start()
+        self._thread = start_thread("resilient-memory-checkpoint", self._run)
 
     def _run(self) -> None:
         began_s = time.thread_time()

@@ -20,8 +20,8 @@ import os
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from dataclasses import astuple, dataclass, replace
 from operator import is_
 from typing import Any, NamedTuple
 
@@ -35,7 +35,7 @@ from resilient.page import Activity, Page
 from resilient.state import transfer
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node, encode, pack
-from resilient.state.gather import gather_words
+from resilient.state.gather import gather_words, group_of
 from resilient.state.generators import Generators
 from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness
 from resilient.state.registry import VARIABLES, ProtectedObjects
@@ -49,7 +49,7 @@ from resilient.state.snapshot import (
     Tensors,
     versions_of,
 )
-from resilient.torch_private.process_groups import num_collectives
+from resilient.torch_private.process_groups import backend_of, num_collectives
 from resilient.torch_private.tensors import local_tensor, scale_of, version_of
 from resilient.wire import WriteCheckpoint
 
@@ -465,9 +465,10 @@ class Protected:
 
     # ------------------------------------------------------------ continuing in a new process
 
-    def take_out(self, step: int) -> tuple[Node, Tensors]:
-        """Return the state of a step, for `put_in` in another process. If this process does not
-        have this step, return the newest state that it has."""
+    def take_out(self, resume_point: ResumePoint) -> tuple[Node, Tensors]:
+        """Return the state of the resume point, for `put_in` in another process. If this process
+        does not have this step, return the newest state that it has."""
+        step = resume_point.step
         held = [
             tensor_state.step
             for tensor_state in (self._tensor_state.live, self._tensor_state.rollback)
@@ -478,14 +479,15 @@ class Protected:
         snapshot = self._snapshot(step if step in held else held[0])
         rng = self._generators.by_step.get(snapshot.step)
         course = self._generators.course(snapshot.step)
-        node = [snapshot.step, snapshot.tree, self._extra(), rng, course]
+        node = [snapshot.step, snapshot.tree, self._extra(), rng, course, [*astuple(self._shard)]]
         return node, {key: tensor.detach().cpu() for key, tensor in snapshot.flatten().items()}
 
     def put_in(self, node: Node, tensors: Tensors) -> None:
         """Keep the state that `take_out` has returned in another process."""
         if node is None:
             return
-        step, tree, extra, rng, course = node
+        step, tree, extra, rng, course, shard = node
+        self._shard = Shard(*shard)
         self._hold(StateSnapshot.unflatten(step, tree, tensors), extra)
         if rng is not None:
             self._generators.by_step[step] = rng
@@ -641,9 +643,12 @@ class Protected:
         )
 
     def _collectives(self) -> int | None:
-        """Return how many collectives the process group has started, or None without a group."""
+        """Return how many collectives this rank has started over gloo, or None without a group. A
+        collective over NCCL is followed by a vote over gloo, so it counts, too."""
         group = self._group()
-        return None if group is None else num_collectives(group)
+        if group is None:
+            return None
+        return sum(num_collectives(backend_of(each, "cpu")) for each in {group, group_of(group)})
 
     def tentative(self, step: int) -> None:
         """Keep the random number generators for a step that other ranks may commit from now on.
@@ -872,6 +877,10 @@ class Protected:
         step."""
         return self._tensor_state.held(step) if step in self._metadata else None
 
+    def distrust(self, storages: Set[Any]) -> None:
+        """See `RollbackState.distrust`."""
+        self._tensor_state.distrust(storages)
+
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, newest first, and leave the generation.
 
@@ -993,8 +1002,6 @@ class Protected:
             words = checkpoints.report(live.step, self._num_bytes_to_copy(live))
             reports = _all_gather(list(words), self._group(), self._world_size)
             is_sharded = self._shard.num_shards > 1
-            if is_sharded and checkpoints.is_aborted():
-                return  # on a GPU, an aborted collective ends without an error
             begins = checkpoints.agree(live.step, [Readiness(*report) for report in reports])
             # After a mismatch, the job returns to a step that is divisible by `verify_every`. A
             # copy of another step could displace the copy of that step.

@@ -30,7 +30,6 @@ from resilient.state.encoding import dtype_of
 from resilient.state.gather import gather, gather_words, group_of
 from resilient.state.sharding import Layouts, State, exchange, layouts_of, memory_of
 from resilient.state.snapshot import local_of
-from resilient.state.transfer import device_of
 
 BUDGET_BYTES = 64 << 20
 ALONE_BYTES = 256 << 10  # larger boxes get their own message, without a copy if possible
@@ -398,13 +397,12 @@ def _copies(plan: ReshardPlan, memory: _Memory, most: int) -> Iterator[int]:
 
 
 class _MessageSender:
-    """Starts messages, and completes them. If a message needs a copy, the copy is on a device that
-    the group supports."""
+    """Starts messages, and completes them. If a message needs a copy, the copy is in host
+    memory."""
 
     def __init__(self, group: Any, memory: _Memory, most: int) -> None:
         self._group = group
         self._memory = memory
-        self._device = device_of(group)
         self._most = most
         self._free: list[Tensor] = []
 
@@ -436,7 +434,7 @@ class _MessageSender:
         """Return memory for the copy of a message."""
         if self._free:
             return self._free.pop()
-        return torch.empty(self._most, dtype=torch.uint8, device=self._device)
+        return torch.empty(self._most, dtype=torch.uint8, device="cpu")
 
     def _direct(self, message: _Message) -> Tensor | None:
         """Return the memory of the only box in a message as bytes. None: the message needs a
@@ -450,7 +448,7 @@ class _MessageSender:
             tensor = self._memory.target(part.name, part.box)
             if tensor.dtype != self._memory.dtype(part.name):
                 return None
-        if tensor.device.type != self._device.type or not tensor.is_contiguous():
+        if not tensor.is_cpu or not tensor.is_contiguous():
             return None
         if tensor.is_conj() or tensor.is_neg():
             return None

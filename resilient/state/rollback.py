@@ -32,6 +32,7 @@ from collections.abc import Set
 from typing import NamedTuple
 
 from torch import Tensor
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.state.registry import ProtectedObjects
 from resilient.state.snapshot import (
@@ -39,6 +40,7 @@ from resilient.state.snapshot import (
     StateSnapshot,
     Tensors,
     checksum,
+    local_of,
     same_bits,
     versions_of,
 )
@@ -336,6 +338,18 @@ class RollbackState:
         if live is None or not self._has_copy_of(live):
             return live is None or live.is_unchanged()
         return self._has_copied_bits(live)
+
+    def distrust(self, storages: Set[StorageWeakRef]) -> None:
+        """Give up each state with one of these storages, which an aborted collective may have
+        written."""
+
+        def is_hit(state: TensorState | None) -> bool:
+            tensors = map(local_of, state.tensors if state and storages else ())
+            return any(StorageWeakRef(t.untyped_storage()) in storages for t in tensors)
+
+        self.is_dirty |= is_hit(self.live)
+        if is_hit(self.rollback):
+            self.rollback = None
 
     def drop_rollback(self) -> None:
         """Forget the rollback copy, and free its memory."""

@@ -58,10 +58,10 @@ from resilient.state.sharding import (
     share,
     with_states,
 )
-from resilient.state.snapshot import NAMES, PLACEMENT_KEY, StateSnapshot, local_of
+from resilient.state.snapshot import NAMES, PLACEMENT_KEY, StateSnapshot, Tensors, local_of
 from resilient.wire import WriteCheckpoint
 
-_OWNER = ".owner"  # key in the metadata that an idle process sends
+_OWNER = ".owner"  # key in the metadata of a part that goes to another process
 _VALUES = ".values"
 """Key in the metadata of a part, for optimizer state that is not a tensor; see `Values`."""
 
@@ -82,6 +82,13 @@ class _HeldPart(NamedTuple):
     def state_copy(self, source: str) -> StateCopy:
         """Return the description of this part for the leader."""
         return _shard_of(self.placement).state_copy(self.step, source, self.generation)
+
+    def to_snapshot(self) -> StateSnapshot:
+        """Return this part for another process. The tree also says whose part it is."""
+        placement = self.placement
+        snapshot = to_snapshot(placement, self.step, self.part)
+        snapshot.tree[_OWNER] = [self.generation, placement.shard, placement.rank, self.part.rng]
+        return snapshot
 
 
 class _RankReport(msgspec.Struct, frozen=True, array_like=True):
@@ -628,19 +635,37 @@ class ShardedState(Protected):
             )
             yield request, to_snapshot(placement, step, part)
 
-    # ------------------------------------------------------------ sending parts of idle processes
+    # ------------------------------------------------------------ passing parts to other processes
 
     def give(self, resume_point: ResumePoint, group: Any) -> None:
         """Send the shards that this process or its node has to rank 1 of the group."""
-        for placement, step, generation, part in self._shards_of(resume_point).values():
-            snapshot = to_snapshot(placement, step, part)
-            snapshot.tree[_OWNER] = [generation, placement.shard, placement.rank, part.rng]
-            transfer.send(snapshot, [1], group, self._progress)
+        for held in self._shards_of(resume_point).values():
+            transfer.send(held.to_snapshot(), [1], group, self._progress)
         transfer.send(StateSnapshot(0), [1], group, self._progress)  # marks the end
 
     def take(self, group: Any) -> None:
         """Receive the shards that rank 0 of the group sends with `give`, and keep them."""
         while (snapshot := transfer.receive(0, transfer.new_memory, group, self._progress)).tree:
+            self._kept.append(_held_part(snapshot, *snapshot.tree.pop(_OWNER)))
+
+    def take_out(self, resume_point: ResumePoint) -> tuple[Node, Tensors]:
+        """Return the parts of the resume point that this process has, for `put_in`."""
+        snapshots = [held.to_snapshot() for held in self._parts_of(resume_point).values()]
+        tensors = {
+            f"{number} {key}": tensor.cpu()
+            for number, snapshot in enumerate(snapshots)
+            for key, tensor in snapshot.flatten().items()
+        }
+        return [[snapshot.step, snapshot.tree] for snapshot in snapshots], tensors
+
+    def put_in(self, node: Node, tensors: Tensors) -> None:
+        """Keep the parts that `take_out` has returned in another process."""
+        for number, (step, tree) in enumerate(node):
+            prefix = f"{number} "
+            own = {
+                key.removeprefix(prefix): t for key, t in tensors.items() if key.startswith(prefix)
+            }
+            snapshot = StateSnapshot.unflatten(step, tree, own)
             self._kept.append(_held_part(snapshot, *snapshot.tree.pop(_OWNER)))
 
 

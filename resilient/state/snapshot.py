@@ -167,6 +167,8 @@ def same_bits(a: Tensor, b: Tensor) -> bool:
     """Return whether two tensors are equal bit by bit. Unlike in `torch.equal`, a NaN is equal to
     itself."""
     a, b = (local_of(t).contiguous().view(-1).view(torch.uint8) for t in (a, b))
+    if a.device != b.device:  # Lightning, for example, moves the model to the CPU at its end
+        a, b = a.cpu(), b.cpu()
     # `torch.equal` takes the same time for an element of any size, so compare long words.
     positions = len(a) | len(b) | int(a.storage_offset()) | int(b.storage_offset())
     word = torch.int64 if positions % 8 == 0 else torch.int32 if positions % 4 == 0 else torch.uint8

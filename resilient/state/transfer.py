@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from resilient.state.encoding import decode, dtype_name, dtype_of, encode
@@ -89,39 +88,6 @@ def _manifest(snapshot: StateSnapshot, tensors: list[tuple[str, str, Tensor]]) -
     return encode([snapshot.step, snapshot.tree, entries])
 
 
-def device_of(group: Any) -> torch.device:
-    """Return the device that tensors must be on to be sent in this group."""
-    config = str(dist.get_backend_config(group))
-    if "cpu" in config and "cpu:nccl" not in config:
-        return torch.device("cpu")
-    return torch.device(torch.accelerator.current_accelerator() or "cpu")
-
-
-class _Wire:
-    """Sends and receives bytes between two ranks, over a device that the group supports."""
-
-    def __init__(self, group: Any) -> None:
-        self._group = group
-        # The group of a donor and its receiver is not registered with torch.distributed.
-        self._is_bare = isinstance(group, dist.ProcessGroupGloo)
-        self._device = torch.device("cpu") if self._is_bare else device_of(group)
-
-    def send(self, data: Tensor, rank: int) -> Any:
-        if self._is_bare:
-            return self._group.send([data], rank, 0)
-        return dist.isend(data.to(self._device), group=self._group, group_dst=rank)
-
-    def receive(self, data: Tensor, rank: int) -> None:
-        if self._is_bare:
-            self._group.recv([data], rank, 0).wait()
-        elif self._device.type == "cpu":
-            dist.recv(data, group=self._group, group_src=rank)
-        else:
-            staged = torch.empty_like(data, device=self._device)
-            dist.recv(staged, group=self._group, group_src=rank)
-            data.copy_(staged)
-
-
 # ---------------------------------------------------------------- the two sides
 
 
@@ -137,13 +103,12 @@ def send(
     """
     if not ranks:
         return
-    wire = _Wire(group)
     tensors = [
         (section, key, t) for section in SECTIONS for key, t in snapshot.section(section).items()
     ]
     manifest = torch.frombuffer(bytearray(_manifest(snapshot, tensors)), dtype=torch.uint8)
     length = torch.tensor([manifest.numel()], dtype=torch.int64)
-    in_flight = [[wire.send(part, rank) for rank in ranks] for part in (length, manifest)]
+    in_flight = [[group.send([part], rank, 0) for rank in ranks] for part in (length, manifest)]
     staged: dict[int, Tensor] = {}  # bytes of tensors that are not plain, until all are sent
     for piece in _pieces([t.nbytes for _, _, t in tensors]):
         if len(piece) == 1:
@@ -151,7 +116,7 @@ def send(
             data = _source(tensors[part.index][2], part, staged)
         else:
             data = torch.cat([_source(tensors[part.index][2], part, staged) for part in piece])
-        in_flight.append([wire.send(data, rank) for rank in ranks])
+        in_flight.append([group.send([data], rank, 0) for rank in ranks])
         while len(in_flight) > 2:
             _wait(in_flight.pop(0))
             progress()
@@ -187,11 +152,10 @@ def receive(rank: int, memory: Memory, group: Any, progress: Callable[[], None])
             is overwritten, and its errors are raised here.
         progress: is called after each message.
     """
-    wire = _Wire(group)
     length = torch.zeros(1, dtype=torch.int64)
-    wire.receive(length, rank)
+    group.recv([length], rank, 0).wait()
     manifest = torch.empty(int(length), dtype=torch.uint8)
-    wire.receive(manifest, rank)
+    group.recv([manifest], rank, 0).wait()
     step, tree, entries = decode(bytes(manifest.numpy()))
     snapshot = StateSnapshot(step, tree)
     targets: list[Tensor] = []
@@ -204,10 +168,10 @@ def receive(rank: int, memory: Memory, group: Any, progress: Callable[[], None])
         if len(piece) == 1 and _is_plain(targets[piece[0].index]):
             (part,) = piece
             view = _as_bytes(targets[part.index])
-            wire.receive(view[part.start : part.start + part.num_bytes], rank)
+            group.recv([view[part.start : part.start + part.num_bytes]], rank, 0).wait()
         else:
             data = torch.empty(sum(part.num_bytes for part in piece), dtype=torch.uint8)
-            wire.receive(data, rank)
+            group.recv([data], rank, 0).wait()
             _spread(data, piece, targets, staged)
         progress()
     return snapshot

@@ -18,7 +18,7 @@ gloo has three weak points, and each needs a remedy:
   woken. So `shut_down` ends only the reading half of a connection, and keeps the connection open
   with a copy of its file descriptor until all ranks have left the generation. A rank that was
   killed keeps nothing open. So its death can still cost an operation (on two busy cores in 3 of 100
-  deaths). Then `groups.leave_lost_operations` frees the training thread.
+  deaths). Then `wait` frees the training thread.
 * While a process group is created, gloo waits for incoming connections. If the other rank is
   frozen, this takes five times the timeout of the group, and there is no socket to shut down. Then
   `shut_down` connects to gloo's own listener as the other rank would, sends the number of the
@@ -42,15 +42,22 @@ import socket
 import struct
 import threading
 import time
+from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 import torch
 from torch.distributed import distributed_c10d
 
-from resilient.torch_private.process_groups import process_groups
+from resilient.errors import Interrupted
+from resilient.torch_private.process_groups import is_single_message, process_groups
 
 _LOOP_THREAD_NAME = "gloo_tcp_loop"
+_WORK_THREAD_NAME = "pt_gloo_runloop"
 _KNOCK_TIMEOUT_S = 0.1
+_WAIT_SLICE = timedelta(milliseconds=50)
+"""How long a wait for an operation may last before it checks whether gloo has lost the
+operation."""
 
 
 class Aborted:
@@ -359,3 +366,79 @@ def _knock(listener: socket.socket, numbers: range) -> None:
                 caller.sendall(struct.pack("=q", number))
     except OSError:  # it was closed meanwhile, or its queue is full: the next call tries again
         return
+
+
+# ---------------------------------------------------------------- operations that gloo has lost
+
+_Work: Any = torch.distributed.Work
+_wait_of_torch = _Work.wait
+_has_lost_operation = False
+"""Whether a thread of gloo may still wait for a lost operation of this generation."""
+
+
+def _is_aborting() -> bool:
+    """Return False. `leave_lost_operations` replaces this function."""
+    return False
+
+
+def leave_lost_operations(is_aborting: Callable[[], bool], *, in_all_waits: bool = True) -> None:
+    """Let `wait` raise Interrupted if gloo has lost the operation.
+
+    Args:
+        is_aborting: returns whether the connections of the generation were shut down.
+        in_all_waits: replace `Work.wait` by `wait`. This must be False if there is an accelerator,
+            because the timeout of a wait has another meaning with NCCL.
+    """
+    global _is_aborting
+    _is_aborting = is_aborting
+    if in_all_waits:
+        _Work.wait = wait
+
+
+def wait(work: Any, *args: Any, **kwargs: Any) -> bool:
+    """Wait for an operation of gloo, like `Work.wait`.
+
+    If gloo has lost the operation, a thread of gloo sleeps until the timeout of its group. But the
+    caller can stop waiting for that thread.
+
+    Raises:
+        Interrupted: gloo has lost the operation.
+    """
+    global _has_lost_operation
+    # A wait for a single message must not have a timeout: when it is over, gloo closes the
+    # connections of the group.
+    if args or kwargs or is_single_message(work):
+        return bool(_wait_of_torch(work, *args, **kwargs))
+    was_aborting = False
+    while not work.is_completed():
+        try:
+            return bool(_wait_of_torch(work, _WAIT_SLICE))
+        except RuntimeError:  # the timeout is over, or the operation has failed
+            if work.is_completed():
+                break
+        if was_aborting and not _is_working():
+            _has_lost_operation = True
+            raise Interrupted("the connections were aborted, and gloo has lost an operation")
+        was_aborting = _is_aborting()
+    return bool(_wait_of_torch(work))
+
+
+def forget_lost_operation() -> bool:
+    """Return whether gloo has lost an operation since the last call."""
+    global _has_lost_operation
+    has_lost, _has_lost_operation = _has_lost_operation, False
+    return has_lost
+
+
+def _is_working() -> bool:
+    """Return whether a thread of gloo is running, and not asleep. Such a thread may still write to
+    the tensors of an operation."""
+    for task in os.listdir("/proc/self/task"):
+        try:
+            with open(f"/proc/self/task/{task}/stat", errors="replace") as file:
+                name, _, rest = file.read().partition("(")[2].rpartition(")")
+        except OSError:  # the thread has ended
+            continue
+        if name == _WORK_THREAD_NAME and not rest.startswith(" S"):
+            return True
+    return False

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import sys
+from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
@@ -12,7 +14,7 @@ from torch.distributed import distributed_c10d
 _SEND_AND_RECEIVE = range(12, 15)
 """The values of torch's OpType for sending, receiving, and receiving from any rank."""
 
-_MAKE_GROUP = distributed_c10d._new_process_group_helper.__code__
+_make_group = distributed_c10d._new_process_group_helper
 
 
 def process_groups() -> list[Any]:
@@ -50,7 +52,7 @@ def is_making_group() -> bool:
     for frame in sys._current_frames().values():
         caller: FrameType | None = frame
         while caller is not None:
-            if caller.f_code is _MAKE_GROUP:
+            if caller.f_code is _make_group.__code__:
                 return True
             caller = caller.f_back
     return False
@@ -66,8 +68,23 @@ def backend_of(group: Any, device_type: str) -> Any:
 
 
 def num_collectives(group: Any) -> int:
-    """Return how many collectives this rank has started in the group."""
+    """Return how many collectives this rank has started in a back end, or in the default back end
+    of a group. NCCL does not count single messages."""
     return int(group._get_sequence_number_for_group())
+
+
+def after_each_new_group(call: Callable[[Any], None]) -> None:
+    """Call a function with each process group that this process joins from now on, as soon as torch
+    has made it. This replaces the function of an earlier call."""
+
+    @functools.wraps(_make_group)
+    def make_group(*args: Any, **kwargs: Any) -> Any:
+        group, store = _make_group(*args, **kwargs)
+        if isinstance(group, distributed_c10d.ProcessGroup):
+            call(group)
+        return group, store
+
+    distributed_c10d._new_process_group_helper = make_group
 
 
 def is_single_message(work: Any) -> bool:

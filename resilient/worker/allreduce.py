@@ -81,10 +81,6 @@ class AllreduceReducer(BackwardHooks):
         self._is_partial = num_microbatches > num_ranks
         self._is_settled = self._buffers.is_empty
 
-    @property
-    def is_settled(self) -> bool:
-        return self._is_settled
-
     def settle(self) -> None:
         if self._is_settled or self._group is None:
             return

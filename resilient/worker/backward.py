@@ -20,7 +20,7 @@ from torch import nn
 
 from resilient.errors import ConfigError
 from resilient.state.snapshot import checksum
-from resilient.state.transfer import device_of
+from resilient.torch_private import gloo
 from resilient.torch_private.tensors import call_after_backward, current_backward, running_node
 from resilient.worker.buckets import Bucket, Buffers, Flat, assign
 from resilient.worker.local_part import part_of
@@ -157,11 +157,6 @@ class BackwardHooks:
                 module, nothing happens.
         """
         raise NotImplementedError
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether `settle` has nothing to do."""
-        return True
 
     def settle(self) -> None:
         """Make the buffers equal on all ranks again, if forward passes without an exchange have
@@ -340,8 +335,8 @@ class BackwardHooks:
         ]
         digest = hashlib.sha256(repr((layout, self._buffers.layout)).encode()).digest()
         number = int.from_bytes(digest[:7], "big")
-        both = torch.tensor([number, -number], device=device_of(self._group))
-        dist.all_reduce(both, op=dist.ReduceOp.MAX, group=self._group)
+        both = torch.tensor([number, -number])
+        gloo.wait(dist.all_reduce(both, dist.ReduceOp.MAX, self._group, async_op=True))
         if both.tolist() != [number, -number]:
             raise ConfigError(
                 "data_parallel: the ranks have different modules (names, shapes, dtypes or "

@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from resilient.state.snapshot import checksum
+
 Key = tuple[str, int]
 
 
@@ -109,11 +111,7 @@ def _fingerprint(module: nn.Module) -> list[int]:
     Version counters are not enough, because `weight.data.normal_()`, for example, does not change
     them.
     """
-    sums = []
-    for param in module.parameters():
-        if nn.parameter.is_lazy(param) or param.is_meta:
-            sums.append(0)
-            continue
-        data = param.detach().contiguous().view(-1)
-        sums.append(int(data.view(torch.uint8).sum(dtype=torch.int64)))
-    return sums
+    is_lazy = nn.parameter.is_lazy
+    return [
+        0 if is_lazy(param) or param.is_meta else checksum(param) for param in module.parameters()
+    ]

@@ -14,6 +14,7 @@ import torch
 from resilient import wire
 from resilient.core.model import ResumePoint
 from resilient.core.parallel import Parallel
+from resilient.errors import Interrupted
 from resilient.page import Page
 from resilient.state.fingerprint import Recorder
 from resilient.state.protect import Protected
@@ -156,3 +157,8 @@ class ProcessContext:
     @property
     def page(self) -> Page:
         return self.client.page
+
+    def check(self, generation: int) -> None:
+        """Raise Interrupted if the agent has aborted this generation."""
+        if self.client.is_aborted(generation):
+            raise Interrupted(f"generation {generation} has ended")

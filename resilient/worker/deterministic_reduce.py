@@ -193,10 +193,6 @@ class DeterministicReducer(BackwardHooks):
             self._buffers.take_kept()
             self._is_settled = True
 
-    @property
-    def is_settled(self) -> bool:
-        return self._is_settled
-
     def settle(self) -> None:
         if self._is_settled:
             return

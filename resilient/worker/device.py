@@ -10,6 +10,7 @@ library. So the device is queried, too, with a call that does not wait for it.
 from __future__ import annotations
 
 import gc
+import re
 from collections.abc import Iterator
 
 import torch
@@ -22,6 +23,11 @@ and system not ready."""
 _MEMORY = 2
 """The CUDA error "out of memory". Torch's allocator raises `OutOfMemoryError` instead. So this is
 memory for a context, for a library, or pinned memory."""
+_MEMORY_OF_LIBRARY = re.compile(
+    r"Cuda failure .*out of memory|Failed to CUDA (host )?[cm]?alloc|_ALLOC(ATION)?_FAILED"
+)
+"""NCCL, cuBLAS and cuDNN allocate memory themselves. If they get none, only the text of torch's
+error says so."""
 _CONTEXT = frozenset({700, 702, 709, 710, 714, 715, 716, 717, 718, 719, 721, 999})
 """CUDA errors after which every later call fails, such as an illegal address or a device-side
 assert. Errors that only refuse one call (708, 720) are not among them."""
@@ -47,11 +53,16 @@ def harm_of(error: BaseException, device: torch.device | None) -> Harm:
         return Harm.HARDWARE
     if codes & _CONTEXT:
         return Harm.CONTEXT
-    if _MEMORY in codes or any(
-        isinstance(one, (torch.OutOfMemoryError, MemoryError)) for one in chain(error)
-    ):
+    if _MEMORY in codes or any(map(_is_out_of_memory, chain(error))):
         return Harm.MEMORY
     return Harm.NONE
+
+
+def _is_out_of_memory(error: BaseException) -> bool:
+    if isinstance(error, (torch.OutOfMemoryError, MemoryError)):
+        return True
+    is_of_torch = type(error) is RuntimeError or isinstance(error, torch.distributed.DistError)
+    return is_of_torch and bool(_MEMORY_OF_LIBRARY.search(str(error)))
 
 
 def ask(device: torch.device) -> set[int]:
@@ -93,7 +104,7 @@ def free_memory(device: torch.device | None, *, all_of_it: bool) -> None:
     if device is None or device.type == "cpu":
         return
     used_bytes = torch.accelerator.memory_allocated(device)
-    if all_of_it or used_bytes > _used_bytes.get(device, used_bytes) + TOLERATED_BYTES:
+    if all_of_it or used_bytes > _used_bytes.get(device, 0) + TOLERATED_BYTES:
         gc.collect()
         used_bytes = torch.accelerator.memory_allocated(device)
     _used_bytes[device] = used_bytes

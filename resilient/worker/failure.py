@@ -28,7 +28,8 @@ _COLLECTIVE_DIRECTORIES = (
     os.path.join(_TORCH_DIRECTORY, "distributed") + os.sep,
     os.path.join(_OWN_DIRECTORY, "worker", "allreduce.py"),
     os.path.join(_OWN_DIRECTORY, "worker", "groups.py"),
-    os.path.join(_OWN_DIRECTORY, "worker", "commit_barrier.py"),
+    os.path.join(_OWN_DIRECTORY, "worker", "votes.py"),
+    os.path.join(_OWN_DIRECTORY, "torch_private", "gloo.py"),
     os.path.join(_OWN_DIRECTORY, "state", "transfer.py"),
 )
 

@@ -203,20 +203,13 @@ class Gradients:
         if self._exchanges is not None:
             self._exchanges.flush(optimizer)
 
-    def settle(self) -> bool:
-        """Make the buffers of the modules equal on all replicas, before a commit.
-
-        Returns:
-            Whether this needed a collective, which the device may not have completed yet.
-        """
-        has_sent = False
+    def settle(self) -> None:
+        """Make the buffers of the modules equal on all replicas, before a commit."""
         if self._exchanges is not None:
-            has_sent = not self._exchanges.is_settled
             self._exchanges.settle()
             self._check_self()
         if self._weights is not None:
-            has_sent = self._weights.settle() or has_sent
-        return has_sent
+            self._weights.settle()
 
     def detach(self) -> None:
         """Remove all hooks from the modules, because the generation has ended."""

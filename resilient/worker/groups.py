@@ -2,15 +2,11 @@
 
 Each generation has its own TCPStore on its own port, so it can never read a key of an older
 generation. After a fault, another thread must be able to end every wait of the training thread in
-these groups. It shuts down their connections, see resilient/torch_private/gloo.py. But two kinds of
-waits do not end then, and this module handles them:
+these groups. It shuts down their connections, see resilient/torch_private/gloo.py.
 
-* If the host of the store cannot be reached, torch waits for seconds until the connection fails. So
-  a separate socket first finds out whether the store accepts connections.
-* gloo sometimes loses an operation when a connection breaks: if a write to a dead peer fails, gloo
-  never tells the thread that waits for the end of that write. That thread sleeps until the timeout
-  of its group. But it is a thread of gloo, so the training thread can stop waiting for it
-  (`leave_lost_operations`).
+If the host of the store cannot be reached, torch waits for seconds until the connection fails, and
+nothing can end this wait. So a separate socket first finds out whether the store accepts
+connections.
 """
 
 from __future__ import annotations
@@ -19,7 +15,6 @@ import os
 import select
 import socket
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -29,14 +24,14 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from resilient.errors import ConfigError, DeviceFault, Interrupted
+from resilient.errors import ConfigError, DeviceFault
 from resilient.resolver import without_name_servers
+from resilient.state.threads import start_thread
 from resilient.stderr import say
 from resilient.torch_private import gloo
 from resilient.torch_private.process_groups import (
     backend_of,
     forget_process_groups,
-    is_single_message,
     process_groups,
 )
 from resilient.worker import nccl
@@ -53,10 +48,6 @@ OWN_DEVICE_VARIABLE = "RESILIENT_OWN_DEVICE"
 _TIMEOUT = timedelta(minutes=30)
 """Timeout of the process groups. The agent notices a hang much earlier, and aborts the
 generation."""
-_WAIT_SLICE = timedelta(milliseconds=50)
-"""How long a wait for an operation may last before it checks whether gloo has lost the
-operation."""
-_GLOO_WORK_THREAD_NAME = "pt_gloo_runloop"
 
 
 @contextmanager
@@ -102,70 +93,6 @@ _REPLACEMENTS: dict[str, Any] = {
 }
 _importers: list[tuple[dict[str, Any], str, Any]] = []
 """Module dictionaries that contain one of these functions: (dictionary, name, function)."""
-
-
-def leave_lost_operations(is_aborting: Callable[[], bool]) -> None:
-    """Let `Work.wait()` raise Interrupted if gloo has lost the operation.
-
-    Call this only if there is no accelerator, because the timeout of a wait has another meaning
-    with NCCL.
-
-    Args:
-        is_aborting: returns whether the connections of the generation were shut down.
-    """
-    global _is_aborting
-    _is_aborting = is_aborting
-    _Work.wait = _wait
-
-
-def _wait(work: Any, *args: Any, **kwargs: Any) -> bool:
-    """Replaces `Work.wait`.
-
-    Raises:
-        Interrupted: gloo has lost the operation.
-    """
-    global _has_lost_operation
-    # A wait for a single message must not have a timeout: when it is over, gloo closes the
-    # connections of the group.
-    if args or kwargs or is_single_message(work):
-        return bool(_wait_of_torch(work, *args, **kwargs))
-    was_aborting = False
-    while not work.is_completed():
-        try:
-            return bool(_wait_of_torch(work, _WAIT_SLICE))
-        except RuntimeError:  # the timeout is over, or the operation has failed
-            if work.is_completed():
-                break
-        if was_aborting and not _is_gloo_working():
-            _has_lost_operation = True
-            raise Interrupted("the connections were aborted, and gloo has lost an operation")
-        was_aborting = _is_aborting()
-    return bool(_wait_of_torch(work))
-
-
-def _is_gloo_working() -> bool:
-    """Return whether a thread of gloo is running, and not asleep. Such a thread may still write to
-    the tensors of an operation."""
-    for task in os.listdir("/proc/self/task"):
-        try:
-            with open(f"/proc/self/task/{task}/stat", errors="replace") as file:
-                name, _, rest = file.read().partition("(")[2].rpartition(")")
-        except OSError:  # the thread has ended
-            continue
-        if name == _GLOO_WORK_THREAD_NAME and not rest.startswith(" S"):
-            return True
-    return False
-
-
-_Work: Any = dist.Work
-_wait_of_torch = _Work.wait
-_has_lost_operation = False
-"""Whether a thread of gloo may still wait for a lost operation of this generation."""
-
-
-def _is_aborting() -> bool:
-    """Return False. `leave_lost_operations` replaces this function."""
-    return False
 
 
 def pick_device(local_rank: int) -> torch.device:
@@ -271,7 +198,6 @@ def join(store: dist.Store, rank: int, world_size: int, device: torch.device) ->
     watch_meshes()
     shared = False
     if device.type == "cuda":
-        nccl.set_up()
         if rank == 0 and (setting := nccl.undone_by()):
             say(
                 f"with {setting}, torch ends each process whose collective fails. After a fault, "
@@ -372,7 +298,6 @@ def leave(*, orderly: bool = False) -> None:
     Raises:
         DeviceFault: a communicator could not be aborted in time, so this process must end.
     """
-    global _has_lost_operation
     poison_meshes()
     groups = process_groups()
     aborted = False
@@ -388,12 +313,8 @@ def leave(*, orderly: bool = False) -> None:
             pass  # torch may not be able to destroy a broken or incomplete group
     forget_process_groups()
     if groups:
-        delay_s = _TIMEOUT.total_seconds() if _has_lost_operation else 0.0
-        _has_lost_operation = False
-        destroyer = threading.Thread(
-            target=_destroy, args=(groups, delay_s), name="resilient-undertaker", daemon=True
-        )
-        destroyer.start()
+        delay_s = _TIMEOUT.total_seconds() if gloo.forget_lost_operation() else 0.0
+        destroyer = start_thread("resilient-undertaker", _destroy, groups, delay_s)
         if not delay_s:
             destroyer.join(_DESTROY_TIMEOUT_S)
 

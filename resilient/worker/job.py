@@ -8,6 +8,7 @@ So no step is lost that all ranks have made.
 
 from __future__ import annotations
 
+import functools
 import gc
 import operator
 import sys
@@ -32,20 +33,18 @@ from resilient.core.model import Mismatch
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.frameworks import accelerate
 from resilient.page import Activity
-from resilient.state.gather import gather_words
+from resilient.state.gather import gather_words, make_own_group
 from resilient.state.protect import WHOLE, Shard
 from resilient.state.registry import LARGE_VARIABLES, VARIABLES
 from resilient.state.sharded import ShardedState
 from resilient.state.snapshot import checksum
-from resilient.state.transfer import device_of
 from resilient.stderr import say
 from resilient.torch_private import ddp
 from resilient.torch_private.gloo import ConnectionWatch
-from resilient.torch_private.process_groups import split_axis
+from resilient.torch_private.process_groups import backend_of, split_axis
 from resilient.torch_private.tensors import mark_as_stepped, scale_of
 from resilient.worker.batch_hooks import BatchHooks
 from resilient.worker.build import name_of
-from resilient.worker.commit_barrier import CommitBarrier
 from resilient.worker.context import GenerationContext, ProcessContext
 from resilient.worker.data import Batches
 from resilient.worker.dataloader import JobLoader
@@ -67,6 +66,7 @@ from resilient.worker.sections import Recurring, Sections, Task
 from resilient.worker.step_clock import NUM_STEPS, StepClock
 from resilient.worker.streams import Stream
 from resilient.worker.verifier import Verifier
+from resilient.worker.votes import Votes
 
 Module = TypeVar("Module", bound=nn.Module)
 Loader = TypeVar("Loader", bound=JobLoader)
@@ -141,11 +141,12 @@ class Job:
         self._has_requested_batch = False  # a batch was requested in this generation
         self._has_ended = False
         self._num_uncommitted = 0  # optimizer steps before the first commit of the job
-        self._has_waited_for_device = False  # the collectives of this step are complete
-        self._sections = Sections(context, generation_context)
+        self._votes = Votes(
+            device, self.world_size, functools.partial(context.check, self.generation)
+        )
+        self._sections = Sections(context, generation_context, self._votes)
         self._connections = ConnectionWatch()
         self._shard = WHOLE
-        self._vote: CommitBarrier | None = None  # if a shard has no replica
         self._verifier: Verifier | None = None
         self._mismatch: Mismatch | ConfigError | None = None  # raised by `_check`
         self._loaders: list[JobLoader] = []
@@ -237,11 +238,6 @@ class Job:
             f"Job(rank={self.rank}, world_size={self.world_size}, "
             f"generation={self.generation}, step={self.step})"
         )
-
-    @property
-    def _message_device(self) -> torch.device:
-        """The device of the tensors for small messages between the ranks."""
-        return device_of(dist.group.WORLD) if dist.is_initialized() else self.device
 
     # ------------------------------------------------------------ before the loop
 
@@ -637,7 +633,7 @@ class Job:
         if self._is_commit_due():  # the code after the epoch may have made an optimizer step
             self._commit()
         self._check()
-        self._sections.wait_for_all()
+        self._votes.wait_for_all()
         self._variables.end_epoch()
         for loader in loaders:
             loader.end_epoch(self._sections.epochs.num_ended + 1)
@@ -695,7 +691,6 @@ class Job:
             state_every=state_every,
             num_samples=num_samples,
             seed=seed,
-            device=self._message_device,
             claim=lambda: self._context.streams.claim(key),
             random_state=self._context.random_state,
             exact=self._context.exact,
@@ -709,7 +704,7 @@ class Job:
         Every rank calls this method before `protect`, in each call of the train function. Ranks
         with the same index must have the same state, and every index must belong to a rank.
 
-        If an index belongs to a single rank, all ranks vote before each optimizer step, and copy
+        If an index belongs to a single rank, all ranks vote before the optimizer step, and copy
         their state. So an error on one rank costs at most one step. If its process dies, all ranks
         return to the newest checkpoint.
 
@@ -759,6 +754,11 @@ class Job:
                 "job.protect() needs a name for each object: write job.protect(model=model, "
                 "optimizer=optimizer, loader=loader)"
             )
+        if dist.is_initialized() and backend_of(dist.group.WORLD, "cpu") is None:
+            raise ConfigError(
+                "the default process group has no backend for the CPU, which a recovery needs: "
+                'call init_process_group("cpu:gloo,cuda:nccl")'
+            )
         if self.before_protect is not None:
             self.before_protect()
         for name, value in objects.items():
@@ -799,6 +799,9 @@ class Job:
         self._context.builds.begin_protect()
         self._page.act(Activity.RESTORING)
         self._reached("restoring")
+        if self.device.type != "cpu" and self.world_size > 1 and dist.is_initialized():
+            make_own_group()
+        self._votes.confirm()  # the set-up may have used collectives
         self._sections.agree()
         random = self._context.random_state.read()
         self._set_step(self._restore(objects))
@@ -809,8 +812,8 @@ class Job:
             self._context.protected.begin_section()  # for `rewind_modules`
         if every := self._context.protected.verify_every:
             self._verifier = Verifier(every, self._generation_context.resume_point)
-        if self._context.protected.votes:
-            self._vote = CommitBarrier(dist.group.WORLD, self.world_size, self._message_device)
+        self._votes.in_each_step |= self._context.protected.votes
+        self._votes.watch_scalers(self._optimizers())
         if not self._gradients.are_exchanged and self.world_size > 1:
             self._hook_foreign_exchange()
         self._known_optimizers = self._optimizers()
@@ -924,9 +927,9 @@ class Job:
     def section(self, name: str, timeout_s: float | None = None) -> Iterator[None]:
         """Mark work between two steps, such as an evaluation that uses collectives.
 
-        Use it as `with job.section("evaluation"):` after the optimizer step. The section first
-        commits this step. Its changes to protected objects take effect when every rank has
-        completed the section. Its random numbers do not change those of the training.
+        Use it on every rank, as `with job.section("evaluation"):` after the optimizer step. The
+        section first commits this step. Its changes to protected objects take effect when every
+        rank has completed the section. Its random numbers do not change those of the training.
 
         If a fault interrupts the section, it does not run again. To repeat it, use `every`.
 
@@ -1079,8 +1082,6 @@ class Job:
     def _compare_ranks(self, verifier: Verifier) -> None:
         """Raise Interrupted if the states of the ranks differ."""
         mismatch = verifier.compare(self._context.step, self._context.protected.live_tensors())
-        if self.device.type != "cpu":
-            self._check()  # an aborted collective ends without an error, and with wrong checksums
         self._mismatch = mismatch and (verifier.script_error(mismatch) or mismatch)
         self._check()
 
@@ -1229,18 +1230,12 @@ class Job:
 
     def _commit(self) -> None:
         """Commit the step in progress. The state of the objects now belongs to this step."""
-        # A GradScaler can skip the optimizer step, which waits for the device otherwise.
-        if self._gradients.settle() or not self._has_waited_for_device:
-            self._wait_device()
-        self._has_waited_for_device = False
-        if self._vote is not None:
-            if not self._vote.num_votes:
-                self._hold_vote(skips=True)
-            self._vote.num_votes = 0
+        self._gradients.settle()
         context = self._context
         step = context.step + 1
-        self._variables.count_step()
-        context.protected.commit(step)
+        with self._votes.committing():
+            self._variables.count_step()
+            context.protected.commit(step)
         # If an error has interrupted a section, the script has handled it.
         context.step, context.interrupted_section_step = step, -1
         # The agent replaces slow ranks. It must not replace one with the only copy of its shard.
@@ -1279,13 +1274,15 @@ class Job:
         A fault can interrupt the code between `optimizer.step()` and the next batch, such as a
         validation. If this process has a copy of the state before the step, the step is repeated.
         But there may be no copy yet when such code runs for the first time. Then the state after
-        the optimizer step is better than none.
+        the optimizer step is better than none, unless it may have values of an aborted collective.
 
         Returns:
             Whether the step was committed.
         """
         context = self._context
-        if not self._is_commit_due() or context.protected.has_step(context.step):
+        if not self._is_commit_due() or not self._votes.is_step_confirmed:
+            return False
+        if context.protected.has_step(context.step):
             return False
         context.protected.commit(context.step + 1)
         context.interrupted_section_step = context.step + 1
@@ -1423,6 +1420,11 @@ class Job:
 
     def _prepare_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Make sure that all gradients of the step are complete and averaged."""
+        if is_capturing(self.device):
+            raise ConfigError(
+                "a CUDA graph would replay optimizer.step() without the job: capture only the "
+                "forward and the backward pass, for example with torch.cuda.make_graphed_callables"
+            )
         if any(loader.hooks.is_peek for loader in self._loaders):
             raise ConfigError(
                 "the epoch was complete before the fault, and the script trains on it again: read "
@@ -1438,37 +1440,13 @@ class Job:
                 )
         if self._gradients.are_exchanged:
             self._gradients.flush(optimizer)
-            self._wait_device()
         else:
             # DDP or FSDP has exchanged the gradients. If this exchange was interrupted, only the
             # abort of the generation shows it.
-            self._wait_device()
             self._check()
             self._others_may_commit()
+        self._votes.before_optimizer()
         self._clock.end_wait()
-        if self._vote is not None:
-            self._hold_vote(skips=False)
-
-    def _wait_device(self) -> None:
-        """Wait until the device has completed the collectives of this step.
-
-        An aborted collective ends without an error, and its tensors are incomplete. So the results
-        count only after this method has found that the generation was not aborted.
-
-        Raises:
-            Interrupted: the generation was aborted.
-        """
-        self._has_waited_for_device = True
-        if self.device.type == "cpu" or self.world_size == 1 or is_capturing(self.device):
-            return
-        torch.accelerator.current_stream(self.device).synchronize()
-        self._check()
-
-    def _hold_vote(self, *, skips: bool) -> None:
-        """Wait until all ranks are ready to make the step, or to skip it."""
-        assert self._vote is not None
-        self._check()
-        self._vote(skips=skips)
 
     # ------------------------------------------------------------ around the train function
 
@@ -1482,6 +1460,7 @@ class Job:
                 "the train function has returned before it came to the loop over job.epochs() in "
                 "which the training was. Enter all loops in each call, also the finished ones"
             )
+        self._votes.confirm()  # the last checkpoint has the changes after the last step
         self._sections.epochs.close()
         if self.device.type != "cpu":
             torch.accelerator.synchronize(self.device)
@@ -1499,12 +1478,12 @@ class Job:
         self._sections.epochs.close()
         self._variables.close()
         self._gradients.detach()
+        self._votes.close()
         for hook in self._step_hooks:
             hook.remove()
         self._step_hooks.clear()
         self._batch_hooks.clear()
         self._loaders.clear()
-        self._vote = None
         self._mesh = self._data_mesh = None
         self._objects = None
         self._known_optimizers.clear()
@@ -1543,8 +1522,9 @@ class Job:
             )
         if isinstance(self._mismatch, ConfigError):
             raise self._mismatch
-        if self._mismatch is not None or self._context.client.is_aborted(self.generation):
+        if self._mismatch is not None:
             raise Interrupted(f"generation {self.generation} has ended")
+        self._context.check(self.generation)
 
     def _check_in_evaluation(self) -> None:
         """Raise Interrupted like `_check`, unless that would lose the last step.

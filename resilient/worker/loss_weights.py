@@ -83,17 +83,12 @@ class LossWeights:
         # A product of the DTensor itself would first add up partial sums over the ranks.
         return with_local_tensor(grad, local_tensor(grad) * self._factor)
 
-    def settle(self) -> bool:
-        """Give all ranks the module buffers of the first rank, before a commit.
-
-        Returns:
-            Whether there was something to send.
-        """
-        sent = [buffers for buffers in self._buffers if not buffers.is_empty]
-        for buffers in sent:
-            buffers.launch(self._group)
-            buffers.wait()
-        return bool(sent)
+    def settle(self) -> None:
+        """Give all ranks the module buffers of the first rank, before a commit."""
+        for buffers in self._buffers:
+            if not buffers.is_empty:
+                buffers.launch(self._group)
+                buffers.wait()
 
     def detach(self) -> None:
         """Remove all hooks, because the generation has ended."""

@@ -1,10 +1,13 @@
-"""Aborts NCCL communicators after a fault, and sets the environment variables that an abort needs.
+"""Creates and aborts NCCL communicators, and sets the environment variables that an abort needs.
 
 If a rank dies, the NCCL kernels of the other ranks wait for it for ever. An abort of the
-communicator ends these kernels. There are two problems:
+communicator ends these kernels. There are three problems:
 
-* An aborted kernel ends without an error, but its results are incomplete. So before a step counts,
-  `Job._wait_device` waits for the device, and then checks whether the generation was aborted.
+* An aborted kernel ends without an error, but its results are wrong, also on other ranks. So
+  results count only after a vote, see votes.py.
+* The creation of a communicator waits for all ranks, and cannot be aborted. By default, torch does
+  it in the training thread, at the first collective. So `take_over_groups` creates each
+  communicator together with its process group, in a thread that the training thread can abandon.
 * The abort itself can hang, in the driver or because one communicator depends on another one. So
   each abort has its own thread, and `Aborts.wait` has a timeout. If an abort does not end in time,
   the process must be replaced.
@@ -12,14 +15,26 @@ communicator ends these kernels. There are two problems:
 
 from __future__ import annotations
 
+import functools
 import os
 import threading
 import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
 from typing import Any
 
+import torch
 import torch.distributed as dist
+from torch.multiprocessing.reductions import StorageWeakRef
 
-from resilient.torch_private.process_groups import backend_of, process_groups
+from resilient.errors import Interrupted
+from resilient.state.threads import start_thread
+from resilient.torch_private.process_groups import (
+    after_each_new_group,
+    backend_of,
+    num_collectives,
+    process_groups,
+)
 
 SETTINGS = {
     # Torch's watchdog must neither abort communicators nor end the process. The agent decides that.
@@ -41,12 +56,37 @@ SETTINGS = {
     # other ranks (Xid 137 and 94), which look like broken hardware. NVIDIA's in-process restart
     # needs the same setting.
     "NCCL_NVLS_ENABLE": "0",
+    # NCCL must connect the ranks when it creates a communicator. By default, it does so at the
+    # first collective of each kind, and the training thread cannot be freed from this wait.
+    "NCCL_RUNTIME_CONNECT": "0",
 }
 """Environment variables for torch and NCCL."""
 _FORCED = ("TORCH_NCCL_ASYNC_ERROR_HANDLING",)
 """Variables whose old values are overwritten. A launcher such as torchrun sets them although the
 user has not asked for it."""
 _TRUE = ("1", "t", "true", "y", "yes")  # the values with which torch enables a setting
+_BACKENDS = tuple(
+    getattr(dist, name)
+    for name in ("ProcessGroupNCCL", "ProcessGroupNCCL2", "ProcessGroupNCCLLazy")  # of torch 2.15
+    if hasattr(dist, name)
+)
+_CHECK_EVERY_S = 0.005
+_IN_PLACE = (
+    "allreduce",
+    "allreduce_coalesced",
+    "broadcast",
+    "reduce",
+    "scatter",
+    "allgather",
+    "all_gather_single",
+    "send",
+    "recv",
+)
+"""The methods of a process group whose first argument may be a parameter, or a single message."""
+
+unconfirmed: set[StorageWeakRef] = set()
+"""The storages on the device that these methods were given since the last vote. Neither the
+version counters of the tensors nor, for single messages, the counters of NCCL show this."""
 
 
 def set_up() -> None:
@@ -76,12 +116,72 @@ def undone_by() -> str:
 
 def communicators() -> list[Any]:
     """Return the NCCL backends of the process groups of this process, the newest group first."""
-    if not dist.is_nccl_available():
-        return []
-    names = ("ProcessGroupNCCL", "ProcessGroupNCCL2", "ProcessGroupNCCLLazy")  # as in torch 2.15
-    kinds = tuple(getattr(dist, name) for name in names if hasattr(dist, name))
     backends = (backend_of(group, "cuda") for group in reversed(process_groups()))
-    return [backend for backend in backends if isinstance(backend, kinds)]
+    return [backend for backend in backends if isinstance(backend, _BACKENDS)]
+
+
+def num_started() -> int:
+    """Return how many collectives this rank has started over NCCL, in all groups."""
+    return sum(map(num_collectives, communicators()))
+
+
+def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> None:
+    """Create the communicator of each new process group at once, and fill `unconfirmed`.
+
+    Call this once in a process. It also applies to the groups that the script creates.
+
+    Args:
+        is_aborting: returns whether the generation is being aborted.
+    """
+    after_each_new_group(functools.partial(_connect, device, is_aborting))
+    for name in _IN_PLACE:
+        setattr(dist.ProcessGroup, name, _noting(getattr(dist.ProcessGroup, name)))
+
+
+def _noting(method: Callable[..., Any]) -> Callable[..., Any]:
+    def note_and_call(group: Any, *args: Any, **kwargs: Any) -> Any:
+        _note(args[:1])
+        return method(group, *args, **kwargs)
+
+    return note_and_call
+
+
+def _note(value: Any) -> None:
+    if isinstance(value, list | tuple):
+        for item in value:
+            _note(item)
+    elif isinstance(value, torch.Tensor) and not value.is_cpu and not value.is_sparse:
+        unconfirmed.add(StorageWeakRef(value.untyped_storage()))
+
+
+def _connect(device: torch.device, is_aborting: Callable[[], bool], group: Any) -> None:
+    """Create the communicator of a group. Single messages in the group then use it, too.
+
+    Raises:
+        Interrupted: the generation was aborted. If a rank has died, the thread may wait for ever.
+    """
+    backend = backend_of(group, "cuda")
+    # A single rank waits for nobody. With a bound device, torch has created the communicator.
+    if not isinstance(backend, _BACKENDS) or group.size() == 1 or group.bound_device_id:
+        return
+    created: Future[None] = Future()
+    is_abandoned = threading.Event()
+
+    def create() -> None:
+        try:
+            backend.eager_connect_single_device(device)
+            created.set_result(None)
+        except Exception as error:
+            created.set_exception(error)
+        if is_aborting() or is_abandoned.is_set():  # the abort may have come too early for it
+            _abort(backend)
+
+    start_thread("resilient-connect", create)
+    while not wait([created], _CHECK_EVERY_S).done:
+        if is_aborting():
+            is_abandoned.set()
+            raise Interrupted("the generation was aborted while a communicator was created")
+    created.result()
 
 
 class Aborts:

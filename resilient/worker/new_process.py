@@ -4,6 +4,8 @@
 second call. So a train function with such a call fails when it is called again after a fault. Then
 the worker replaces its program by a fresh interpreter (exec). It keeps its process number, its
 output, and the connection to its agent. A file passes the training state to the new program.
+
+A worker whose GPU is too full for the recovery does the same, because this frees all its memory.
 """
 
 from __future__ import annotations
@@ -23,7 +25,6 @@ from resilient import wire
 from resilient.errors import ConfigError
 from resilient.page import Activity, Page
 from resilient.state.encoding import decode, encode
-from resilient.state.protect import Protected
 from resilient.stderr import say
 from resilient.worker.agent_client import FDS_VARIABLE, AgentClient
 from resilient.worker.context import ProcessContext
@@ -82,7 +83,7 @@ def start_again(
     page_fd = -1 if predecessor is None else predecessor.fd
     meta: list[Any] = [wire.encode(order), page_fd, context.step, context.first_random_state]
     try:
-        held, tensors = context.protected.take_out(order.resume_point.step)
+        held, tensors = context.protected.take_out(order.resume_point)
         data = torch.frombuffer(bytearray(encode([*meta, held])), dtype=torch.uint8)
         torch.save({_META: data, **tensors}, path)
     except Exception as error:
@@ -132,8 +133,3 @@ def continue_order(context: ProcessContext) -> tuple[wire.Start, Page | None] | 
     if not isinstance(start, wire.Start):
         raise ConfigError(f"{path} is not a file of this worker")
     return start, Page(page_fd) if page_fd >= 0 else None
-
-
-def can_hold(protected: Protected) -> bool:
-    """Return whether `start_again` supports this kind of state."""
-    return type(protected) is Protected

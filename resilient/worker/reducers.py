@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import nn
 
 from resilient.errors import ConfigError
-from resilient.state.transfer import device_of
+from resilient.torch_private import gloo
 from resilient.worker.allreduce import AllreduceReducer
 from resilient.worker.backward import BackwardHooks
 from resilient.worker.deterministic_reduce import DeterministicReducer
@@ -186,11 +186,6 @@ class Reducers:
             if exchange not in self._announced:
                 self._share_older_gradients(exchange)
 
-    @property
-    def is_settled(self) -> bool:
-        """Whether `settle` has nothing to exchange."""
-        return not self._is_uneven and all(exchange.is_settled for exchange in self._exchanges)
-
     def settle(self) -> None:
         """Make the buffers equal on all ranks, before a commit. A loop that the script has left
         early ends here, too."""
@@ -253,8 +248,7 @@ class Reducers:
 
     def _broadcast(self, value: torch.Tensor) -> torch.Tensor:
         """Return the value of the announcer."""
-        value = value.to(device_of(self._group))
         options = dist.BroadcastOptions()
         options.rootRank = self._announcer
-        self._group.broadcast([value], options).wait()
+        gloo.wait(self._group.broadcast([value], options))
         return value

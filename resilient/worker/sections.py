@@ -24,6 +24,7 @@ from resilient.state.rng import num_sections_in, set_seed
 from resilient.stderr import say
 from resilient.worker.context import GenerationContext, ProcessContext
 from resilient.worker.epochs import AFTER_EPOCH, Epochs
+from resilient.worker.votes import Votes
 
 NAME = "job.every"
 """Name of the `Recurring` object among the protected objects."""
@@ -77,10 +78,13 @@ class Recurring:
 class Sections:
     """Runs the sections and tasks of one generation, and has its epochs."""
 
-    def __init__(self, context: ProcessContext, generation_context: GenerationContext) -> None:
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, votes: Votes
+    ) -> None:
         self.recurring = Recurring()
         self.epochs = Epochs(self.begin)
         self._context, self._generation_context = context, generation_context
+        self._votes = votes
 
     def agree(self) -> None:
         """Discard the changes of sections that not every rank has completed.
@@ -127,7 +131,8 @@ class Sections:
         """Run the body of `with job.section(...)`. It does not run again after a fault."""
         with self._section(name, timeout_s):
             try:
-                yield
+                with self._votes.in_section():
+                    yield
             except BaseException:
                 self._context.interrupted_section_step = self._context.step
                 raise
@@ -141,13 +146,8 @@ class Sections:
                 if context.exact:  # the task must always draw the same random numbers
                     set_seed(stream_seed(0, step, -1, -1))
                 task.call()
-                self.wait_for_all()
+                self._votes.wait_for_all()
                 self.recurring.mark(task, step)
-
-    def wait_for_all(self) -> None:
-        """Wait until every rank has called this method."""
-        if self._has_peers:
-            gather_words([self._context.step], dist.group.WORLD)
 
     @property
     def _has_peers(self) -> bool:
@@ -192,7 +192,10 @@ class Section:
         context.client.is_interruptible = True
 
     def end(self) -> None:
-        """End the section, and add its changes of protected objects to the last committed step."""
+        """End the section, and add its changes of protected objects to the last committed step.
+
+        A vote must have confirmed the collectives of the section.
+        """
         self._context.client.is_interruptible = False
         self.rewind_random()
         if self._outside.activity is not Activity.SECTION:  # else the outer section decides

@@ -22,8 +22,7 @@ import torch.distributed as dist
 from resilient.errors import ConfigError
 from resilient.state.rng import set_seed
 from resilient.state.snapshot import same_bits
-from resilient.state.transfer import device_of
-from resilient.torch_private import tensors
+from resilient.torch_private import gloo, tensors
 from resilient.torch_private.tensors import tree_leaves, tree_map
 from resilient.worker.buckets import Buffers
 from resilient.worker.deterministic_reduce import DeterministicReducer
@@ -80,9 +79,8 @@ def check_arithmetic(group: Any, rank: int, device: torch.device) -> None:
     data = "\n".join(f"{name}\t{value}" for name, value in mine.items()).encode()
     message = torch.zeros(_SIGNATURE_BYTES, dtype=torch.uint8)
     message[: len(data)] = torch.frombuffer(bytearray(data[:_SIGNATURE_BYTES]), dtype=torch.uint8)
-    message = message.to(device_of(group))
-    dist.broadcast(message, group=group, group_src=0)
-    text = bytes(message.cpu().tolist()).rstrip(b"\0").decode(errors="replace")
+    gloo.wait(dist.broadcast(message, group=group, group_src=0, async_op=True))
+    text = bytes(message.tolist()).rstrip(b"\0").decode(errors="replace")
     of_rank_0 = dict(line.partition("\t")[::2] for line in text.split("\n"))
     for name, value in mine.items():
         if of_rank_0.get(name) != value:

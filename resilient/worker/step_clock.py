@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from typing import Any
 
 import torch
 
@@ -37,10 +38,12 @@ class StepClock:
         self._data_ns = self._own_ns = self._wait_ns = self._num_samples = 0
         self.work_ns: deque[int] = deque(maxlen=NUM_STEPS)
         # A device computes asynchronously. So its own time is measured with events.
-        self._marks: tuple[torch.Event, torch.Event] | None = None
+        self._marks: tuple[Any, Any] | None = None
         if device.type != "cpu":
-            begin, end = (torch.Event(device, enable_timing=True) for _ in range(2))
-            self._marks = begin, end
+            # The garbage collector may free them in any thread. There, the destructor of a
+            # `torch.Event` would create a context on GPU 0.
+            event = torch.get_device_module(device).Event
+            self._marks = event(enable_timing=True), event(enable_timing=True)
 
     def add_data(self, began_ns: int, num_samples: int) -> None:
         """Count the time since `began_ns` as time for loading data."""

@@ -14,7 +14,6 @@ over a shard continues from the snapshot, and skips what was already read since.
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 import time
 from collections.abc import Callable, Iterable
@@ -27,7 +26,9 @@ from torch import Tensor
 from resilient.core.batches import Microbatch, run_of
 from resilient.errors import ConfigError
 from resilient.state.encoding import decode, encode
+from resilient.state.gather import group_of
 from resilient.state.rng import RandomState
+from resilient.torch_private import gloo
 from resilient.torch_private.tensors import tree_leaves
 from resilient.worker.data import NUM_MICROBATCHES_KEY, Batch, Hooks, MicrobatchSource
 from resilient.worker.microbatch_rng import MicrobatchRandom
@@ -60,7 +61,6 @@ class Stream(MicrobatchSource):
         num_samples: Callable[[Any], int] | None = None,
         seed: int = 0,
         group: Any = None,
-        device: torch.device | None = None,
         claim: Callable[[], Shards] = Shards,
         random_state: RandomState | None = None,
         exact: bool = False,
@@ -70,7 +70,6 @@ class Stream(MicrobatchSource):
         Args:
             num_microbatches, default_num_microbatches, exact: see `Batches`.
             group: process group of the ranks. None: the default group.
-            device: device of the tensors that the ranks exchange. None: the CPU.
             claim: returns the shards that this process has already open. It is called only if the
                 stream is protected.
             random_state: the random number generators of the training.
@@ -94,7 +93,7 @@ class Stream(MicrobatchSource):
         self._rank, self._world_size = rank, world_size
         self._epochs, self._max_steps, self._state_every = epochs, max_steps, state_every
         self._num_samples = num_samples or num_samples_of
-        self._group, self._device = group, device
+        self._group = group
         self._claim = claim
         self._random_state = random_state or RandomState()
         self._shards: Shards | None = None  # None until the first batch is requested
@@ -301,10 +300,8 @@ class Stream(MicrobatchSource):
                 start = ends[number] - lengths[number]
                 data[start : ends[number]] = self._shards.saved(number, taken)
         if self._world_size > 1:
-            tensor = torch.frombuffer(data, dtype=torch.uint8).to(self._device)
-            dist.all_reduce(tensor, group=self._group)
-            here = tensor.cpu()
-            data = bytearray(ctypes.string_at(here.data_ptr(), here.nbytes))
+            tensor = torch.frombuffer(data, dtype=torch.uint8)
+            gloo.wait(dist.all_reduce(tensor, group=group_of(self._group), async_op=True))
         return tuple(
             Saved(taken, bytes(data[end - length : end])) if length else self._base(number)
             for number, (end, length) in enumerate(zip(ends, lengths, strict=True))
@@ -314,8 +311,8 @@ class Stream(MicrobatchSource):
         """Return the result of an all-reduce of these numbers."""
         if self._world_size == 1:
             return words
-        tensor = torch.tensor(words, dtype=torch.int64, device=self._device)
-        dist.all_reduce(tensor, op=operation, group=self._group)
+        tensor = torch.tensor(words, dtype=torch.int64)
+        gloo.wait(dist.all_reduce(tensor, operation, group_of(self._group), async_op=True))
         return tensor.tolist()
 
     def _batch(self, microbatches: dict[int, tuple[Any, int]], sizes: list[int]) -> Batch:

@@ -26,9 +26,19 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
+import torch
+
 from resilient import wire
 from resilient.core.layout import MeshLayout, choose
-from resilient.core.model import INTERRUPTED, ErrorInfo, Harm, Mismatch, ResumeKind, ResumePoint
+from resilient.core.model import (
+    INTERRUPTED,
+    ErrorInfo,
+    Harm,
+    Mismatch,
+    ResumeKind,
+    ResumePoint,
+    StateCopy,
+)
 from resilient.core.parallel import Parallel
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
 from resilient.imports import import_all
@@ -294,7 +304,7 @@ def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:
 
 def _raise_at(mistake: ConfigError, frame: types.FrameType, job: Job) -> NoReturn:
     """Raise the error as if it came from the current line of the frame."""
-    job._sections.wait_for_all()  # a rank that still connects would print errors of torch
+    job._votes.wait_for_all()  # a rank that still connects would print errors of torch
     raise mistake.with_traceback(types.TracebackType(None, frame, frame.f_lasti, frame.f_lineno))
 
 
@@ -537,7 +547,7 @@ class _Worker:
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Call the train function once, and answer the order with exactly one report."""
         client, context = self._client, self._context
-        if start.enters_once and self._has_entered and self._program is not None:
+        if start.in_new_process and self._has_entered and self._program is not None:
             may_retry = new_process.start_again(self._program, client, context, start, predecessor)
             if not may_retry:  # the error of the train function ends the job
                 self._program = None
@@ -553,11 +563,17 @@ class _Worker:
             self._call(job)
             job._finish()
         except BaseException as error:
+            # The following lines may wait for the device. Without an abort, the device may wait for
+            # a rank that is dead.
+            nccl.aborts.begin()
+            harm = harm_of(error, context.device)
             is_early = job is None or job._objects is None
             is_own = is_early and not client.is_aborted(start.generation)
-            may_retry = is_own and self._has_entered and self._can_start_again
+            # Until the first commit, a survivor needs more memory than a new process.
+            is_too_full = harm is Harm.MEMORY and (job is None or not job._committed)
+            may_retry = (is_own or is_too_full) and self._has_entered and self._program is not None
             self._has_entered |= job is not None and not is_own
-            harm = self._report(start, job, error, reentered=may_retry)
+            self._report(start, job, error, harm, reentered=may_retry)
             self._clean_up(job, error, harm)
         else:
             self._has_entered = True
@@ -577,16 +593,9 @@ class _Worker:
         set_process_title(title_of_rank(start.rank))
         context.first_world_size = start.first_world_size or start.world_size
         self._prepare(start)
-        device = context.device or groups.pick_device(start.local_rank)
-        context.device = device
-        if device.type == "cpu":
-            groups.leave_lost_operations(client.is_aborting)
+        device = context.device or self._take_device(start.local_rank)
         context.injector.reached("joining", context.step)
-
-        def check() -> None:
-            if client.is_aborted(start.generation):
-                raise Interrupted(f"generation {start.generation} has ended")
-
+        check = functools.partial(context.check, start.generation)
         check()
         store = self._connect(start, check)
         for donor, taker in enumerate(start.donors):
@@ -609,6 +618,16 @@ class _Worker:
             start.mesh,
         )
         return Job(context, generation_context, device)
+
+    def _take_device(self, local_rank: int) -> torch.device:
+        """Choose the device, which this process then keeps, and prepare its kind of collectives."""
+        is_aborting = self._client.is_aborting
+        device = self._context.device = groups.pick_device(local_rank)
+        gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
+        if device.type == "cuda":
+            nccl.set_up()
+            nccl.take_over_groups(device, is_aborting)
+        return device
 
     def _connect(self, order: wire.Start | wire.Donate, check: Callable[[], None]) -> Any:
         """Return the store of the generation. `check` raises an exception after an abort."""
@@ -635,11 +654,7 @@ class _Worker:
         client = self._client
         client.enter(order.generation, (order.store_host, order.store_port), 2)
         client.page.act(Activity.RESTORING)
-
-        def check() -> None:
-            if client.is_aborted(order.generation):
-                raise Interrupted(f"generation {order.generation} has ended")
-
+        check = functools.partial(self._context.check, order.generation)
         try:
             check()
             store = self._connect(order, check)
@@ -666,36 +681,29 @@ class _Worker:
 
     # ------------------------------------------------------------ leaving a generation
 
-    @property
-    def _can_start_again(self) -> bool:
-        """Whether this worker can continue in a new process."""
-        return self._program is not None and new_process.can_hold(self._context.protected)
-
     def _report(
-        self, start: wire.Start, job: Job | None, error: BaseException, *, reentered: bool
-    ) -> Harm:
+        self,
+        start: wire.Start,
+        job: Job | None,
+        error: BaseException,
+        harm: Harm,
+        *,
+        reentered: bool,
+    ) -> None:
         """Report to the agent how the call of the train function has ended.
 
         This comes before the clean-up, because the agent can decide only when it has all reports.
 
         Args:
-            reentered: see `ErrorInfo`.
-
-        Returns:
-            What the error has damaged.
+            harm, reentered: see `ErrorInfo`.
         """
         client, context = self._client, self._context
-        # The following lines may wait for the device. Without an abort, the device may wait for a
-        # rank that is dead.
-        nccl.aborts.begin()
-        harm = harm_of(error, context.device)
         context.ran_out_of_memory |= harm is Harm.MEMORY
         if harm in (Harm.CONTEXT, Harm.HARDWARE):
             self._end_process(start, failure.describe(error, harm), error)
-        is_interrupted = job is not None and job._save_interrupted_step()
-        state_copies = context.protected.state_copies()
-        if is_interrupted:
-            state_copies = (replace(state_copies[0], source=INTERRUPTED), *state_copies[1:])
+        if harm is Harm.MEMORY:
+            failure.clear(error)  # the next line needs some memory
+        state_copies = self._find_state_copies(start, job)
         context.injector.reached("stopping", context.step)
         report: wire.Message
         if job is not None and isinstance(job._mismatch, Mismatch):
@@ -730,7 +738,27 @@ class _Worker:
             )
         client.send(report)
         client.page.act(Activity.WAITING)
-        return harm
+
+    def _find_state_copies(self, start: wire.Start, job: Job | None) -> tuple[StateCopy, ...]:
+        """Return the copies of the state that this process has after a fault.
+
+        This reads the state, so it can meet an error of the device.
+        """
+        try:
+            is_interrupted = job is not None and job._save_interrupted_step()
+            self._context.protected.distrust(nccl.unconfirmed)
+            nccl.unconfirmed.clear()
+            state_copies = self._context.protected.state_copies()
+        except RuntimeError as error:
+            harm = harm_of(error, self._context.device)
+            if harm is Harm.NONE:
+                raise
+            if harm is not Harm.MEMORY:
+                self._end_process(start, failure.describe(error, harm), error)
+            return ()
+        if is_interrupted:
+            return replace(state_copies[0], source=INTERRUPTED), *state_copies[1:]
+        return state_copies
 
     def _end_process(self, start: wire.Start, info: ErrorInfo, error: BaseException) -> NoReturn:
         """Report the error, and end this process, because its device is lost.

@@ -116,7 +116,8 @@ def show_effect(effect: ev.Effect) -> str:
             )
         case ev.PublishPlan(plan):
             ranks = " ".join(f"{m.rank}={show_worker(m.worker)}" for m in plan.members)
-            return f"publish {plan.generation}: {ranks}; {show_resume_point(plan.resume_point)}"
+            where = show_resume_point(plan.resume_point) + "; new processes" * plan.in_new_processes
+            return f"publish {plan.generation}: {ranks}; {where}"
         case ev.StartGeneration(plan):
             return f"start-generation {plan.generation}"
         case ev.AbortGeneration(generation, workers, _):

@@ -171,7 +171,7 @@ _plan = st.builds(
     ),
     st.booleans(), _number, _members, st.tuples(_text, st.integers(0, 65535)), _resume_point,
     _number,
-    st.lists(_slot, max_size=3).map(tuple), st.none() | _parallel,
+    st.lists(_slot, max_size=3).map(tuple), st.none() | _parallel, st.just(()), st.booleans(),
 )  # fmt: skip
 _spans = st.sets(st.integers(0, 99)).map(from_ranks).map(spans)
 _STRIPPED = (

@@ -245,7 +245,7 @@ def test_taken_over_by_a_new_process(is_behind, is_dirty):
     if is_dirty:
         run.half_step()
     old.state_copies()
-    node, tensors = old.take_out(2 if is_behind else 1)
+    node, tensors = old.take_out(ResumePoint(ResumeKind.MEMORY, 2 if is_behind else 1))
     new.put_in(decode(encode(node)), copy.deepcopy(tensors))
     assert new.state_copies() == (StateCopy(1, "live"),)
     again = Run(new, build, ResumePoint(ResumeKind.MEMORY, 1, (0,))).train(3)

@@ -37,7 +37,7 @@ client.open()
 client.send(wire.Ready())
 start, _ = client.next_order()
 mode = os.environ["MODE"]
-groups.leave_lost_operations(client.is_aborting)
+gloo.leave_lost_operations(client.is_aborting)
 if mode == "lost operation":  # nothing ever ends the wait of gloo's own thread
     gloo.Aborted.shut_down = gloo.Aborted.provoke = lambda *_: 0
 

@@ -132,8 +132,18 @@ def loss_of(x: Tensor, target: Tensor) -> Tensor:
 
 
 def whole(tensor: Tensor) -> Tensor:
-    found = tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
-    return found.detach().to("cpu", copy=True)
+    """Gather a tensor on the CPU. `full_tensor` crashes if gloo has to gather it on a GPU."""
+    if not isinstance(tensor, DTensor):
+        return tensor.detach().to("cpu", copy=True)
+    if tensor.is_cpu or "nccl" in dist.get_backend_config():
+        return tensor.full_tensor().detach().to("cpu", copy=True)
+    found = tensor.to_local().detach().cpu()
+    for axis, placement in reversed(list(enumerate(tensor.placements))):
+        if placement.is_shard():
+            parts: list[Any] = [None] * tensor.device_mesh.size(axis)
+            dist.all_gather_object(parts, found, tensor.device_mesh.get_group(axis))
+            found = torch.cat(parts, placement.dim)
+    return found
 
 
 def marker_of(word: str) -> Path:
@@ -230,7 +240,9 @@ def main(job: resilient.Job) -> None:
     mesh = job.mesh
     sizes = ",".join(str(size) for size in mesh.shape)
     model = job.data_parallel(job.build(lambda: build(job)))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
+    optimizer = torch.optim.AdamW(
+        model.parameters(), lr=0.02, foreach=False
+    )  # foreach cannot mix in DTensors
     state: Any = job._context.protected
     state.restored, state.optimizer = dict(model.named_parameters()), optimizer  # for mistakes
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.8)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from torch.distributed import DistBackendError
 
 from resilient import wire
 from resilient.core.model import Harm
@@ -49,6 +50,10 @@ def collective_error_over(cause: BaseException) -> BaseException:
         (collective_error_over(accelerator_error(710)), Harm.CONTEXT),
         (torch.OutOfMemoryError("CUDA out of memory"), Harm.MEMORY),
         (MemoryError(), Harm.MEMORY),
+        (DistBackendError("Last error:\nCuda failure 2 'out of memory'"), Harm.MEMORY),
+        (DistBackendError("Last error:\nFailed to CUDA calloc 6291456 bytes"), Harm.MEMORY),
+        (RuntimeError("CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`"), Harm.MEMORY),
+        (DistBackendError("Last error:\nCuda failure 1 'invalid argument'"), Harm.NONE),
     ],
 )
 def test_the_error_tells(error: BaseException, expected: Harm) -> None:
@@ -90,6 +95,7 @@ def test_the_device_is_asked(
         ([100, 100], 0.5, False, 0, 0),
         ([100, 110], 0.5, False, 0, 0),  # a few tensors more or less
         ([100, 1000], 0.5, False, 1, 0),  # a cycle keeps what the old generation had
+        ([1000], 0.5, False, 1, 0),  # also in the first recovery
         ([100, 100], 0.05, False, 0, 2),
         ([100], 0.5, True, 1, 1),
     ],

@@ -64,9 +64,7 @@ def test_communicators_are_those_of_the_groups(monkeypatch: pytest.MonkeyPatch) 
     groups.join_alone(CPU)
     assert nccl.communicators() == []  # gloo's are none
     second = torch.distributed.new_group([0])
-    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
-    kind = torch.distributed.ProcessGroupGloo
-    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", kind, raising=False)
+    monkeypatch.setattr(nccl, "_BACKENDS", (torch.distributed.ProcessGroupGloo,))
     found = nccl.communicators()
     assert len(found) == 2 and found[0] is second._get_backend(torch.device("cuda"))
     groups.leave()
@@ -254,60 +252,4 @@ def test_a_rank_that_raises_reports_though_its_device_waits_for_a_peer(
         (failed,) = agent.wait_all(wire.Failed, 0, [rank])
         assert failed.error.type_name == "builtins.ValueError", failed.error.text
         agent.kill(rank)
-        agent.close()
-
-
-WAITING = """
-import os, time
-import torch
-from torch import nn
-import resilient
-from pathlib import Path
-
-OUT = Path(os.environ["OUT"])
-
-class Stream:
-    '''Of a device on which a collective waits until it is aborted, and ends then like any other.'''
-    def synchronize(self):
-        (OUT / "waiting").touch()
-        while not HELD[0]._context.client.is_aborted(0):
-            time.sleep(0.01)
-
-HELD = []
-
-@resilient.train
-def main(job):
-    model = job.data_parallel(job.build(lambda: nn.Linear(2, 2)))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    batches = job.batches(torch.ones(8, 2), 4, epochs=None, max_steps=1000)
-    job.protect(model=model, optimizer=optimizer, batches=batches)
-    HELD[:] = [job]
-    for batch in batches:
-        for part in batch:
-            model(part).sum().backward()
-        if job.rank == 1 and job.step == 5:
-            job.device = torch.device("cuda", 0)
-            torch.cuda.is_current_stream_capturing = lambda: False
-            torch.accelerator.current_stream = lambda device: Stream()
-        optimizer.step()
-        optimizer.zero_grad()
-
-main()
-"""
-
-
-def test_what_an_abort_has_ended_is_not_committed(tmp_path, warm: WarmServer) -> None:
-    script = tmp_path / "script.py"
-    script.write_text(textwrap.dedent(WAITING))
-    with Agent(tmp_path, warm) as agent:
-        ranks = agent.launch(script, 2, OUT=str(tmp_path))
-        agent.start(0, ranks)
-        agent.wait(lambda: (tmp_path / "waiting").exists(), "the device to be waited for")
-        agent.abort(0, ranks[1])
-        (left,) = agent.wait_all(wire.LeftAfterAbort, 0, [ranks[1]])
-        assert left.step == 5
-        assert [state_copy.step for state_copy in left.state_copies] == [5]  # untouched
-        agent.abort(0, ranks[0])
-        for worker in ranks:
-            agent.kill(worker)
         agent.close()

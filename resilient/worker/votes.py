@@ -1,0 +1,184 @@
+"""The votes with which the ranks confirm that the results of their collectives are right.
+
+An aborted NCCL collective ends without an error, and passes wrong values on to ranks that have not
+yet heard of the abort. So no rank can tell by itself whether its results are right.
+
+A *vote* is a barrier over gloo. Before a rank enters it, the rank waits for all work on its device,
+and checks that it has not begun an abort. So if a vote ends on any rank, no rank has aborted one of
+the collectives before this vote. **A result becomes part of the committed state only after a vote
+has confirmed it.** The section "Aborted collectives" in docs/design.md has the whole argument.
+
+On CPUs, a broken collective raises an error. There the ranks vote only if a shard has no replica.
+The vote then keeps each rank from getting two steps ahead of another one, because each rank has
+only one rollback copy.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from resilient.errors import ConfigError, Interrupted
+from resilient.state.gather import group_of
+from resilient.torch_private import gloo
+from resilient.torch_private.process_groups import backend_of
+from resilient.worker import nccl
+
+_step_of_scaler = torch.amp.GradScaler.step
+
+
+class Place(enum.IntEnum):
+    """The kind of place at which a rank votes. Rank 0 broadcasts it, so that the other ranks notice
+    if they are at another one."""
+
+    OPTIMIZER = enum.auto()
+    COMMIT = enum.auto()
+    SECTION = enum.auto()
+    """This also stands for every other place between two steps."""
+
+
+class Votes:
+    """The votes of one generation. All ranks call the same methods in the same order.
+
+    Each method that waits raises Interrupted, or the error of gloo, if the generation is aborted.
+
+    Attributes:
+        in_each_step: whether the ranks vote before the optimizer changes their state.
+
+    Args:
+        check: raises Interrupted if this process may have begun to abort its communicators.
+    """
+
+    def __init__(self, device: torch.device, world_size: int, check: Callable[[], None]) -> None:
+        self._device, self._world_size, self._check = device, world_size, check
+        self._is_on_device = device.type != "cpu" and world_size > 1
+        self.in_each_step = self._is_on_device
+        self._has_voted_in_step = False
+        self._num_confirmed = 0  # `nccl.num_started()` at the last vote
+        self._cast_votes: list[tuple[Place, torch.Tensor, list[Any]]] = []  # not yet waited for
+
+    def wait_for_all(self, place: Place = Place.SECTION) -> None:
+        """Vote, and wait until every rank has voted.
+
+        Raises:
+            ConfigError: the ranks have voted at different places.
+        """
+        if self._world_size == 1 or not dist.is_initialized():
+            return
+        self._wait_for_device()
+        self._cast(place)
+        votes, self._cast_votes = self._cast_votes, []
+        for mine, of_rank_0, works in votes:
+            for work in works:
+                gloo.wait(work)
+            if (other := Place(int(of_rank_0))) is not mine:
+                raise ConfigError(
+                    f"the ranks are at different places ({mine.name.lower()} here, and "
+                    f"{other.name.lower()} on rank 0): all ranks must make the same steps and "
+                    "enter the same sections, so put `if job.rank == 0:` inside the section"
+                )
+        if self._is_on_device:
+            self._num_confirmed = nccl.num_started()
+            nccl.unconfirmed.clear()
+
+    def confirm(self) -> None:
+        """Vote if the collectives of this rank can be wrong without an error."""
+        if self._is_on_device:
+            self.wait_for_all()
+
+    def before_optimizer(self) -> None:
+        """Confirm the gradients before the first optimizer of a step."""
+        if self.in_each_step and not self._has_voted_in_step:
+            self.wait_for_all(Place.OPTIMIZER)
+            self._has_voted_in_step = True
+
+    def watch_scalers(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        """Also vote when a `GradScaler` skips the step of one of these optimizers, until `close`.
+
+        Wrong gradients often cause such a skip. A vote at the commit would come too late, because
+        the script may change its state before that, for example an average of the weights.
+        """
+
+        @functools.wraps(_step_of_scaler)
+        def step(scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            result = _step_of_scaler(scaler, optimizer, *args, **kwargs)
+            if optimizer in optimizers:
+                self.before_optimizer()
+            return result
+
+        if self.in_each_step:
+            torch.amp.GradScaler.step = step  # type: ignore[method-assign, assignment]
+
+    def close(self) -> None:
+        """Undo `watch_scalers` and release the votes, because the generation has ended."""
+        torch.amp.GradScaler.step = _step_of_scaler  # type: ignore[method-assign]
+        self._cast_votes.clear()
+
+    @property
+    def is_step_confirmed(self) -> bool:
+        """Whether a vote has confirmed all collectives of this rank in the current step."""
+        return not self._is_on_device or (self._has_voted_in_step and self._is_confirmed())
+
+    @contextmanager
+    def committing(self) -> Iterator[None]:
+        """Confirm the collectives since the optimizer step. The block then commits the step.
+
+        Most ranks have started no such collective. They must not wait, because their state is
+        already changed, and a failed vote would make it useless. But other ranks may have started
+        one in a smaller group, and wait. So every rank votes, and only these ranks wait.
+        """
+        self.before_optimizer()  # if no optimizer has stepped
+        must_wait = not self.is_step_confirmed
+        if must_wait:
+            self.wait_for_all(Place.COMMIT)
+        yield
+        self._has_voted_in_step = False
+        # This comes last, or the commit would take it for a collective of the script.
+        if self._is_on_device and not must_wait:
+            self._cast(Place.COMMIT)
+
+    @contextmanager
+    def in_section(self) -> Iterator[None]:
+        """Confirm the collectives of the block. A rank without any votes, but does not wait."""
+        if not self._is_on_device:
+            yield
+            return
+        try:
+            yield
+        except Exception:  # the script may handle it, and the other ranks need the vote then
+            with suppress(Interrupted):
+                self._wait_for_device()
+                self._cast(Place.SECTION)
+            raise
+        if self._is_confirmed():
+            self._cast(Place.SECTION)
+        else:
+            self.wait_for_all()
+
+    def _is_confirmed(self) -> bool:
+        """Return whether this rank has started no NCCL operation since it last waited for a
+        vote."""
+        return not nccl.unconfirmed and nccl.num_started() == self._num_confirmed
+
+    def _wait_for_device(self) -> None:
+        """Wait for all streams, and raise Interrupted if their work may have been aborted.
+
+        Another rank may need a collective that this one has not waited for.
+        """
+        if self._is_on_device:
+            torch.accelerator.synchronize(self._device)
+        self._check()
+
+    def _cast(self, place: Place) -> None:
+        """Vote without waiting for other ranks. With N ranks, each sends about log2(N) messages."""
+        if not dist.is_initialized():
+            return
+        backend, of_rank_0 = backend_of(group_of(None), "cpu"), torch.tensor(place, device="cpu")
+        works = [backend.barrier(), backend.broadcast(of_rank_0, 0)]
+        self._cast_votes.append((place, of_rank_0, works))
