@@ -153,7 +153,8 @@ def main(job: resilient.Job) -> None:
     stages, is_first = mesh["pp"].size(), mesh.get_local_rank("pp") == 0
     is_last = mesh.get_local_rank("pp") == stages - 1
     model = job.data_parallel(job.build(lambda: build(job)))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=ARGS.rate)
+    # The default on a GPU, foreach=True, cannot mix plain tensors with tensor-parallel ones.
+    optimizer = torch.optim.AdamW(model.parameters(), lr=ARGS.rate, foreach=False)
     scheduler = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: min(1, (step + 1) / 20) * math.cos(1.5 * step / ARGS.steps)
     )

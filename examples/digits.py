@@ -35,10 +35,10 @@ is_test = torch.arange(len(classes)) % 5 == 0
 train_set = TensorDataset(pixels[~is_test], classes[~is_test])
 
 
-def accuracy(model: nn.Module) -> float:
+def accuracy(model: nn.Module, device: torch.device) -> float:
     model.eval()
     with torch.no_grad():
-        is_right = model(pixels[is_test]).argmax(1) == classes[is_test]
+        is_right = model(pixels[is_test].to(device)).argmax(1).cpu() == classes[is_test]
     model.train()
     return is_right.float().mean().item()
 
@@ -46,7 +46,8 @@ def accuracy(model: nn.Module) -> float:
 @resilient.train  # resilient
 def main(job: resilient.Job) -> None:
     torch.manual_seed(0)
-    model = DDP(nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Dropout(0.1), nn.Linear(256, 10)))
+    net = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Dropout(0.1), nn.Linear(256, 10))
+    model = DDP(net.to(job.device))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=20, gamma=0.5)
     loader = job.loader(train_set, batch_size=16, shuffle=True)  # resilient
@@ -55,21 +56,22 @@ def main(job: resilient.Job) -> None:
     for epoch in job.epochs(args.epochs):  # resilient
         total = 0.0
         for inputs, targets in loader:
-            loss = F.cross_entropy(model(inputs), targets)
+            loss = F.cross_entropy(model(inputs.to(job.device)), targets.to(job.device))
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             total += loss.item()
         scheduler.step()
         if job.rank == 0 and (epoch + 1) % args.evaluate_every == 0:
-            mean = total / len(loader)
-            print(f"epoch {epoch:3d}  loss {mean:.4f}  accuracy {accuracy(model):.4f}", flush=True)
+            mean, share = total / len(loader), accuracy(net, job.device)
+            print(f"epoch {epoch:3d}  loss {mean:.4f}  accuracy {share:.4f}", flush=True)
 
     if job.rank == 0:
         fingerprint = hashlib.sha256()
-        for name, parameter in sorted(model.module.named_parameters()):
-            fingerprint.update(name.encode() + parameter.detach().numpy().tobytes())
-        print(f"accuracy {accuracy(model):.4f}\nsha256 {fingerprint.hexdigest()}", flush=True)
+        for name, parameter in sorted(net.named_parameters()):
+            fingerprint.update(name.encode() + parameter.detach().cpu().numpy().tobytes())
+        print(f"accuracy {accuracy(net, job.device):.4f}")
+        print(f"sha256 {fingerprint.hexdigest()}", flush=True)
 
 
 main()

@@ -36,11 +36,11 @@ def main(job: resilient.Job) -> None:
     job.protect(model=model, optimizer=optimizer, batches=batches)
     for batch in batches:
         for x, y in batch:  # one microbatch after the other
-            F.cross_entropy(model(x), y).backward()
+            F.cross_entropy(model(x.to(job.device)), y.to(job.device)).backward()
         optimizer.step()
         optimizer.zero_grad()
     if job.rank == 0:
-        data = b"".join(value.numpy().tobytes() for value in model.state_dict().values())
+        data = b"".join(value.cpu().numpy().tobytes() for value in model.state_dict().values())
         print(f"sha256 {hashlib.sha256(data).hexdigest()}", flush=True)
 
 

@@ -35,7 +35,7 @@ def main(job: resilient.Job) -> None:
     loss = torch.zeros(())
     for batch in batches:
         for x, y in batch:
-            loss = F.cross_entropy(model(x), y)
+            loss = F.cross_entropy(model(x.to(job.device)), y.to(job.device))
             loss.backward()
         optimizer.step()
         optimizer.zero_grad()

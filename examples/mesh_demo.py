@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import psutil
+import torch
 
 HERE = Path(__file__).parent
 SCRIPT = [
@@ -29,12 +30,14 @@ SCRIPT = [
     "--width", "32", "--heads", "2", "--layers", "2", "--context", "32", "--batch", "16",
 ]  # fmt: skip
 NODES = 4
+# NCCL needs a GPU for each rank, so the demo takes eight GPUs or none.
+GPUS = [str(gpu) for gpu in range(2 * NODES)] if torch.cuda.device_count() >= 2 * NODES else []
 TIMEOUT_S = 900
 
 
-def agent(logs: Path, *options: str) -> subprocess.Popen[bytes]:
+def agent(logs: Path, gpus: Sequence[str], *options: str) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-m", "resilient_run.cli", "--log-dir", str(logs), *options, *SCRIPT]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ",".join(gpus)}
     log = open(logs.parent / f"{logs.name}.txt", "ab")
     return subprocess.Popen(command, env=environment, stdout=log, stderr=log)
 
@@ -94,19 +97,21 @@ def main() -> None:
     whole, broken = base / "whole", base / "broken"
     nodes: list[subprocess.Popen[bytes]] = []
     try:
-        nodes = [agent(whole, "--standalone", f"--nproc-per-node={2 * NODES}")]
+        nodes = [agent(whole, GPUS, "--standalone", f"--nproc-per-node={2 * NODES}")]
         wait(lambda: nodes[0].poll() is not None, "the unbroken run ends")
         options = (
             f"--nnodes=1:{NODES}", "--nproc-per-node=2", "--rdzv-backend=c10d",
-            f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=demo", "--rdzv-conf=grow_delay=0",
+            f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=demo",
+            "--rdzv-conf=grow_delay=0,last_call_timeout=300",  # begin with all nodes
         )  # fmt: skip
-        nodes = [agent(broken, *options)]  # this one serves the others, and must live
+        # The first agent serves the others, and must live.
+        nodes = [agent(broken, GPUS[0::NODES], *options)]
         wait(lambda: is_served(port), "the first agent serves")
-        nodes += [agent(broken, *options) for _ in range(NODES - 1)]
+        nodes += [agent(broken, GPUS[node::NODES], *options) for node in range(1, NODES)]
         wait_step(arguments.steps // 5, broken, nodes)
         pull_the_plug(nodes[-1])
         wait_step(arguments.steps // 4, broken, nodes[:-1])
-        nodes[-1] = agent(broken, *options)
+        nodes[-1] = agent(broken, GPUS[NODES - 1 :: NODES], *options)
         wait(lambda: all(node.poll() is not None for node in nodes), "the broken run ends")
     finally:
         for node in nodes:

@@ -27,14 +27,15 @@ def read_shard(shard: int, num_shards: int, epoch: int) -> Iterator[tuple[torch.
 
 @resilient.train
 def main(job: resilient.Job) -> None:
-    model = job.data_parallel(nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 10)))
+    net = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 10))
+    model = job.data_parallel(net.to(job.device))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     batches = job.stream(read_shard, num_microbatches=8)
     job.protect(model=model, optimizer=optimizer, batches=batches)
     loss = torch.zeros(())
     for batch in batches:
         for x, y in batch:
-            loss = F.cross_entropy(model(x), y)
+            loss = F.cross_entropy(model(x.to(job.device)), y.to(job.device))
             loss.backward()
         optimizer.step()
         optimizer.zero_grad()
