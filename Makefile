@@ -7,7 +7,7 @@ TORCH  ?= $(shell sed -n 's/^torch==//p' constraints.txt)
 SUFFIX := $(if $(filter-out file,$(origin TORCH)),-torch-$(TORCH))
 VENV   := .venv$(SUFFIX)
 BIN    := $(VENV)/bin
-PIP    := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c $(VENV)/constraints.txt
+PIP    := $(BIN)/python -m pip --disable-pip-version-check install --quiet $(PIP_FLAGS) -c $(VENV)/constraints.txt
 
 # One thread per rank is fastest if a job has more ranks than the machine has cores.
 export OMP_NUM_THREADS ?= 1
@@ -21,24 +21,33 @@ export PYTHONDONTWRITEBYTECODE :=
 # their reference runs, so one process runs all of them.
 XDIST_FLAGS := -n 3 --dist loadfile --no-loadscope-reorder
 
+# The GPU tests have an environment of their own, with a CUDA build of torch and the frameworks. On a
+# machine without a GPU, the emulator is built into it.
+GPU_TORCH ?= 2.14.1
+HAS_GPU   := $(shell nvidia-smi -L 2>/dev/null | grep -m 1 '^GPU')
+GPU_VENV  := $(if $(HAS_GPU),.venv-gpu,.venv-emulator)
+# Real GPUs run one test at a time, because some tests fill their memory or measure their speed.
+GPU_PYTEST := $(GPU_VENV)/bin/python -m pytest --device cuda $(if $(HAS_GPU),,-n 3 --dist worksteal)
+
 # Without network access, the GPU tests use the installed Python and torch, and the packages in BUNDLE.
 BUNDLE        ?= build/gpu-bundle
 BUNDLE_PYTHON ?= 3.12
 BUNDLE_TAGS   := manylinux_2_28_x86_64 manylinux_2_17_x86_64 manylinux2014_x86_64 manylinux2010_x86_64
 
-.PHONY: help demo test test-fast test-all test-frameworks test-multinode test-security test-gpu test-gpu-bare gpu-bundle ci docs lint bench clean
+.PHONY: help demo test test-fast test-all test-frameworks test-multinode test-security test-gpu test-gpu-all gpu-venv test-gpu-bare gpu-bundle ci docs lint bench clean
 
 help:
 	@echo 'make demo               train on real data with two faults, and compare with a run without faults'
 	@echo 'make test               run ruff, mypy, import-linter and the tests that are not slow'
 	@echo 'make test TORCH=2.14.1  do the same with another release of torch'
 	@echo 'make test-fast          test the decisions, the simulator and the report, without training'
-	@echo 'make test-all           run all tests, including the slow ones and those on several hosts'
+	@echo 'make test-all           run all tests, including the slow ones, and those on several hosts and on GPUs'
 	@echo 'make test-frameworks    test Hugging Face Trainer, Accelerate and Lightning'
 	@echo 'make test-multinode     test several hosts with a real etcd (needs root for network namespaces)'
 	@echo 'make test-security      run the tests that verify the claims in docs/security.md'
-	@echo 'make test-gpu           run the tests that need a GPU (docs/gpu.md)'
-	@echo 'make test-gpu-bare      run them with PYTHON and its torch, after make gpu-bundle'
+	@echo 'make test-gpu           test on GPUs, or on emulated ones if there are none (docs/gpu.md)'
+	@echo 'make test-gpu-all       do the same, including the slow tests'
+	@echo 'make test-gpu-bare      test on GPUs with PYTHON and its torch, after make gpu-bundle'
 	@echo 'make docs               build the documentation site in build/site'
 	@echo 'make bench              run the main benchmarks of docs/benchmarks.md'
 	@echo 'make clean              remove everything that these targets have created'
@@ -76,8 +85,24 @@ test-multinode: $(VENV)/.dev
 test-security: $(VENV)/.dev
 	$(BIN)/python -m pytest -m 'security and not slow' tests
 
-test-gpu: $(VENV)/.dev
-	$(BIN)/python -m pytest -m gpu tests/gpu
+# Of the tests with frameworks, this runs one for each of them.
+test-gpu: gpu-venv
+	$(GPU_PYTEST) -m 'not slow' -k 'not frameworks or fp16' tests/gpu tests/recovery
+
+test-gpu-all: gpu-venv
+	$(GPU_PYTEST) --timeout 1800 tests/gpu tests/recovery
+
+# Compiling all modules in advance would take longer than installing them.
+gpu-venv:
+	@$(MAKE) --silent PIP_FLAGS=--no-compile VENV=$(GPU_VENV) TORCH=$(GPU_TORCH) $(GPU_VENV)/.gpu
+ifeq ($(HAS_GPU),)
+	@$(MAKE) --silent -j 2 -C tests/gpu/emulator PYTHON=$(abspath $(GPU_VENV))/bin/python
+	@echo 'This machine has no GPU, so the GPUs are emulated (docs/emulator.md).'
+endif
+
+$(VENV)/.gpu: $(VENV)/.dev
+	@$(PIP) -e '.[transformers,accelerate,lightning]' trl datasets $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
+	@touch $@
 
 # Run this on a machine with a network. BUNDLE_PYTHON is the Python version of the GPU machine.
 gpu-bundle:
@@ -85,12 +110,12 @@ gpu-bundle:
 	$(PYTHON) -m pip --disable-pip-version-check install --quiet -c constraints.txt \
 	  --target $(BUNDLE) --only-binary=:all: --implementation cp --no-compile \
 	  --python-version $(BUNDLE_PYTHON) $(addprefix --platform ,$(BUNDLE_TAGS)) \
-	  msgspec psutil rich pytest
+	  msgspec psutil rich pytest pytest-timeout hypothesis grpcio protobuf
 
 test-gpu-bare:
 	$(PYTHON) tests/gpu/bare.py --bundle $(BUNDLE)
 
-ci: test test-multinode
+ci: test test-multinode test-gpu
 
 # The frameworks have an environment of their own, because they install many packages.
 test-frameworks: VENV := .venv$(SUFFIX)-frameworks
@@ -105,7 +130,7 @@ $(VENV)/.frameworks: $(VENV)/.dev
 test-all: lint
 	$(BIN)/python -m pytest $(XDIST_FLAGS) --timeout 1800 tests
 	$(BIN)/python -m pytest -n 3 --dist worksteal --timeout 1800 multinode_tests
-	@$(MAKE) --no-print-directory test-frameworks
+	@$(MAKE) --no-print-directory test-frameworks test-gpu-all
 
 # The site has an environment of its own, without torch: the API reference is made from the sources.
 # The variable hides a banner about the future of mkdocs.
@@ -132,5 +157,5 @@ bench: $(VENV)/.run
 	$(BIN)/python bench/core_scale.py
 
 clean:
-	rm -rf .venv .venv-torch-* .venv-frameworks .venv-docs build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf .venv .venv-torch-* .venv-frameworks .venv-gpu .venv-emulator .venv-docs build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +

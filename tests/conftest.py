@@ -1,4 +1,4 @@
-"""Starts the warm server for all tests, and checks that no test leaves a process behind.
+"""Chooses the device, starts the warm server, and checks that no test leaves a process behind.
 
 If a descendant of pytest is still alive at the end, pytest fails. Each program that a test starts
 also inherits a mark in its environment, which identifies orphaned processes.
@@ -20,16 +20,33 @@ from typing import Any
 import psutil
 import pytest
 
+from tests.gpu import IS_EMULATED, emulator
 from tests.waiting import wait_at_most
 from tests.warm import WarmServer, start_server
 from tests.warm_server import prepare_to_fork
 
 MARK = "RESILIENT_TEST_SESSION"
 LEFTOVER_WAIT_S = 10.0
-LONG_TEST_DIRS = {"recovery", "launcher", "worker", "rendezvous"}
+LONG_TEST_DIRS = {"gpu", "recovery", "launcher", "worker", "rendezvous"}
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--device",
+        choices=("cpu", "cuda"),
+        default="cpu",
+        help="where the jobs train. With cuda, only tests with the marker gpu or any_device run",
+    )
+
+
+def pytest_report_header(config: pytest.Config) -> str:
+    device = config.getoption("device")
+    return f"device: {device}" + (" (the GPUs are EMULATED)" * (device == "cuda" and IS_EMULATED))
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("device") == "cpu":
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
     os.environ[MARK] = uuid.uuid4().hex
     # A background job of a shell ignores SIGINT, and its children would inherit this setting.
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -49,16 +66,42 @@ def warm_server() -> Iterator[WarmServer]:
     server.close()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=_order)
-    gpu = [item for item in items if item.get_closest_marker("gpu")]
-    if not gpu:
-        return
-    import torch  # the import is slow, so it is only done if there are GPU tests
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    device = config.getoption("device")
+    config.hook.pytest_deselected(items=[item for item in items if not _runs_on(device, item)])
+    items[:] = sorted((item for item in items if _runs_on(device, item)), key=_order)
 
-    if not torch.cuda.is_available():
-        for item in gpu:
-            item.add_marker(pytest.mark.skip(reason="needs a CUDA device; torch sees none"))
+
+def _runs_on(device: str, item: pytest.Item) -> bool:
+    markers = {marker.name for marker in item.iter_markers()}
+    if device == "cpu":
+        return "gpu" not in markers
+    return "cpu_only" not in markers and bool(markers & {"gpu", "any_device"})
+
+
+@pytest.fixture(scope="session")
+def device(request: pytest.FixtureRequest) -> str:
+    """Return the type of `job.device` in the jobs of this run: "cpu" or "cuda"."""
+    return request.config.getoption("device")
+
+
+@pytest.fixture(autouse=True)
+def emulated_gpus(device: str) -> Iterator[str | None]:
+    """Give the test emulated GPUs of its own, and check that each process has used only one.
+
+    Yields:
+        The directory with the usage of each process. None: the GPUs are not emulated.
+    """
+    if device == "cpu" or not IS_EMULATED:
+        yield None
+        return
+    with pytest.MonkeyPatch.context() as patch:
+        directory = tempfile.mkdtemp(prefix="gpus-", dir=os.environ["TMPDIR"])
+        patch.setenv("EMULATOR_DIR", directory)
+        yield directory
+    for pid, usage in emulator.usages(directory):
+        gpus = [gpu for gpu, has_context in enumerate(usage.has_context) if has_context]
+        assert len(gpus) <= 1, f"process {pid} has contexts on the GPUs {gpus}"
 
 
 def _order(item: pytest.Item) -> tuple[bool, int, Path]:

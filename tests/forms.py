@@ -22,6 +22,11 @@ def slow(*values: Any) -> Any:
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
+def on_gpus(*values: Any) -> Any:
+    """Return a case of a parametrized test that only runs with `--device cuda`."""
+    return pytest.param(*values, marks=pytest.mark.gpu)
+
+
 def both_forms(name: str, short: int, long: int) -> pytest.MarkDecorator:
     """Parametrize a test with `short`. `make test-all` also runs the test with `long`."""
     return pytest.mark.parametrize(name, [short, slow(long)])

@@ -67,11 +67,12 @@ class WarmServer:
         fds: the stdout and the stderr of the process. Any further descriptors are passed to the
         function after `arguments`.
         """
+        emulator_settings = {k: v for k, v in os.environ.items() if k.startswith("EMULATOR_")}
         request = {
             "function": function,
             "arguments": arguments,
             "cwd": str(cwd),
-            "env": dict(env or {}),
+            "env": {**emulator_settings, **(env or {})},
         }
         socket.send_fds(self._channel, [json.dumps(request).encode()], fds)
         while "status" in (answer := self._receive()):

@@ -18,7 +18,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-NEEDED = ("msgspec", "psutil", "rich", "pytest")
+NEEDED = ("msgspec", "psutil", "rich", "pytest", "pytest_timeout", "hypothesis", "grpc")
+TESTS = ("tests/gpu", "tests/recovery/test_faults.py", "tests/recovery/test_ddp.py")
 LIMIT_S = 470
 
 
@@ -34,10 +35,9 @@ def main() -> int:
     if problem:
         print(f"test-gpu-bare: {problem}", file=sys.stderr)
         return 2
-    mark = "not gpu" if options.cpu else "gpu"
     command = [
-        *(sys.executable, "-m", "pytest", "-c", "tests/gpu/bare.ini", "--rootdir", "."),
-        *("--confcutdir", ".", "-p", "no:cacheprovider", "-ra", "-m", mark, "tests/gpu"),
+        *(sys.executable, "-m", "pytest", "-p", "pytest_timeout", "-p", "no:cacheprovider"),
+        *("--device", "cpu" if options.cpu else "cuda", "-m", "not slow", *TESTS),
         *arguments,
     ]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path)}

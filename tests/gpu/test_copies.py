@@ -14,8 +14,10 @@ from resilient.node_memory import NodeMemory
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.memory_checkpoint import MemoryCheckpoints, lay_out, views_of
 from resilient.state.snapshot import StateSnapshot, ToHost
-from tests.gpu.conftest import Figure
+from tests.gpu import IS_EMULATED
+from tests.gpu.conftest import Figure, only_hardware
 
+pytestmark = pytest.mark.any_device
 MIB = 1 << 20
 MIN_SHARE = 0.8
 """Of a plain copy's bandwidth, many tensors together."""
@@ -23,10 +25,10 @@ MAX_STRETCH = 0.3
 """Of the shorter one's time: by so much compute and copies together may exceed the longer one."""
 
 
-@pytest.fixture(params=["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
-def kind(request: pytest.FixtureRequest) -> Iterator[str]:
-    yield request.param
-    if request.param == "cuda":
+@pytest.fixture
+def kind(device: str) -> Iterator[str]:
+    yield device
+    if device == "cuda":
         torch.accelerator.empty_cache()
 
 
@@ -58,7 +60,7 @@ def best_s(call: Callable[[], object], num: int = 5) -> float:
 
 def parts_of_a_state(kind: str) -> dict[str, torch.Tensor]:
     """As parameters and two moments are: large matrices, and small vectors between them."""
-    size = 2048 if kind == "cuda" else 256
+    size = 2048 if kind == "cuda" and not IS_EMULATED else 256
     shapes = [(size, size), (size,), (size, 7)] * 64
     return {
         f"t{number}": torch.randn(shape, device=kind, dtype=torch.float32)
@@ -66,6 +68,7 @@ def parts_of_a_state(kind: str) -> dict[str, torch.Tensor]:
     }
 
 
+@only_hardware
 def test_a_part_is_copied_as_fast_as_memory_goes(kind: str, figure: Figure) -> None:
     tensors = parts_of_a_state(kind)
     num_bytes = sum(tensor.nbytes for tensor in tensors.values())
@@ -133,6 +136,7 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) 
 
 
 @pytest.mark.gpu
+@only_hardware
 def test_copies_go_on_while_the_device_computes(figure: Figure) -> None:
     tensors = parts_of_a_state("cuda")
     stored = Stored(tensors)

@@ -1,7 +1,6 @@
 """Communicators: aborted while a rank is blocked, destroyed, made again, twenty times over.
 
-On one GPU a communicator has one rank, and what it waits for is a kernel in front of it; with
-several it waits for a peer that does not come. On the CPU the same script goes through gloo.
+Rank 0 waits for a peer that does not come.
 """
 
 from __future__ import annotations
@@ -14,13 +13,14 @@ from typing import Any
 import pytest
 
 from resilient import wire
-from tests.gpu.conftest import Figure, num_gpus
-from tests.gpu.world import FIRST_WAIT_S, Place
+from tests.gpu.conftest import Figure, needs_gpus
 from tests.waiting import wait_until
 from tests.warm import WarmServer
 from tests.worker.harness import Agent
 
+pytestmark = pytest.mark.gpu
 NUM_GENERATIONS = 20
+FIRST_WAIT_S = 100.0
 SPARE_BYTES = 8 << 20
 
 SCRIPT = """
@@ -33,12 +33,13 @@ import torch
 import torch.distributed as dist
 
 from resilient import wire
-from resilient.worker import groups
+from resilient.worker import groups, nccl
 from resilient.worker.agent_client import AgentClient
 
 OUT = Path(os.environ["OUT"])
 link = AgentClient.from_environment()
 link.open()
+nccl.set_up()
 link.send(wire.Ready())
 while True:
     order, _ = link.next_order()
@@ -54,53 +55,27 @@ while True:
     assert ones[0].item() == world_size
     link.send(wire.Joined(generation))
     if order.rank == 0:
-        if world_size == 1 and device.type == "cuda":
-            torch.cuda._sleep(1 << 29)  # a fraction of a second
-        try:
-            if device.type == "cuda":
-                dist.all_reduce(ones)
-                (OUT / f"blocked-{generation}").touch()
-                torch.accelerator.synchronize()
-            else:
-                (OUT / f"blocked-{generation}").touch()
-                dist.all_reduce(ones)
-        except RuntimeError:  # as gloo says it
-            pass
+        dist.all_reduce(ones)
+        (OUT / f"blocked-{generation}").touch()
+        torch.accelerator.synchronize()
     link.wait_abort(generation, 60.0)
     link.send(wire.LeftAfterAbort(generation, 0, ()))
     del ones
     groups.leave()
     link.leave()
-    used = 0
-    if device.type == "cuda":
-        torch.accelerator.empty_cache()
-        free, total = torch.cuda.mem_get_info(device)
-        used = total - free
-    link.send(wire.CheckpointOnDisk(used, str(threading.active_count())))
+    torch.accelerator.empty_cache()
+    free, total = torch.cuda.mem_get_info(device)
+    link.send(wire.CheckpointOnDisk(total - free, str(threading.active_count())))
 """
 
 
-def several_gpus() -> Any:
-    return pytest.mark.skipif(num_gpus() < 2, reason="needs two GPUs; torch sees fewer")
-
-
-@pytest.mark.parametrize(
-    ("where", "num_ranks"),
-    [
-        pytest.param(Place("cpu"), 2, id="cpu", marks=pytest.mark.recovers),
-        pytest.param(Place("own"), 1, id="one-gpu", marks=pytest.mark.gpu),
-        pytest.param(Place("own"), 2, id="gpu-each", marks=[pytest.mark.gpu, several_gpus()]),
-    ],
-)
-def test_abort_destroy_and_make_again(
-    tmp_path: Path, warm: WarmServer, where: Place, num_ranks: int, figure: Figure
-) -> None:
+@needs_gpus(2)
+def test_abort_destroy_and_make_again(tmp_path: Path, warm: WarmServer, figure: Figure) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
-    environment = {"OUT": str(tmp_path), **where.environment(num_ranks)}
     made_s, left_s = [], []
     with Agent(tmp_path, warm) as agent:
-        ranks = agent.launch(script, num_ranks, **environment)
+        ranks = agent.launch(script, 2, OUT=str(tmp_path))
         pids = [worker.pid for worker in ranks]
         for generation in range(NUM_GENERATIONS):
             agent.start(generation, ranks)
@@ -113,7 +88,7 @@ def test_abort_destroy_and_make_again(
             blocked = tmp_path / f"blocked-{generation}"
             agent.wait(joined, "a communicator", FIRST_WAIT_S)
             agent.wait(blocked.exists, "a rank that is blocked")
-            if num_ranks > 1 and generation == NUM_GENERATIONS - 1:
+            if generation == NUM_GENERATIONS - 1:
                 wait_until(lambda: _unfinished(agent, ranks[0]) == "all_reduce", "the record")
                 assert _unfinished(agent, ranks[1]) == ""
             made_s.append(ranks[0].time_of(wire.Joined, generation))
@@ -127,7 +102,7 @@ def test_abort_destroy_and_make_again(
                 "the communicator's end",
             )
         agent.close()
-        assert [worker.status for worker in ranks] == [0] * num_ranks
+        assert [worker.status for worker in ranks] == [0, 0]
         assert [worker.pid for worker in ranks] == pids
     for worker in ranks:
         used = [said.step for said in worker.of(wire.CheckpointOnDisk)]
@@ -151,7 +126,6 @@ def _ms(values_s: list[float]) -> float:
     return 1000 * statistics.median(values_s)
 
 
-@pytest.mark.gpu
 def test_an_abort_with_nobody_blocked_and_a_second_one(python: Any) -> None:
     """Leaving is harmless when done twice, with work still on the device, and at a normal end."""
     python(

@@ -1,173 +1,183 @@
-"""Recoveries of a small job: the same processes, the same context, no byte more, the same bits."""
+"""Faults and properties of a recovery that only a GPU has, with the scripts of tests/recovery."""
 
 from __future__ import annotations
 
-import statistics
-from pathlib import Path
-
 import pytest
 
-from resilient import wire
-from resilient.core.model import Harm
-from tests.gpu.conftest import Figure
-from tests.gpu.world import Job, Place, Unbroken, assert_same_bits
-from tests.warm import WarmServer
-from tests.worker.harness import Agent
+from tests.forms import slow
+from tests.gpu import emulator
+from tests.gpu.conftest import needs_gpus, only_emulated
+from tests.recovery.harness import SCRIPT, Run, assert_same_state, entries_of
+from tests.recovery.test_faults import recovered
+from tests.recovery.test_mesh import TOY
+from tests.worker.mesh_results import compare
 
-pytestmark = pytest.mark.recovers
-NUM_RECOVERIES = 20
+pytestmark = [pytest.mark.gpu, needs_gpus(2)]
+SABOTAGE = SCRIPT.with_name("sabotage_script.py")
+KILL = "--inject=kill:rank=1,step=4"
 MIB = 1 << 20
+COUNTED = ("num_syncs", "to_host_bytes")
 
 
-def test_20_recoveries_in_the_same_processes(
-    tmp_path: Path, warm: WarmServer, place: Place, unbroken: Unbroken, figure: Figure
-) -> None:
-    """Memory after the 20th is that after the second: the first ones still fill caches."""
-    environment = {"STEPS": "40", "WIDTH": "64" if place.kind == "cpu" else "2048"}
-    (tmp_path / "pace").touch()
-    with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, place, **environment)
-        job.enter()
-        job.wait_stepped()
-        took_s = [job.again() for _ in range(NUM_RECOVERIES)]
-        (tmp_path / "pace").unlink()
-        job.finish()
+def on_mesh(launch, parallel: str, num_ranks: int, *options: str, how: tuple = ()) -> Run:
+    arguments = (f"--set=PARALLEL={parallel}", *how, str(TOY))
+    run = launch(*options, script=SABOTAGE, arguments=arguments, num_ranks=num_ranks).wait()
+    assert run.code == 0, run.text()
+    return run
+
+
+def num_deaths(run: Run) -> int:
+    """Return how many ranks have died, or had to be killed."""
+    return run.stderr.count("was killed by signal") + run.stderr.count("killing rank")
+
+
+# ---------------------------------------------------------------- the creation of communicators
+
+
+@needs_gpus(4)
+@pytest.mark.parametrize("how", ["kill", slow("raise"), slow("stop")])
+def test_a_fault_while_the_communicator_is_created_costs_no_survivor(launch, unbroken, how):
+    arguments = (f"--creation=default_pg:{how}", str(SCRIPT))
+    options = (KILL, "--first-step-timeout=10") if how == "stop" else (KILL,)
+    run = launch(*options, script=SABOTAGE, arguments=arguments).wait()
+    assert run.code == 0 and run.generations == 3, run.text()
+    assert len({entry["pid"] for rank in (2, 3) for entry in entries_of(run, rank)}) == 2
+    assert run.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 4
+    assert_same_state(run, unbroken())
+
+
+@needs_gpus(4)
+@pytest.mark.parametrize(
+    ("parallel", "axis"),
+    [slow("tensor=(2,)", "dp"), slow("tensor=(2,)", "tp"), ("pipeline=(2,)", "pp")],
+)
+def test_the_same_holds_for_each_group_of_a_mesh(launch, emulated_gpus, parallel, axis):
+    expected = on_mesh(launch, parallel, 4)
+    for _, usage in emulator.usages(emulated_gpus) if emulated_gpus else ():
+        assert usage.num_communicators == 3, "torch has created one later, for a pair of stages"
+    kill = "--inject=kill:rank=3,step=4"  # no replica of rank 0
+    run = on_mesh(launch, parallel, 4, kill, how=(f"--creation=mesh_{axis}:kill",))
+    assert run.generations == 3 and num_deaths(run) == 2, run.text()
+    compare(run.out, expected.out, exactly=True, num_untold=1)
+
+
+# ---------------------------------------------------------------- a full memory
+
+
+@pytest.fixture
+def small_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("EMULATOR_MEMORY_MIB", "200")
+
+
+@pytest.mark.parametrize(
+    "part", [pytest.param("communicator", marks=only_emulated), slow("set-up"), slow("first-step")]
+)
+def test_a_survivor_that_is_too_full_is_replaced_and_keeps_its_state(
+    launch, unbroken, small_gpus, part
+):
+    arguments = (f"--full={part}", str(SCRIPT))
+    options = (KILL, "--memory-checkpoint-every=0")
+    run = launch(*options, script=SABOTAGE, arguments=arguments, num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 3 and num_deaths(run) == 1, run.text()
+    assert "is out of memory" in run.stderr and "in new processes" in run.stderr, run.text()
+    assert not run.effects("ExcludeSlot"), run.text()
+    assert_same_state(run, unbroken(num_ranks=2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("fault", "part"), [("kill", "set-up"), ("raise", "first-step")])
+def test_the_same_holds_for_a_survivor_with_a_shard(launch, small_gpus, part, fault):
+    """After an exception, the shards come from the old processes, and not from a checkpoint."""
+    parallel = "shard_data=True" + (", copy_every=0" if fault == "raise" else "")
+    expected = on_mesh(launch, parallel, 2)
+    run = on_mesh(launch, parallel, 2, f"--inject={fault}:rank=1,step=4", how=(f"--full={part}",))
+    assert run.generations == 3 and "in new processes" in run.stderr, run.text()
+    compare(run.out, expected.out, exactly=True, num_untold=1)
+
+
+@only_emulated
+def test_a_gpu_that_is_too_small_for_nccl_ends_the_job_and_is_not_blamed(launch, monkeypatch):
+    monkeypatch.setenv("EMULATOR_MEMORY_MIB", "8")
+    run = launch(num_ranks=2).wait()
+    assert run.code == 1 and "is out of memory" in run.stderr, run.text()
+    assert not run.effects("ExcludeSlot") and "killing rank" not in run.stderr, run.text()
+
+
+# ---------------------------------------------------------------- what a survivor keeps
+
+
+def interruptions(count: int) -> list[str]:
+    return [f"--inject=raise:rank=1,step={1 + step}" for step in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "count"), [((), 18), slow(("--graph",), 5), slow(("--compile",), 4)], ids=str
+)
+def test_recoveries_take_no_more_memory_and_compile_nothing(launch, unbroken, arguments, count):
+    """The first recoveries still fill caches."""
+    options = interruptions(count)
+    run = recovered(
+        launch, unbroken, *options, arguments=arguments, num_ranks=2, generations=1 + count
+    )
     for rank in range(2):
-        entries = job.of_rank(rank)
-        assert [entry["generation"] for entry in entries] == list(range(NUM_RECOVERIES + 1))
-        assert len({entry["pid"] for entry in entries}) == 1
-        assert all(len(entry["device_taken_ms"]) == 1 for entry in entries), "taken again"
-        allocated = [entry["allocated"] for entry in entries]
-        assert allocated[NUM_RECOVERIES] == allocated[2], allocated
-        reserved = [entry["reserved"] for entry in entries]
-        assert reserved[NUM_RECOVERIES] <= reserved[2] + 64 * MIB, reserved  # in what pieces
-        if place.name == "own":  # what communicators took is given back, too
-            used = [entry["used"] for entry in entries]
-            assert used[NUM_RECOVERIES] <= used[2] + 8 * MIB, used
-    entry = job.of_rank(0)[-1]
-    assert entry["device"].startswith(place.kind)
-    backends = {"cpu": "gloo", "shared": "cuda:gloo", "own": "cuda:nccl"}
-    assert backends[place.name] in entry["backend"], entry["backend"]
-    assert_same_bits(tmp_path, unbroken(place, **environment), range(2))
-    figure("abort to the next committed step, median of 20", 1000 * statistics.median(took_s), "ms")
-    figure("the same, slowest", 1000 * max(took_s), "ms")
-    figure("taking the device, once a process", entry["device_taken_ms"][0], "ms")
-    figure("allocated after 20 recoveries", entry["allocated"] / MIB, "MiB")
+        _, _, early, *_, last = entries_of(run, rank)
+        assert abs(last.pop("outside_bytes") - early.pop("outside_bytes")) <= 8 * MIB
+        assert last == early
+        assert last["num_contexts"] == 1 and "cuda:nccl" in last["backend"]
+        assert bool(last["num_compiled"]) == ("--compile" in arguments)
 
 
-@pytest.mark.parametrize("words", ["", "amp", "exact"], ids=["plain", "amp", "exact"])
-def test_a_rank_is_killed_in_the_middle_of_a_kernel(
-    tmp_path: Path, warm: WarmServer, place: Place, words: str, unbroken: Unbroken, figure: Figure
-) -> None:
-    with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, place, TOY=f"kernel {words}")
-        (spare,) = job.launch()
-        job.enter()
-        agent.wait(lambda: (tmp_path / "in-kernel").exists(), "a kernel", 100)
-        killed = job.ranks[1]
-        agent.kill(killed)
-        alive, told_s = job.leave()
-        ranks = [alive[0], spare]
-        job.enter(ranks, job.resume_point_of(alive, ranks), {1: killed.page})
-        took_s = job.wait_stepped() - told_s
-        job.finish()
-    assert_same_bits(tmp_path, unbroken(place, TOY=words), range(2))
-    figure("killed in a kernel to the next committed step", 1000 * took_s, "ms")
-    (fresh,) = job.of_rank(1)[-1:]
-    figure("of that, taking the device in the spare", fresh["device_taken_ms"][0], "ms")
+@only_emulated
+@pytest.mark.slow
+def test_a_healthy_step_waits_once_for_the_device_and_copies_nothing(launch, emulated_gpus):
+    """The difference between a long and a short run is what the further steps have cost."""
+    seen: set[int] = set()
+    totals = []
+    for num_steps in (10, 30):
+        arguments = ("--steps", str(num_steps))
+        job = launch("--memory-checkpoint-every=0", arguments=arguments, num_ranks=2)
+        assert job.wait().code == 0
+        new = {pid: usage for pid, usage in emulator.usages(emulated_gpus) if pid not in seen}
+        seen |= new.keys()
+        totals.append([sum(getattr(its, name) for its in new.values()) for name in COUNTED])
+    per_step = [(long - short) / (2 * 20) for short, long in zip(*totals, strict=True)]
+    num_copies = 2 * 6  # the script copies the inputs and the targets of six microbatches
+    assert per_step == [num_copies + 1, 0]
 
 
-def test_a_world_that_shrinks_has_the_same_bits_with_exact(
-    tmp_path: Path, warm: WarmServer, place: Place, unbroken: Unbroken
-) -> None:
-    with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, place, TOY="exact kernel")
-        job.enter()
-        agent.wait(lambda: (tmp_path / "in-kernel").exists(), "a kernel", 100)
-        agent.kill(job.ranks[1])
-        alive, _ = job.leave()
-        job.enter(alive, job.resume_point_of(alive, alive))
-        job.finish()
-    assert_same_bits(tmp_path, unbroken(place, TOY="exact"), range(1))
+# ---------------------------------------------------------------- threads and graphs of a script
+
+LOOP = """
+import sys, torch, torch.distributed.checkpoint as dcp, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1).to(job.device))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    for step in range(job.step, 20):
+        model(torch.ones(2, 8, device=job.device)).sum().backward()
+        if "capture" in sys.argv:
+            with torch.cuda.graph(torch.cuda.CUDAGraph()):
+                optimizer.step()
+        optimizer.step()
+        optimizer.zero_grad()
+        job.commit()
+        if step == 5:
+            weights = {"weight": model.module.weight.detach().cpu()}
+            saved = dcp.async_save(weights, checkpoint_id=sys.argv[-1])
+    saved.result()
+
+main()
+"""
 
 
-def test_a_device_that_is_lost_and_memory_that_runs_out(
-    tmp_path: Path, warm: WarmServer, place: Place, unbroken: Unbroken, figure: Figure
-) -> None:
-    """A device-side assert leads to a fresh process, out of memory does not."""
-    injections = ["lose-device:rank=1,step=3", "out-of-memory:rank=0,step=6"]
-    with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, place)
-        (spare,) = job.launch()
-        job.enter(injections=injections)
-        lost = job.ranks[1]
-        agent.wait(lambda: lost.of(wire.Failed, 0), "an error", 100)
-        (failed,) = lost.of(wire.Failed, 0)
-        assert failed.error.harm is Harm.CONTEXT, failed.error
-        assert failed.error.type_name == "torch.AcceleratorError", failed.error
-        assert failed.state_copies == ()
-        agent.wait(lambda: lost.status is not None, "the end of its process")
-        lost.status = 0  # seen
-        job.ranks = [job.ranks[0]]
-        alive, told_s = job.leave()
-        ranks = [alive[0], spare]
-        job.enter(
-            ranks, job.resume_point_of(alive, ranks), {1: lost.page}, injections=["", injections[1]]
-        )
-        took_s = job.wait_stepped() - told_s
-        agent.wait(lambda: ranks[0].of(wire.Failed, 1), "memory to run out")
-        (failed,) = ranks[0].of(wire.Failed, 1)
-        assert failed.error.harm is Harm.MEMORY and not failed.in_collective
-        alive, _ = job.leave()
-        assert alive == ranks
-        job.enter(ranks, job.resume_point_of(alive, ranks))
-        job.finish()
-    assert_same_bits(tmp_path, unbroken(place), range(2))
-    figure("a lost device to the next committed step", 1000 * took_s, "ms")
+def test_a_thread_of_the_script_uses_the_default_group(launch, launcher, tmp_path):
+    arguments = (str(tmp_path / "saved"),)
+    run = launch(script=launcher.script(LOOP), arguments=arguments, num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 1, run.text()
 
 
-def test_a_compiled_module_is_compiled_once(
-    tmp_path: Path, warm: WarmServer, place: Place, unbroken: Unbroken, figure: Figure
-) -> None:
-    num_entries = 4
-    environment = {"TOY": "compile", "STEPS": "30", "COMPILER": compiler(place)}
-    (tmp_path / "pace").touch()
-    with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, place, **environment)
-        job.enter()
-        job.wait_stepped()
-        took_s = [job.again() for _ in range(num_entries - 1)]
-        (tmp_path / "pace").unlink()
-        job.finish()
-    compiled = [entry["compiled"] for entry in job.of_rank(0)]
-    assert len(compiled) == num_entries and compiled[0] >= 1
-    assert compiled == compiled[:1] * num_entries, f"compiled again at an entry: {compiled}"
-    assert_same_bits(tmp_path, unbroken(place, **environment), range(2))
-    figure("abort to the next committed step, compiled", 1000 * max(took_s), "ms")
-
-
-def compiler(place: Place) -> str:
-    import importlib.util
-    import shutil
-
-    has_all = importlib.util.find_spec("triton") and (shutil.which("cc") or shutil.which("gcc"))
-    return "inductor" if place.kind == "cuda" and has_all else "eager"
-
-
-@pytest.mark.gpu
-def test_cuda_graphs_are_captured_anew(
-    tmp_path: Path, warm: WarmServer, place: Place, unbroken: Unbroken
-) -> None:
-    environment = {"TOY": "graph", "STEPS": "30"}
-    (tmp_path / "pace").touch()
-    with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, place, **environment)
-        job.enter()
-        job.wait_stepped()
-        for _ in range(5):
-            job.again()
-        (tmp_path / "pace").unlink()
-        job.finish()
-    allocated = [entry["allocated"] for entry in job.of_rank(0)]
-    assert allocated[5] == allocated[2], allocated
-    assert_same_bits(tmp_path, unbroken(place, **environment), range(2))
+def test_a_captured_optimizer_step_gets_a_line(launch, launcher):
+    run = launch(script=launcher.script(LOOP), arguments=("capture",), num_ranks=2).wait()
+    assert run.code == 2 and "capture only the forward" in run.stderr, run.text()

@@ -9,22 +9,22 @@ import torch
 
 from resilient.page import Page
 from resilient.worker.step_clock import StepClock
+from tests.gpu.conftest import only_hardware
 
 
-@pytest.mark.parametrize(
-    ("kind", "size"), [("cpu", 256), pytest.param("cuda", 8192, marks=pytest.mark.gpu)]
-)
-def test_what_the_device_computes_is_work(kind: str, size: int) -> None:
-    device = torch.device(kind, 0)
+@pytest.mark.any_device
+@only_hardware
+def test_what_the_device_computes_is_work(device: str) -> None:
+    size = 8192 if device == "cuda" else 256
     page = Page.create()
-    clock = StepClock(page, device)
+    clock = StepClock(page, torch.device(device, 0))
     factor = torch.eye(size, device=device)
     for step in (1, 2):  # nothing is known of the first one
         began_s = time.perf_counter()
         for _ in range(20):
             factor = factor @ factor
         clock.begin_wait()
-        if kind == "cuda":
+        if device == "cuda":
             torch.accelerator.synchronize()
         clock.end_wait()
         whole_ns = 1e9 * (time.perf_counter() - began_s)

@@ -88,20 +88,20 @@ def make_net() -> nn.Module:
     return nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Dropout(0.1), nn.Linear(16, 2))
 
 
-def evaluate(model: nn.Module) -> float:
+def evaluate(model: nn.Module, device: torch.device) -> float:
     model.eval()
     with torch.no_grad():
-        loss = functional.cross_entropy(model(DATA.x), DATA.y)
+        loss = functional.cross_entropy(model(DATA.x.to(device)), DATA.y.to(device))
     dist.all_reduce(loss)
     model.train()
     return loss.item()
 
 
-def count(loader) -> int:
+def count(loader, device: torch.device) -> int:
     """A validation with a collective for each batch."""
-    total = torch.tensor(0)
+    total = torch.tensor(0, device=device)
     for x, *_ in loader:
-        size = torch.tensor(len(x))
+        size = torch.tensor(len(x), device=device)
         dist.all_reduce(size)
         total += size
     return total.item()
@@ -125,13 +125,13 @@ def counted(loader):
         yield num_samples, batch
 
 
-def train_one_epoch(model, loader, optimizer, scaler, log, progress) -> Meter:
+def train_one_epoch(model, loader, optimizer, scaler, log, progress, device) -> Meter:
     """The usual helper function, with its own variables."""
-    meter, last, meters = Meter(), torch.zeros(2), defaultdict(Meter)
+    meter, last, meters = Meter(), torch.zeros(2, device=device), defaultdict(Meter)
     for i, (num_samples, (x, y, indexes)) in enumerate(counted(loader)):
         log("batch", i, *indexes.tolist())
         time.sleep(0.01 * len(x) if dist.get_rank() == ARGS.slow_rank else 0)
-        loss = functional.cross_entropy(model(x), y) / ARGS.accumulate
+        loss = functional.cross_entropy(model(x.to(device)), y.to(device)) / ARGS.accumulate
         scaler.scale(loss).backward()
         last[0] += loss.detach()
         last[1] = i
@@ -144,7 +144,7 @@ def train_one_epoch(model, loader, optimizer, scaler, log, progress) -> Meter:
             optimizer.zero_grad()
         if ARGS.validate and i == 5:
             die_once(dist.get_rank(), "validation")
-            evaluate(model)
+            evaluate(model, device)
         meter.update(loss.item())
         meters["loss"].update(loss.item())
         progress["train.loss"].update(loss.item())
@@ -170,13 +170,13 @@ def main(job: resilient.Job) -> int:
             print(job.generation, epoch, *words, file=file)
 
     torch.manual_seed(rank)
-    model = DDP(make_net())
+    model = DDP(make_net().to(job.device))
     if ARGS.compile:
         model = torch.compile(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     warm_up = torch.optim.lr_scheduler.LinearLR(optimizer, 0.5, total_iters=2)
     decay = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
-    scaler = torch.amp.GradScaler("cpu", init_scale=2.0, enabled=ARGS.scaler)
+    scaler = torch.amp.GradScaler(job.device.type, init_scale=2.0, enabled=ARGS.scaler)
     weights = torch.linspace(1, 2, NUM_SAMPLES)
     loader = job.loader(
         DATA,
@@ -202,15 +202,15 @@ def main(job: resilient.Job) -> int:
     for epoch in job.epochs(EPOCHS):
         warm_up.step()  # before the batches, and the other scheduler after them
         progress = {"train.loss": Meter(), "epochs": [epoch]}
-        meter = train_one_epoch(model, loader, optimizer, scaler, log, progress)
+        meter = train_one_epoch(model, loader, optimizer, scaler, log, progress, job.device)
         assert progress["train.loss"].total == meter.total
         num_steps += meter.count
         weights = copy.deepcopy(model.module.state_dict())
         with torch.no_grad():  # as if the average of the last steps was evaluated
             for param in model.parameters():
                 param.mul_(0.9)
-        loss = evaluate(model)
-        assert count(validation) == 7
+        loss = evaluate(model, job.device)
+        assert count(validation, job.device) == 7
         if loss < best:
             best, best_weights = loss, copy.deepcopy(model.module.state_dict())
         decay.step()

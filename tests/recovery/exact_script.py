@@ -121,7 +121,7 @@ def main(job: resilient.Job) -> None:
         for pictures, labels, indexes in batch:
             if told_to_raise:
                 raise RuntimeError(f"told to raise {told_to_raise.pop()}")
-            loss = functional.cross_entropy(model(pictures), labels)
+            loss = functional.cross_entropy(model(pictures.to(job.device)), labels.to(job.device))
             numbers = " ".join(map(str, indexes.tolist()))
             used.write(f"{step} {job.generation} {loss.item().hex()} {numbers}\n")
             loss.backward()

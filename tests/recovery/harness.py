@@ -60,6 +60,7 @@ class Launch:
         script: Path | str = SCRIPT,
         arguments: tuple[str, ...] = (),
         num_ranks: int = 4,
+        env: dict[str, str] | None = None,
     ) -> None:
         self._launcher = launcher
         self.out = launcher.base / f"run{len(launcher.runs)}"
@@ -71,6 +72,7 @@ class Launch:
             script,
             *(("--out", self.out) if SCRIPT.parent in Path(script).parents else ()),
             *arguments,
+            env=env,
         )
 
     def ended(self) -> bool:
@@ -163,7 +165,12 @@ def launched(
 
 
 def final_state(out: Path, rank: int = 0) -> dict:
-    return torch.load(out / f"final-{rank}.pt", weights_only=True)
+    return torch.load(out / f"final-{rank}.pt", map_location="cpu", weights_only=True)
+
+
+def entries_of(run: Run, rank: int) -> list[dict]:
+    """Return what train_script.py has noted about this rank in each generation."""
+    return list(map(json.loads, (run.out / f"entries-{rank}.jsonl").read_text().splitlines()))
 
 
 def flatten(state: object, name: str = "") -> dict[str, object]:

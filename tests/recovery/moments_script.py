@@ -223,7 +223,7 @@ def main(job: resilient.Job) -> None:
         critic = job.data_parallel(job.build(build_critic))
         critic_optimizer = torch.optim.Adam(critic.parameters(), lr=2e-3)
         kept |= {"critic": critic, "critic_optimizer": critic_optimizer}
-    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=4)
+    scaler = torch.amp.GradScaler(job.device.type, init_scale=1024.0, growth_interval=4)
     if variant == "scaler":
         kept["scaler"] = scaler
     torch.manual_seed(100 + job.rank)
@@ -232,8 +232,9 @@ def main(job: resilient.Job) -> None:
     moments = net.moments = optimizer.moments = Moments(job)
 
     def backward(batch, made) -> torch.Tensor:
-        total = torch.zeros(())
+        total = torch.zeros((), device=job.device)
         for inputs, targets, indexes in batch:
+            inputs, targets = inputs.to(job.device), targets.to(job.device)
             moments.at("before-forward")
             outputs = model(inputs)
             loss = functional.cross_entropy(outputs, targets)
@@ -301,7 +302,7 @@ def main(job: resilient.Job) -> None:
                     outputs, targets = made.pop(0)
                     if variant == "gan-forward":  # moves the generator's buffers once more
                         with torch.no_grad():
-                            outputs = model(inputs)
+                            outputs = model(inputs.to(job.device))
                     real = functional.one_hot(targets, NUM_CLASSES).float()
                     (critic(outputs).mean() - critic(real).mean()).backward()
                 critic_optimizer.step()
@@ -317,7 +318,7 @@ def main(job: resilient.Job) -> None:
             if step % 2:
                 average.update_parameters(net)
             if step % 10 == 9:
-                update_bn([SAMPLES.inputs[:64], SAMPLES.inputs[64:128]], average)
+                update_bn(SAMPLES.inputs[:128].split(64), average, job.device)
         else:
             pairs = zip(average.parameters(), net.parameters(), strict=True)
             for number, (old, new) in enumerate(pairs):
@@ -329,7 +330,8 @@ def main(job: resilient.Job) -> None:
             with job.section("evaluate"), torch.no_grad():
                 net.eval()
                 moments.at("evaluation")
-                shown = functional.cross_entropy(net(SAMPLES.inputs), SAMPLES.targets)
+                outputs = net(SAMPLES.inputs.to(job.device))
+                shown = functional.cross_entropy(outputs, SAMPLES.targets.to(job.device))
                 dist.all_reduce(shown)
                 net.train()
         if ARGS.pause_s:

@@ -12,6 +12,9 @@ import signal
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+import pytest
+import torch
+
 from tests.launcher.harness import Launcher, Run, descendants_of, is_alive, wait_steps_to_the_end
 from tests.waiting import wait_until
 
@@ -44,16 +47,30 @@ class Nodes:
         self.script, self.num_slots = script, num_slots
         self.environment = dict(environment or {})
         self.agents: list[Run] = []
+        self._gpus: dict[int, list[int]] = {}  # by the pid of the agent
         out.mkdir()
 
+    def _free_gpus(self) -> list[int]:
+        """Return the GPUs of a new node. NCCL would notice if two nodes had the same one."""
+        if os.environ.get("CUDA_VISIBLE_DEVICES") == "":
+            return []
+        used = {gpu for agent in self.alive for gpu in self._gpus[agent.pid]}
+        free = sorted(set(range(torch.cuda.device_count())) - used)
+        if len(free) < self.num_slots:
+            pytest.skip("needs more GPUs")
+        return free[: self.num_slots]
+
     def start(self) -> Run:
+        gpus = self._free_gpus()
         agent = self.launcher(
             f"--nnodes=1:{self.max_nodes}", f"--nproc-per-node={self.num_slots}",
             "--rdzv-backend=etcd3",
             f"--rdzv-endpoint={self.endpoint}", "--rdzv-id=exact",
             "--rdzv-conf=lease=4,last_call_timeout=20,grow_delay=0", *self.options,
-            self.script, "--out", self.out, *self.arguments, env=self.environment,
+            self.script, "--out", self.out, *self.arguments,
+            env={**self.environment, "CUDA_VISIBLE_DEVICES": ",".join(map(str, gpus))},
         )  # fmt: skip
+        self._gpus[agent.pid] = gpus
         self.agents.append(agent)
         return agent
 

@@ -104,7 +104,9 @@ class Average:
         return {"values": self.values}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.values = [value.clone() for value in state["values"]]
+        self.values = [
+            new.to(old, copy=True) for old, new in zip(self.values, state["values"], strict=True)
+        ]
 
 
 def parse() -> argparse.Namespace:
@@ -144,6 +146,10 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
     if kind == "late-kill":  # once the others have committed this step
         others = [ARGS.out / f"begun-{rank}" for rank in (1, 2)]
         wait_at_most(60, lambda: all(f"{job.step + 1}\n" in o.read_text() for o in others))
+    if kind in ("raise", "collective"):  # once every rank has committed the step before
+        begun = [ARGS.out / f"begun-{rank}" for rank in range(job.world_size)]
+        line = f"{job.step}\n"
+        wait_at_most(60, lambda: all(path.exists() and line in path.read_text() for path in begun))
     if kind == "saved-kill":  # once there is a checkpoint
         wait_at_most(60, lambda: list(ARGS.out.parent.glob("checkpoints/step-*")))
     if kind.endswith("kill"):
@@ -161,10 +167,10 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
 
 def skip(job: resilient.Job) -> None:
     """Skip the step. A fault can strike between the vote and the commit."""
-    vote = job._hold_vote
-    job._hold_vote = lambda skips: (vote(skips=skips), fault(job, "voted"))
+    vote = job._votes.wait_for_all
+    job._votes.wait_for_all = lambda *place: (vote(*place), fault(job, "voted"))
     job.skip()
-    del job._hold_vote
+    del job._votes.wait_for_all
 
 
 @resilient.train
@@ -196,7 +202,7 @@ def main(job: resilient.Job) -> None:
         fault(job, "batch")
         microbatches = list(batch)
         x = microbatches[0] if microbatches else torch.empty(0, WIDTH)
-        whole = torch.zeros(16, WIDTH)
+        whole = torch.zeros(16, WIDTH, device=job.device)
         whole[: len(x)] = x
         dist.broadcast(whole, 0)
         loss = (net(whole) - whole.roll(1, 1)).square().mean()

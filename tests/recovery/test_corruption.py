@@ -11,6 +11,8 @@ from resilient.state.fingerprint import checksums_of
 from tests.recovery.harness import EXACT, Run, assert_same_state, launched
 from tests.recovery.nodes import Nodes
 
+pytestmark = pytest.mark.any_device
+
 DDP_SCRIPT = Path(__file__).with_name("ddp_script.py")
 
 
@@ -137,12 +139,12 @@ import torch, resilient
 @resilient.train
 def main(job):
     torch.manual_seed(0)
-    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     job.every(6, lambda: print(f"saved {model.module.weight.tolist()}\\n", end=""))
     job.protect(model=model, optimizer=optimizer)
     while job.step < 9:
-        model(torch.ones(2)).sum().backward()
+        model(torch.ones(2, device=job.device)).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
         job.commit()
@@ -169,12 +171,12 @@ import sys, torch, resilient
 def main(job):
     torch.manual_seed(0)
     loop, data = sys.argv[1], torch.randn(200, 2)
-    model = job.data_parallel(torch.nn.Linear(2, 1))
+    model = job.data_parallel(torch.nn.Linear(2, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
     def step(microbatches):
         for x in microbatches:
-            model(x).square().mean().backward()
+            model(x.to(job.device)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
 

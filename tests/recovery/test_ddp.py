@@ -16,6 +16,8 @@ from tests.recovery.harness import Run, assert_same_state, final_state
 from tests.recovery.nodes import Nodes
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.any_device
+
 SCRIPT = Path(__file__).with_name("ddp_script.py")
 RANKS = 3
 
@@ -45,7 +47,7 @@ def logged(run: Run, kind: str) -> list[list[str]]:
     ],
     ids=" ".join,
 )
-def test_killed_ranks_change_neither_the_model_nor_the_log(launch, tmp_path, arguments):
+def test_killed_ranks_change_neither_the_model_nor_the_log(launch, tmp_path, device, arguments):
     """Ranks die between batches, in a validation within an epoch, and in the code after one."""
     unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=RANKS).wait()
     assert unbroken.code == 0 and unbroken.generations == 1, unbroken.text()
@@ -65,6 +67,8 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, tmp_path, arg
     if "--validate" in arguments:
         # The first validation is not repeated, unless a rank still had the state before the step.
         said = ("a fault interrupted the code after step 3", "3 ranks continue from step 2 ")
+        if device == "cuda":  # no vote has confirmed the step, so an older copy may be needed
+            said = ("3 ranks continue from step 2 ", "3 ranks continue from step 1 ")
         assert any(text in run.stderr for text in said), run.text()
         return
     assert logged(run, "batch") == logged(unbroken, "batch")
@@ -92,6 +96,7 @@ def test_a_function_that_a_process_can_enter_only_once(launch):
 
 
 @pytest.mark.slow
+@pytest.mark.cpu_only
 def test_a_machine_that_cannot_abort_a_collective(launch):
     unbroken = launch(script=SCRIPT, num_ranks=3).wait()
     fault = "--inject=kill:rank=1,step=4"
@@ -160,7 +165,7 @@ import resilient
 
 @resilient.train
 def main(job):
-    model = DistributedDataParallel(torch.nn.Linear(1, 1))
+    model = DistributedDataParallel(torch.nn.Linear(1, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     data = torch.arange(12.0).reshape(12, 1)
     a, b = job.loader(data, 2), job.loader(data, 2)
@@ -169,7 +174,7 @@ def main(job):
     for epoch in job.epochs(2):
         for x, y in zip(a, b):
             seen += [[*x.flatten().tolist(), *y.flatten().tolist()]]
-            (model(x) - model(y)).mean().backward()
+            (model(x.to(job.device)) - model(y.to(job.device))).mean().backward()
             optimizer.step()
             optimizer.zero_grad()
     sys.stdout.write(f"{seen}\\n")
@@ -198,13 +203,13 @@ def draw_batch():
 @resilient.train
 def main(job):
     torch.manual_seed(job.rank)
-    model = DistributedDataParallel(torch.nn.Linear(4, 8))
+    model = DistributedDataParallel(torch.nn.Linear(4, 8).to(job.device))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     job.protect(model=model, optimizer=optimizer)
     inputs = draw_batch()
     for step in range(job.step, 12):
         for part in range(2):
-            outputs = model(inputs)
+            outputs = model(inputs.to(job.device))
             inputs = draw_batch()
             outputs.square().mean().backward()
         assert outputs.shape == (8, 8)
@@ -270,13 +275,14 @@ def use_other_processes():
 def main(job):
     gc.disable()  # keep the Trainer of the first call alive until the data workers are forked
     torch.manual_seed(0)
-    trainer = Trainer(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1)))
+    layer = torch.nn.Linear(4, 1).to(job.device)
+    trainer = Trainer(torch.nn.parallel.DistributedDataParallel(layer))
     optimizer = torch.optim.SGD(trainer.model.parameters(), lr=0.1)
     loader = job.loader(Samples(), 2, num_workers=1)
     job.protect(model=trainer.model, optimizer=optimizer, loader=loader)
     for epoch in job.epochs(1):
         for x in loader:
-            trainer.model(x).square().mean().backward()
+            trainer.model(x.to(job.device)).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
         use_other_processes()
@@ -302,6 +308,7 @@ def test_forked_children_do_not_disturb_the_job(launch, tmp_path):
     assert run.stdout == unbroken.stdout != ""
 
 
+@pytest.mark.cpu_only
 def test_a_second_call_finds_what_the_first_one_found(launch):
     """Options, global numbers and random numbers are not those that the first call has left."""
     script = SCRIPT.with_name("plain_script.py")
@@ -327,6 +334,7 @@ LOOPS = SCRIPT.with_name("loops_script.py")
         slow("skipped_warm_up"),
     ],
 )
+@pytest.mark.cpu_only
 def test_a_loop_computes_the_same_values_after_faults(launch, function):
     faults = ("1@1.0", "0@1.1", "1@1.2", "0@1.after", "1@1.after")
     faults += ("0@2.0",) if function == "two_phases" else ()
@@ -349,6 +357,7 @@ def named_in(run: Run) -> list[str]:
     return sorted(name for names in lists for name in names.split(", "))
 
 
+@pytest.mark.cpu_only
 def test_values_that_are_not_restored_are_named(launch):
     arguments = ("values_that_are_not_restored", "0@6")
     run = launch(script=LOOPS, arguments=arguments, num_ranks=3).wait()
@@ -361,6 +370,7 @@ def test_values_that_are_not_restored_are_named(launch):
     assert run.stderr.count("islice() starts again after a fault") == 1, run.text()
 
 
+@pytest.mark.cpu_only
 def test_a_train_function_without_the_job_gets_one_line(launch, tmp_path):
     script = tmp_path / "train.py"
     script.write_text("import resilient\n@resilient.train\ndef main(): pass\nmain()\n")
@@ -379,6 +389,7 @@ def assert_two_ranks_share_the_batches(launch, out: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.cpu_only
 def test_a_rank_that_joins_gets_its_share(launch, launcher, etcd, tmp_path):
     out = tmp_path / "nodes"
     options = ("--rdzv-conf=lease=4,last_call_timeout=1,grow_delay=0",)
@@ -391,6 +402,7 @@ def test_a_rank_that_joins_gets_its_share(launch, launcher, etcd, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cpu_only
 def test_a_slot_that_stays_slow_is_excluded(launch):
     run = launch(
         "--slow-ranks=replace", script=RESIZING, arguments=("--size", "2"), num_ranks=3
@@ -406,14 +418,14 @@ import torch, resilient
 @resilient.train
 def main(job):
     torch.manual_seed(0)
-    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     loader = job.loader(torch.randn(40, 4), 4)
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for epoch in job.epochs(2):
         total, count = 0.0, 0
         for x in loader:
-            loss = model(x).square().mean()
+            loss = model(x.to(job.device)).square().mean()
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
@@ -446,7 +458,7 @@ def main(job):
     if "enter-once" in sys.argv:
         torch.multiprocessing.set_start_method("fork")
     torch.manual_seed(0)
-    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters())
     loader = job.loader(torch.randn(40, 4), 4)
     job.protect(model=model, optimizer=optimizer, loader=loader)
@@ -459,7 +471,7 @@ def main(job):
     for epoch in job.epochs(2):
         for x in loader:
             optimizer.param_groups[0]["lr"] = 0.1 / (1 + count)
-            loss = model(x).square().mean()
+            loss = model(x.to(job.device)).square().mean()
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
@@ -491,14 +503,14 @@ import torch, resilient
 
 @resilient.train
 def main(job):
-    model = job.data_parallel(torch.nn.Linear(4, 1))
+    model = job.data_parallel(torch.nn.Linear(4, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     batches = job.batches(torch.randn(40, 4), global_batch_size=8, epochs=1)
     job.protect(model=model, optimizer=optimizer, batches=batches)
-    total, losses, scale, loss = torch.zeros(()), [], torch.ones(()), 0.0
+    total, losses, scale, loss = torch.zeros((), device=job.device), [], torch.ones(()), 0.0
     for step, batch in enumerate(batches):
         for x in batch:
-            loss = scale * model(x).square().mean()
+            loss = scale * model(x.to(job.device)).square().mean()
             loss.backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -526,7 +538,7 @@ import os, torch, resilient
 
 @resilient.train
 def main(job):
-    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     loader = job.loader(torch.randn(40, 4), 4)
     job.protect(model=model, optimizer=optimizer, loader=loader)
@@ -535,7 +547,7 @@ def main(job):
         for x in loader:
             if (job.generation, job.rank, job.step) == (0, 1, 3):
                 os.kill(os.getpid(), 9)
-            model(x).square().mean().backward()
+            model(x.to(job.device)).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
             with job.section("log"):

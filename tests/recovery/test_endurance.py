@@ -27,6 +27,8 @@ from tests.recovery.harness import (
 )
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.any_device
+
 
 class Usage:
     """What one process holds, in descriptors, threads and bytes of its own."""
@@ -85,6 +87,13 @@ def kill_one(job: Launch, choose: Callable[[list[int]], int]) -> None:
 
 
 def wait_step(job: Launch) -> None:
+    """Wait for a step of a whole world. A survivor may still commit one after a rank has died."""
+
+    def is_whole() -> bool:
+        seen = job.process.ask_status()
+        return seen["phase"] == "running" and all(map(is_alive, seen["pids"].values()))
+
+    wait_until(is_whole, "the job has recovered", job.output)
     before = steps_committed(job)
     wait_until(lambda: steps_committed(job) > before, "a step", job.output)
 
@@ -169,7 +178,7 @@ def test_a_survivor_of_many_generations_does_not_grow(launch, unbroken):
         )
 
     # What was severed of the last generation may still be closing.
-    job.wait_until(has_not_grown, f"no more than {early}")
+    wait_until(has_not_grown, f"no more than {early}", lambda: Usage(pid))
     (job.out / "go").touch()
     run = job.wait()
     assert run.code == 0, run.text()

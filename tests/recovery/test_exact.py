@@ -16,6 +16,8 @@ from tests.recovery.harness import Run, assert_same_state, launched
 from tests.recovery.nodes import Nodes, microbatches_of, newest
 from tests.rendezvous import etcd_server
 
+pytestmark = pytest.mark.any_device
+
 
 def assert_same(run: Run, expected: Run) -> None:
     assert microbatches_of(run.out) == microbatches_of(expected.out)
@@ -205,7 +207,7 @@ def main(job):
     job.protect(model=model, optimizer=optimizer, batches=batches)
     for batch in batches:
         for (x,) in batch:
-            model(x).square().mean().backward()
+            model(x.to(job.device)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
 

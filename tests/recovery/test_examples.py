@@ -8,22 +8,70 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+import torch
 
 from resilient.report.metrics import curve_of
 from tests.forms import slow
+from tests.gpu import emulator
 from tests.launcher.harness import Launcher
 from tests.recovery.harness import Launch
 from tests.rendezvous.etcd_server import free_port
 from tests.warm import ROOT, WarmServer
 from tests.worker.harness import run_alone
 
+pytestmark = pytest.mark.any_device
 DIGITS = ROOT / "examples" / "digits.py"
 ARGUMENTS = ("--epochs=4", "--evaluate-every=2")
+WITHOUT_TRAINING = ("test_no_program_is_left_out", "test_the_command_that_a_page_begins_with")
+
+
+@pytest.fixture(autouse=True)
+def trains_on_the_gpu(request: pytest.FixtureRequest, emulated_gpus: str | None) -> Iterator[None]:
+    """Notice a program that stays on the CPU without a word."""
+    yield
+    if emulated_gpus and request.node.originalname not in WITHOUT_TRAINING:
+        num_bytes = sum(usage.to_device_bytes for _, usage in emulator.usages(emulated_gpus))
+        assert num_bytes > 10_000
+
+
+def test_no_program_is_left_out() -> None:
+    """The tests of this file and of frameworks/test_pages.py run exactly these programs."""
+    assert {path.stem for path in (ROOT / "examples").glob("*.py")} == {
+        "accelerate_loop", "char_gpt", "demo", "digits", "exact", "fsdp", "hf_trainer",
+        "lightning_trainer", "mesh_demo", "stream",
+    }  # fmt: skip
+    pages = [path.relative_to(ROOT) for path in (ROOT / "README.md", *(ROOT / "docs").glob("*.md"))]
+    assert {
+        page.stem
+        for page in pages
+        for block in blocks_of(str(page), "python")
+        if block.endswith("\nmain()\n")
+    } == {
+        "README", "accelerate", "exactness", "huggingface-trainer", "lightning", "parallel",
+        "user-guide",
+    }  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.gpu  # `make demo` runs it on the CPU
+def test_the_demo(tmp_path: Path) -> None:
+    output = run_command(f"{sys.executable} {ROOT}/examples/demo.py", tmp_path, 600)
+    assert "equal: 2 recoveries" in output, output
+
+
+@pytest.mark.slow
+@pytest.mark.gpu
+def test_the_demo_of_a_mesh(tmp_path: Path) -> None:
+    if torch.cuda.device_count() < 8:
+        pytest.skip("needs 8 GPUs")
+    command = f"{sys.executable} {ROOT}/examples/mesh_demo.py --steps 160"
+    output = run_command(command, tmp_path, 900)
+    assert "done: 160 steps" in output and "was lost" in output, output
 
 
 @pytest.mark.slow
@@ -49,7 +97,7 @@ def assert_learnt(printed: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["exact", slow("fsdp"), slow("stream")])
+@pytest.mark.parametrize("name", ["exact", "fsdp", "stream"])
 def test_a_short_example_loses_a_rank(launch: Callable[..., Launch], name: str) -> None:
     """The examples to copy from are short, and their first command works as it is written."""
     script = ROOT / "examples" / f"{name}.py"
@@ -123,12 +171,18 @@ def test_the_program_of_a_page_loses_a_rank(
 )
 def test_the_command_that_a_page_begins_with(tmp_path: Path, page: str, printed: str) -> None:
     (tmp_path / "train.py").write_text(first_program("docs/user-guide.md"))
+    text = blocks_of(f"docs/{page}.md")[0].replace("29400", str(free_port()))
+    output = run_command(text, tmp_path, 100)
+    assert printed in output, output
+
+
+def run_command(text: str, tmp_path: Path, timeout_s: float) -> str:
+    """Run lines of a shell in this directory, check that they succeed, and return the output."""
     for name, module in (("resilient", "resilient.cli"), ("resilient-run", "resilient_run.cli")):
         command = tmp_path / name
         command.write_text(f'#!/bin/sh\nexec {sys.executable} -m {module} "$@"\n')
         command.chmod(0o700)
     path = [str(ROOT), str(ROOT / "launcher"), os.environ.get("PYTHONPATH", "")]
-    text = blocks_of(f"docs/{page}.md")[0].replace("29400", str(free_port()))
     done = subprocess.Popen(
         ["bash", "-c", text],
         cwd=tmp_path,
@@ -144,12 +198,13 @@ def test_the_command_that_a_page_begins_with(tmp_path: Path, page: str, printed:
         start_new_session=True,
     )
     try:
-        output, _ = done.communicate(timeout=100)
+        output, _ = done.communicate(timeout=timeout_s)
     finally:
         with suppress(ProcessLookupError):
             os.killpg(done.pid, signal.SIGKILL)
         done.wait()
-    assert done.returncode == 0 and printed in output, output
+    assert done.returncode == 0, output
+    return output
 
 
 SMALL = (
@@ -159,6 +214,7 @@ SMALL = (
 MESHES = {
     "pp 2, loses a rank": (2, "--pipeline=2", "pp 2 x dp 1 x tp 1"),
     "tp 2 x dp 2, loses a rank": (4, "--tensor=2", "pp 1 x dp 2 x tp 2"),
+    "fsdp, loses a rank": (2, "--shard-data", "pp 1 x dp 2 x tp 1"),
 }
 
 

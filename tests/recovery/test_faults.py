@@ -23,6 +23,8 @@ from tests.recovery.harness import (
     open_gate,
 )
 
+pytestmark = pytest.mark.any_device
+
 HANG = "--hang-timeout=2"
 ENTER = "--first-step-timeout=10"
 
@@ -223,10 +225,10 @@ def test_out_of_memory_once_and_for_ever(launch, unbroken):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lose-device", slow("out-of-memory")])
 def test_a_device_error_at_one_step_for_ever_stops_the_job(launch, kind):
-    """In whichever process, and wherever it is seen."""
+    """In whichever process, and wherever it is seen. A full memory gets a try in new processes."""
     run = launch(f"--inject={kind}:rank=2,step=10,times=inf").wait()
     assert run.code == 1, run.text()
-    assert run.generations == 2
+    assert run.generations == (3 if kind == "out-of-memory" else 2)
     assert "again at step 10" in run.stderr and "Traceback" in run.stderr, run.text()
 
 

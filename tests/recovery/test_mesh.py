@@ -26,6 +26,8 @@ from tests.recovery.nodes import Nodes
 from tests.waiting import wait_until
 from tests.worker.mesh_results import compare, losses_of
 
+pytestmark = pytest.mark.any_device
+
 TOY = Path(__file__).parents[1] / "worker" / "mesh_toy.py"
 PLAIN = Path(__file__).with_name("train_script.py")
 Mesh = tuple[int, int, int]
@@ -201,13 +203,7 @@ def test_below_the_least_size_the_job_waits_and_goes_on_from_memory(
     generation = job.wait_mesh((1, 4, 1), -1)
     job.wait_steps(3)
     job.strike("-2")
-
-    def num_out() -> int:
-        """Of those that are left, who has left the train function."""
-        kinds = ("WorkerFailed", "WorkerInterrupted")
-        return sum(len(agent.events(kind)) for agent in job.alive for kind in kinds)
-
-    wait_until(lambda: job.ended() or num_out() >= 2, "both are out", job.seen)
+    wait_until(lambda: job.ended() or "no layout fits" in job.seen(), "the job waits", job.seen)
     before = job.step
     job.start()
     job.wait_mesh((1, 3, 1), generation)

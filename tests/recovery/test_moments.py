@@ -17,6 +17,8 @@ from tests.recovery.harness import Launch, Run, assert_same_state
 from tests.recovery.nodes import Nodes, microbatches_of, newest
 from tests.warm import WarmServer
 
+pytestmark = pytest.mark.any_device
+
 SCRIPT = Path(__file__).with_name("moments_script.py")
 RANKS = 2
 STEP = ("before-forward", "forward", "backward-early", "backward-mid", "backward-late",

@@ -17,6 +17,8 @@ from tests.forms import slow
 from tests.launcher.harness import Launcher
 from tests.recovery.harness import Launch, Run, final_state, flatten
 
+pytestmark = pytest.mark.any_device
+
 SCRIPT = Path(__file__).with_name("shard_script.py")
 
 
@@ -134,6 +136,7 @@ def test_a_killed_replica_gets_its_shard_from_the_other(launch, whole):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_shards", [1, 2])
+@pytest.mark.cpu_only  # on GPUs, the others would wait for the votes of these ranks
 def test_random_numbers_of_ranks_that_are_behind(launch, whole, num_shards):
     """The others have committed a step whose backward rank 3 has made, and died, and rank 0 has
     made, and stood still: both go on with random numbers that only they had."""
@@ -148,11 +151,12 @@ def test_random_numbers_of_ranks_that_are_behind(launch, whole, num_shards):
 
 
 @pytest.mark.parametrize(("num_ranks", "votes"), [(2, True), (4, False)], ids=["alone", "twins"])
+@pytest.mark.cpu_only
 def test_there_is_a_word_a_step_only_where_a_shard_has_no_replica(whole, num_ranks, votes):
     run = whole("--shards", "2", num_ranks=num_ranks)
     for rank in range(num_ranks):
         made = int((run.out / f"collectives-{rank}").read_text())
-        assert made == 14 * (2 if votes else 1), "a broadcast a step is the script's own"
+        assert made == 14 * (3 if votes else 1), "a vote has two, and one is the script's own"
 
 
 @pytest.mark.parametrize("at", [pytest.param("batch", marks=pytest.mark.slow), "after"])

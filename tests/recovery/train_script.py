@@ -8,6 +8,8 @@ parameters.
 from __future__ import annotations
 
 import argparse
+import gc
+import json
 import os
 import time
 from pathlib import Path
@@ -15,7 +17,9 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch._dynamo.utils import counters
 from torch.nn import functional
+from torch.utils._triton import has_triton
 
 import resilient
 from tests.waiting import ENDLESS, is_last_step, wait_at_most
@@ -42,7 +46,7 @@ def build_net() -> nn.Module:
         nn.Linear(NUM_FEATURES, 48),
         nn.BatchNorm1d(48),
         nn.ReLU(),
-        nn.Dropout(0.0 if ARGS.no_dropout else 0.2),
+        nn.Dropout(0.0 if ARGS.no_dropout or ARGS.graph else 0.2),
         nn.Linear(48, NUM_CLASSES),
     )
 
@@ -56,6 +60,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--pause-s", type=float, default=0.0, help="in each step")
     parser.add_argument("--no-dropout", action="store_true")
     parser.add_argument("--no-batch-norm", action="store_true")
+    parser.add_argument("--compile", action="store_true", help="with torch.compile")
+    parser.add_argument("--graph", action="store_true", help="forward and backward as CUDA graphs")
     parser.add_argument("--talks", action="store_true", help="much, in each step")
     parser.add_argument("--logged-loss", action="store_true", help="all_reduce after the step")
     parser.add_argument("--section-every", type=int, default=0)
@@ -69,6 +75,24 @@ def parse() -> argparse.Namespace:
     return parser.parse_args()
 
 
+def note_entry(job: resilient.Job) -> None:
+    """Write down what this process has compiled, and what it holds on its GPU."""
+    entry = {"pid": os.getpid(), "num_compiled": counters["stats"]["unique_graphs"]}
+    if job.device.type == "cuda":
+        if ARGS.graph:
+            gc.collect()  # a graphed module is part of a reference cycle
+        free_bytes, total_bytes = torch.cuda.mem_get_info()
+        gpus = range(torch.cuda.device_count())
+        entry |= {
+            "backend": dist.get_backend_config(),
+            "num_contexts": sum(map(torch._C._cuda_hasPrimaryContext, gpus)),
+            "allocated_bytes": torch.cuda.memory_allocated(),
+            "outside_bytes": total_bytes - free_bytes - torch.cuda.memory_reserved(),
+        }
+    with open(ARGS.out / f"entries-{job.rank}.jsonl", "a") as file:
+        print(json.dumps(entry), file=file)
+
+
 ARGS = parse()
 SAMPLES = Samples()
 
@@ -79,7 +103,12 @@ def main(job: resilient.Job) -> None:
     net = job.build(build_net)
     if ARGS.no_batch_norm and isinstance(net[1], nn.BatchNorm1d):
         net[1] = nn.Identity()
-    model = job.data_parallel(net)
+    model = call = job.data_parallel(net)
+    if ARGS.compile:
+        call = torch.compile(net, backend="inductor" if has_triton() else "eager")
+    if ARGS.graph:  # the wrapper is changed in place, and the net must stay as it was built
+        sample = torch.zeros(4, NUM_FEATURES, device=job.device)
+        call = torch.cuda.make_graphed_callables(nn.Sequential(net), (sample,))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=7, gamma=0.9)
     batches = job.batches(
@@ -92,6 +121,7 @@ def main(job: resilient.Job) -> None:
     )
     torch.manual_seed(100 + job.rank)
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, batches=batches)
+    note_entry(job)
     used = open(ARGS.out / f"samples-{os.getpid()}.txt", "a", buffering=1)
     for batch in batches:
         step = job.step
@@ -104,7 +134,7 @@ def main(job: resilient.Job) -> None:
             used.write(f"{step} {job.generation} {job.rank} {numbers}\n")
             while step == ARGS.gate and not (ARGS.out / "go").exists():
                 time.sleep(0.01)
-            loss = functional.cross_entropy(model(inputs), targets)
+            loss = functional.cross_entropy(call(inputs.to(job.device)), targets.to(job.device))
             loss.backward()
         if ARGS.talks:
             print(step, "." * 200_000, flush=True)

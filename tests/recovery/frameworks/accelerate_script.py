@@ -22,6 +22,7 @@ import resilient
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--accumulate", type=int, default=1)
+parser.add_argument("--precision", default="no")
 parser.add_argument("--epochs", type=int, default=4)
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--no-metric", action="store_true", help="save no sums of single ranks")
@@ -49,7 +50,11 @@ def evaluate(accelerator: Accelerator, model: nn.Module, loader: DataLoader) -> 
 
 @resilient.train
 def main(job: resilient.Job) -> None:
-    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=ARGS.accumulate)
+    accelerator = Accelerator(
+        cpu=job.device.type == "cpu",
+        mixed_precision=ARGS.precision,
+        gradient_accumulation_steps=ARGS.accumulate,
+    )
     torch.manual_seed(0)
     rate = 0.0 if ARGS.no_dropout else 0.1
     model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Dropout(rate), nn.Linear(16, 2))
@@ -59,8 +64,9 @@ def main(job: resilient.Job) -> None:
     model, optimizer, scheduler, loader, test_loader = accelerator.prepare(
         model, optimizer, scheduler, loader, DataLoader(make_data(50, 1), 8)
     )
-    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
-    accuracies, metric = [], MulticlassAccuracy(2)
+    scaler = {"scaler": accelerator.scaler} if accelerator.scaler else {}
+    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, **scaler)
+    accuracies, metric = [], MulticlassAccuracy(2).to(job.device)
     for epoch in job.epochs(ARGS.epochs):
         for x, y in loader:
             with accelerator.accumulate(model):

@@ -135,7 +135,7 @@ def main(job: resilient.Job) -> None:
     }
     checkpoint = ModelCheckpoint(str(ARGS.out / "checkpoints"), monitor="val_loss", save_top_k=-1)
     trainer = L.Trainer(
-        accelerator="cpu",
+        accelerator=job.device.type,
         devices=job.world_size,
         strategy="ddp",
         logger=Memory(),

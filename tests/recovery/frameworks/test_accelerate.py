@@ -7,17 +7,20 @@ from pathlib import Path
 
 import pytest
 
+from tests.forms import on_gpus
 from tests.recovery.harness import assert_same_state, final_state
 from tests.recovery.test_endurance import steps_committed
+
+pytestmark = pytest.mark.any_device
 
 pytest.importorskip("accelerate")
 
 SCRIPT = Path(__file__).with_name("accelerate_script.py")
 
 
-@pytest.mark.parametrize("accumulate", [1, 2])
-def test_killed_ranks_change_neither_the_model_nor_the_accuracies(launch, accumulate):
-    arguments = (f"--accumulate={accumulate}",)
+@pytest.mark.parametrize(("accumulate", "precision"), [(1, "no"), (2, "bf16"), on_gpus(1, "fp16")])
+def test_killed_ranks_change_neither_the_model_nor_the_accuracies(launch, accumulate, precision):
+    arguments = (f"--accumulate={accumulate}", f"--precision={precision}")
     unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()
     assert unbroken.code == 0 and unbroken.generations == 1, unbroken.text()
     faults = ("--inject=kill:rank=0,step=8", "--inject=kill:rank=1,step=24")

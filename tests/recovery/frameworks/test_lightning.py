@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.forms import on_gpus
 from tests.recovery.harness import Run, assert_same_state, final_state
+
+pytestmark = pytest.mark.any_device
 
 pytest.importorskip("lightning")
 
@@ -26,8 +29,10 @@ def logged(run: Run) -> dict[tuple[int, str], float]:
         (),
         ("--manual", "--options", '{"val_check_interval": 1.0}'),
         ("--options", '{"accumulate_grad_batches": 2, "gradient_clip_val": 1.0}'),
+        ("--options", '{"precision": "bf16-mixed"}'),
+        on_gpus(("--options", '{"precision": "16-mixed"}')),
     ],
-    ids=["automatic", "manual", "accumulated"],
+    ids=["automatic", "manual", "accumulated", "bf16", "fp16"],
 )
 def test_killed_ranks_change_neither_the_model_nor_the_log(launch, arguments):
     unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()

@@ -8,6 +8,8 @@ import pytest
 
 from tests.warm import ROOT
 
+pytestmark = pytest.mark.any_device
+
 PAGES = {
     "huggingface-trainer": ("transformers", "hf_trainer"),
     "accelerate": ("accelerate", "accelerate_loop"),

@@ -9,8 +9,11 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.forms import on_gpus
 from tests.recovery.harness import Run, assert_same_state, final_state
 from tests.recovery.test_endurance import steps_committed
+
+pytestmark = pytest.mark.any_device
 
 pytest.importorskip("transformers")
 
@@ -33,8 +36,9 @@ def options(**values: object) -> tuple[str, ...]:
             logging_strategy="epoch",
             lr_scheduler_type="reduce_lr_on_plateau",
         ),
+        on_gpus(options(fp16=True)),
     ],
-    ids=["steps", "accumulated", "epochs"],
+    ids=["steps", "accumulated", "epochs", "fp16"],
 )
 def test_killed_ranks_change_neither_the_model_nor_the_log(launch, arguments):
     unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()

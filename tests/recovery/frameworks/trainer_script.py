@@ -123,7 +123,7 @@ def main(job: resilient.Job) -> None:
         "metric_for_best_model": "eval_loss",
         "report_to": [],
         "disable_tqdm": True,
-        "use_cpu": True,
+        "use_cpu": job.device.type == "cpu",
     }
     trainer = Counts(
         model=GPT2LMHeadModel(config),

@@ -41,13 +41,14 @@ def main(job: resilient.Job) -> None:
     torch.manual_seed(0)
     draw = torch.Generator().manual_seed(0)
     config = GPT2Config(
-        vocab_size=63, n_positions=64, n_embd=16, n_layer=1, n_head=2, bos_token_id=1,
+        vocab_size=63, n_positions=128, n_embd=16, n_layer=1, n_head=2, bos_token_id=1,
         eos_token_id=1, loss_type="ForCausalLMLoss",
     )  # fmt: skip
     model = GPT2LMHeadModel(config)
     options = {
         "output_dir": str(ARGS.out / "checkpoints"), "per_device_train_batch_size": 4,
-        "max_steps": 20, "logging_steps": 5, "save_strategy": "no", "use_cpu": True,
+        "max_steps": 20, "logging_steps": 5, "save_strategy": "no",
+        "use_cpu": job.device.type == "cpu",
         "report_to": [], "disable_tqdm": True, "bf16": False, "gradient_checkpointing": False,
     }  # fmt: skip
     if ARGS.kind == "sft":

@@ -1,0 +1,108 @@
+"""No value of an aborted collective becomes part of a committed step, on any rank.
+
+The seed is printed with every failure; `RESILIENT_SEED=N` repeats the choices.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+
+import pytest
+
+from tests.forms import slow
+from tests.gpu import IS_EMULATED
+from tests.gpu.conftest import needs_gpus, only_emulated
+from tests.recovery.harness import SCRIPT, Run
+from tests.recovery.test_endurance import kill_at_random, wait_step
+
+pytestmark = [pytest.mark.gpu, needs_gpus(3)]
+COUNTING = SCRIPT.with_name("counting_script.py")
+EVERYWHERE = ("--collectives", "optimizer", "after-step", "subgroup", "message", "section", "task")
+
+
+def wrong_states(run: Run) -> str:
+    return "".join(path.read_text() for path in run.out.glob("wrong"))
+
+
+def killed_at_random(launch, num_ranks: int, num_kills: int, *arguments: str) -> tuple[Run, int]:
+    """Return the finished run, and the seed."""
+    seed = int(os.environ.get("RESILIENT_SEED", random.randrange(1 << 30)))
+    job = launch("--spares=2", script=COUNTING, arguments=arguments, num_ranks=num_ranks)
+    job.wait_until(lambda: (job.out / "logs").exists() and job.journal(), "a journal")
+    kill_at_random(job, random.Random(seed), num_kills)
+    wait_step(job)
+    (job.out / "hurry").touch()
+    run = job.wait()
+    assert run.code == 0, f"seed {seed}\n{run.text()}"
+    return run, seed
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("num_kills", [20, slow(200)])
+@pytest.mark.parametrize(
+    ("num_ranks", "arguments"),
+    [(3, ()), pytest.param(4, EVERYWHERE, marks=needs_gpus(4))],
+    ids=["three GPUs", "four GPUs, with collectives of the script"],
+)
+def test_ranks_die_at_random_moments(launch, num_ranks, arguments, num_kills):
+    run, seed = killed_at_random(launch, num_ranks, num_kills, *arguments)
+    assert not wrong_states(run), f"seed {seed}"
+    assert "killing rank" not in run.stderr, f"seed {seed}: a survivor is lost\n{run.text()}"
+    assert len([e for e in run.events("WorkerExited") if e["status"] == -9]) >= num_kills
+
+
+@pytest.mark.slow
+@only_emulated
+def test_the_same_kills_do_damage_without_the_votes(launch):
+    run, seed = killed_at_random(launch, 3, 60, "--no-votes")
+    assert wrong_states(run), f"seed {seed}: the test above cannot fail"
+
+
+PLACES = {
+    "gradients": (),
+    "in-place": (),
+    "after-step": ("--collectives", "after-step"),
+    "after-step, for the first time": (),
+    "optimizer": ("--collectives", "optimizer"),
+    "subgroup": ("--collectives", "subgroup"),
+    "message": ("--collectives", "message"),
+    "section": ("--collectives", "section"),
+    "task": ("--collectives", "task"),
+    "end": (),
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
+    """Rank 1 dies, rank 2 is aborted, and rank 0 hears of this only after it has the result."""
+    arguments = ("--steps=8", "--late-s=0.5", f"--strike={place.partition(',')[0]}", *PLACES[place])
+    num_ranks = 4 if place == "subgroup" else 3
+    # If no rank has a rollback copy, the job continues from a memory checkpoint.
+    options = ("--memory-checkpoint-every=2",)
+    run = launch(*options, script=COUNTING, arguments=arguments, num_ranks=num_ranks).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    assert not wrong_states(run)
+    assert (run.out / "garbage-0").exists() or not IS_EMULATED, "the test cannot fail"
+
+
+def test_an_abort_between_the_vote_and_the_commit_loses_no_step(launch):
+    """The survivors have no rollback copy, and the job has no checkpoint."""
+    arguments = ("--steps=8", "--strike=slow-commit")
+    job = launch("--memory-checkpoint-every=0", script=COUNTING, arguments=arguments, num_ranks=3)
+    run = job.wait()
+    assert run.code == 0 and run.generations == 2 and not wrong_states(run), run.text()
+    assert run.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 6, run.text()
+
+
+def test_one_rank_handles_an_error_of_its_section(launch):
+    arguments = ("--steps=8", "--odd-section=fails", "--collectives", "section")
+    run = launch(script=COUNTING, arguments=arguments, num_ranks=3).wait()
+    assert run.code == 0 and run.generations == 1 and not wrong_states(run), run.text()
+
+
+def test_a_section_that_only_one_rank_enters_gets_a_line(launch):
+    run = launch(
+        script=COUNTING, arguments=("--steps=8", "--odd-section=alone"), num_ranks=3
+    ).wait()
+    assert run.code == 2 and "enter the same sections" in run.stderr, run.text()

@@ -1,0 +1,160 @@
+"""The emulator behaves as hardware does. These tests use plain torch, and not the product.
+
+Most of them also run on real GPUs, which shows whether they expect the right thing.
+"""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.gpu import emulator
+from tests.gpu.conftest import needs_gpus, only_emulated
+
+pytestmark = pytest.mark.gpu
+
+
+@only_emulated
+@pytest.mark.parametrize("lag_us", [0, pytest.param(200, marks=pytest.mark.slow)])
+def test_ddp_and_fsdp2_under_torchrun_have_the_bits_of_the_cpu(monkeypatch, lag_us):
+    monkeypatch.setenv("EMULATOR_LAG_US", str(lag_us))
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    script = Path(__file__).with_name("plain_script.py")
+    done = subprocess.run([*command, script], capture_output=True, text=True, timeout=100)
+    assert done.returncode == 0, done.stderr
+    assert sorted(done.stdout.splitlines()) == [
+        f"{name} has the bits of the CPU: True" for name in ("DDP", "DDP", "FSDP2", "FSDP2")
+    ]
+
+
+@pytest.fixture
+def other_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Let a process use two GPUs, which the fixture `emulated_gpus` would report."""
+    (directory := tmp_path / "gpus").mkdir()
+    monkeypatch.setenv("EMULATOR_DIR", str(directory))
+    return directory
+
+
+@needs_gpus(2)
+def test_mixed_devices_are_refused(python, other_gpus):
+    python(
+        """
+        first, second = torch.ones(2, device="cuda:0"), torch.ones(2, device="cuda:1")
+        for other in (torch.ones(2), second):
+            with pytest.raises(RuntimeError, match="Expected all tensors to be on the same device"):
+                first + other
+        with pytest.raises(TypeError, match="can't convert cuda:0"):
+            first.numpy()
+        assert (first * torch.tensor(3.0)).tolist() == [3, 3]  # a scalar may be on the CPU
+        assert first.copy_(2 * second).tolist() == [2, 2]
+        """
+    )
+
+
+def test_the_host_cannot_read_the_memory_of_a_gpu(python):
+    code = "import ctypes; ctypes.string_at(torch.ones(2, device='cuda').data_ptr(), 8)"
+    python(code, status=-signal.SIGSEGV)
+
+
+def test_processes_share_the_memory_of_a_gpu_until_they_die(python, monkeypatch):
+    monkeypatch.setenv("EMULATOR_MEMORY_MIB", "64")
+    python(
+        """
+        def take_most():
+            num_bytes = int(0.6 * torch.cuda.mem_get_info()[1])
+            return torch.empty(num_bytes, dtype=torch.uint8, device="cuda")
+
+        has_taken, tell = os.pipe()
+        if (pid := os.fork()) == 0:
+            kept = take_most()
+            os.write(tell, b".")
+            signal.pause()
+        os.read(has_taken, 1)
+        try:
+            with pytest.raises(torch.OutOfMemoryError, match="CUDA out of memory"):
+                take_most()
+        finally:
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+        take_most()
+        """
+    )
+
+
+def test_a_fork_after_the_initialisation_cannot_use_cuda(python):
+    python(
+        """
+        torch.ones(1, device="cuda")
+        if (pid := os.fork()) == 0:
+            with pytest.raises(RuntimeError, match="re-initialize CUDA in forked subprocess"):
+                torch.ones(1, device="cuda")
+            os._exit(17)
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 17
+        """
+    )
+
+
+def test_even_a_question_to_the_runtime_is_an_initialisation(python):
+    python(
+        """
+        os.environ.pop("PYTORCH_NVML_BASED_CUDA_CHECK", None)  # Lightning sets it
+        assert torch.cuda.is_available()
+        if (pid := os.fork()) == 0:
+            with pytest.raises(RuntimeError, match="forked subprocess|initialization error"):
+                torch.ones(1, device="cuda")
+            os._exit(17)
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 17
+        """
+    )
+
+
+def test_the_state_of_the_generator_repeats_random_numbers(python):
+    python(
+        """
+        ones, state = torch.ones(64, device="cuda"), torch.cuda.get_rng_state()
+        of_cpu = torch.get_rng_state()
+        first, second = (torch.nn.functional.dropout(ones) for _ in range(2))
+        torch.cuda.set_rng_state(state)
+        assert torch.equal(torch.nn.functional.dropout(ones), first)
+        assert not torch.equal(first, second) and torch.equal(torch.get_rng_state(), of_cpu)
+        """
+    )
+
+
+@only_emulated
+def test_the_host_runs_ahead_and_a_missing_wait_shows(python, monkeypatch):
+    monkeypatch.setenv("EMULATOR_LAG_US", "300000")
+    python(
+        """
+        pinned = torch.zeros(2).pin_memory()
+        pinned.copy_(torch.ones(2, device="cuda") + 1, non_blocking=True)
+        assert pinned.tolist() == [0, 0] and not torch.cuda.current_stream().query()
+        torch.cuda.synchronize()
+        assert pinned.tolist() == [2, 2]
+        """
+    )
+
+
+@only_emulated
+def test_a_thread_without_a_device_creates_a_context_on_gpu_0(python, other_gpus):
+    python(
+        """
+        import threading
+        torch.cuda.set_device(1)
+        events = [torch.accelerator.current_stream().record_event()]
+        thread = threading.Thread(target=events.clear)
+        thread.start()
+        thread.join()
+        """
+    )
+    ((_, usage),) = emulator.usages(other_gpus)
+    assert list(usage.has_context)[:3] == [1, 1, 0]
+
+
+def test_the_emulator_stays_small():
+    paths = [path for path in Path(emulator.__file__).parent.iterdir() if path.is_file()]
+    assert sum(len(path.read_text().splitlines()) for path in paths) < 1200
