@@ -33,7 +33,7 @@ from resilient.worker import nccl
 _step_of_scaler = torch.amp.GradScaler.step
 
 
-class Place(enum.IntEnum):
+class VotePlace(enum.IntEnum):
     """The kind of place at which a rank votes. Rank 0 broadcasts it, so that the other ranks notice
     if they are at another one."""
 
@@ -61,9 +61,9 @@ class Votes:
         self.in_each_step = self._is_on_device
         self._has_voted_in_step = False
         self._num_confirmed = 0  # `nccl.num_started()` at the last vote
-        self._cast_votes: list[tuple[Place, torch.Tensor, list[Any]]] = []  # not yet waited for
+        self._cast_votes: list[tuple[VotePlace, torch.Tensor, list[Any]]] = []  # not yet waited for
 
-    def wait_for_all(self, place: Place = Place.SECTION) -> None:
+    def wait_for_all(self, place: VotePlace = VotePlace.SECTION) -> None:
         """Vote, and wait until every rank has voted.
 
         Raises:
@@ -77,7 +77,7 @@ class Votes:
         for mine, of_rank_0, works in votes:
             for work in works:
                 gloo.wait(work)
-            if (other := Place(int(of_rank_0))) is not mine:
+            if (other := VotePlace(int(of_rank_0))) is not mine:
                 raise ConfigError(
                     f"the ranks are at different places ({mine.name.lower()} here, and "
                     f"{other.name.lower()} on rank 0): all ranks must make the same steps and "
@@ -95,7 +95,7 @@ class Votes:
     def before_optimizer(self) -> None:
         """Confirm the gradients before the first optimizer of a step."""
         if self.in_each_step and not self._has_voted_in_step:
-            self.wait_for_all(Place.OPTIMIZER)
+            self.wait_for_all(VotePlace.OPTIMIZER)
             self._has_voted_in_step = True
 
     def watch_scalers(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
@@ -136,12 +136,12 @@ class Votes:
         self.before_optimizer()  # if no optimizer has stepped
         must_wait = not self.is_step_confirmed
         if must_wait:
-            self.wait_for_all(Place.COMMIT)
+            self.wait_for_all(VotePlace.COMMIT)
         yield
         self._has_voted_in_step = False
         # This comes last, or the commit would take it for a collective of the script.
         if self._is_on_device and not must_wait:
-            self._cast(Place.COMMIT)
+            self._cast(VotePlace.COMMIT)
 
     @contextmanager
     def in_section(self) -> Iterator[None]:
@@ -154,10 +154,10 @@ class Votes:
         except Exception:  # the script may handle it, and the other ranks need the vote then
             with suppress(Interrupted):
                 self._wait_for_device()
-                self._cast(Place.SECTION)
+                self._cast(VotePlace.SECTION)
             raise
         if self._is_confirmed():
-            self._cast(Place.SECTION)
+            self._cast(VotePlace.SECTION)
         else:
             self.wait_for_all()
 
@@ -175,7 +175,7 @@ class Votes:
             torch.accelerator.synchronize(self._device)
         self._check()
 
-    def _cast(self, place: Place) -> None:
+    def _cast(self, place: VotePlace) -> None:
         """Vote without waiting for other ranks. With N ranks, each sends about log2(N) messages."""
         if not dist.is_initialized():
             return
