@@ -45,7 +45,7 @@ def pytest_report_header(config: pytest.Config) -> str:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("device") == "cpu":
+    if config.getoption("device", "cpu") == "cpu":  # multinode_tests has no such option
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     os.environ[MARK] = uuid.uuid4().hex
     # A background job of a shell ignores SIGINT, and its children would inherit this setting.
