@@ -29,8 +29,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from resilient.worker.deterministic_reduce import DeterministicReducer
-from resilient.worker.reducers import Reducers
+from resilient.gradients.exact import DeterministicReducer
+from resilient.gradients.reducers import Reducers
 
 NUM_LAYERS = 8
 SIZES = {"1M": 360, "20M": 1600}  # width of the layers

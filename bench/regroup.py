@@ -27,8 +27,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from resilient.devices import groups
 from resilient.torch_private import gloo
-from resilient.worker import groups
 
 LIMIT_S = 5.0
 VICTIM, RANKS, SURVIVORS = 2, (0, 1, 2), (0, 1)

@@ -29,8 +29,8 @@ from torch import nn
 
 import resilient
 from resilient.state.rollback import RollbackState
+from resilient.training.votes import Votes
 from resilient.worker import train
-from resilient.worker.votes import Votes
 
 WARMUP_STEPS = 10
 

@@ -26,7 +26,7 @@ from resilient.errors import (
 
 if TYPE_CHECKING:
     from resilient.core.parallel import Parallel
-    from resilient.worker.job import Job
+    from resilient.training.job import Job
     from resilient.worker.train import train
 
 __all__ = [
@@ -61,7 +61,7 @@ def __getattr__(name: str) -> Any:
 
         return Parallel
     if name == "Job":
-        from resilient.worker.job import Job
+        from resilient.training.job import Job
 
         return Job
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

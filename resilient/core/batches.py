@@ -8,7 +8,7 @@ the first ranks get one more. So a world of another size trains on the same micr
 sample is skipped or repeated.
 
 A position here is a position in the order of an epoch. The order itself, a permutation with the
-seed `epoch_seed`, is made in resilient/worker, because this needs torch.
+seed `epoch_seed`, is made in resilient/data, because this needs torch.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
-    from resilient.worker.job import Job
+    from resilient.training.job import Job
 
 
 RELEASES = {

@@ -12,7 +12,7 @@ from typing import Any
 from torch import nn
 
 from resilient.imports import is_library_module
-from resilient.worker.loop_variables import attributes_of, is_equal, set_attribute
+from resilient.training.loop_variables import attributes_of, is_equal, set_attribute
 
 
 class Attributes:

@@ -26,16 +26,16 @@ from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
+from resilient.data.loader import FrameworkLoader, Normalization
 from resilient.errors import ConfigError
 from resilient.frameworks.attributes import Attributes
 from resilient.state.registry import VARIABLES
-from resilient.worker.dataloader import FrameworkLoader, Normalization
-from resilient.worker.epochs import NAME as EPOCHS
-from resilient.worker.epochs import TIMEOUT_S
+from resilient.training.epochs import NAME as EPOCHS
+from resilient.training.epochs import TIMEOUT_S
 
 if TYPE_CHECKING:
-    from resilient.worker.job import Job
-    from resilient.worker.sections import Section
+    from resilient.training.job import Job
+    from resilient.training.sections import Section
 
 _SUMS = (
     "_total_loss_scalar",

@@ -1,1 +1,1 @@
-"""The code that runs in a training process: the train function, its data and its gradients."""
+"""The life of a training process: the orders of its agent, and the calls of the train function."""

@@ -28,12 +28,12 @@ from types import FrameType
 from typing import Any
 
 from resilient import wire
+from resilient.devices import nccl
 from resilient.errors import Interrupted
 from resilient.page import Page
 from resilient.stderr import say
 from resilient.torch_private import flight_recorder, gloo
 from resilient.torch_private.process_groups import is_making_group
-from resilient.worker import nccl
 
 FDS_VARIABLE = "RESILIENT_WORKER_FDS"
 _ABORT_EVERY_S = 0.003

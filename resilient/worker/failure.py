@@ -15,8 +15,8 @@ import traceback
 import torch
 
 from resilient.core.model import ErrorInfo, Harm
+from resilient.devices.device import chain
 from resilient.imports import user_line
-from resilient.worker.device import chain
 
 MAX_TEXT_CHARS = 16_000
 """Longer tracebacks are shortened, because the size of a message to the agent is limited."""
@@ -26,9 +26,9 @@ _OWN_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + o
 _TORCH_DIRECTORY = os.path.dirname(os.path.abspath(torch.__file__)) + os.sep
 _COLLECTIVE_DIRECTORIES = (
     os.path.join(_TORCH_DIRECTORY, "distributed") + os.sep,
-    os.path.join(_OWN_DIRECTORY, "worker", "allreduce.py"),
-    os.path.join(_OWN_DIRECTORY, "worker", "groups.py"),
-    os.path.join(_OWN_DIRECTORY, "worker", "votes.py"),
+    os.path.join(_OWN_DIRECTORY, "gradients", "allreduce.py"),
+    os.path.join(_OWN_DIRECTORY, "devices", "groups.py"),
+    os.path.join(_OWN_DIRECTORY, "training", "votes.py"),
     os.path.join(_OWN_DIRECTORY, "torch_private", "gloo.py"),
     os.path.join(_OWN_DIRECTORY, "state", "transfer.py"),
 )

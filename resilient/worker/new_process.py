@@ -26,8 +26,8 @@ from resilient.errors import ConfigError
 from resilient.page import Activity, Page
 from resilient.state.encoding import decode, encode
 from resilient.stderr import say
+from resilient.training.context import ProcessContext
 from resilient.worker.agent_client import FDS_VARIABLE, AgentClient
-from resilient.worker.context import ProcessContext
 
 VARIABLE = "RESILIENT_NEW_PROCESS"
 """Environment variable in which the launcher passes a `Program` as JSON."""

@@ -40,7 +40,10 @@ from resilient.core.model import (
     StateCopy,
 )
 from resilient.core.parallel import Parallel
+from resilient.devices import groups, nccl
+from resilient.devices.device import free_memory, harm_of
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
+from resilient.gradients.exact_checks import deterministic_kernels
 from resilient.imports import import_all
 from resilient.node_memory import NodeMemory
 from resilient.page import Activity, Page
@@ -52,15 +55,13 @@ from resilient.state.protect import Protected
 from resilient.state.sharded import ShardedState
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
-from resilient.worker import failure, groups, idle_rank_transfer, nccl, new_process
+from resilient.training.context import CheckpointOptions, GenerationContext, NoAgent, ProcessContext
+from resilient.training.injector import Injector
+from resilient.training.job import Job
+from resilient.training.loop_variables import NotKept, globals_set_by, is_equal, refer
+from resilient.training.metrics import MetricsLog
+from resilient.worker import failure, idle_rank_transfer, new_process
 from resilient.worker.agent_client import AgentClient
-from resilient.worker.context import CheckpointOptions, GenerationContext, NoAgent, ProcessContext
-from resilient.worker.device import free_memory, harm_of
-from resilient.worker.injector import Injector
-from resilient.worker.job import Job
-from resilient.worker.loop_variables import NotKept, globals_set_by, is_equal, refer
-from resilient.worker.metrics import MetricsLog
-from resilient.worker.self_check import deterministic_kernels
 
 CHECKPOINT_VARIABLE = "RESILIENT_CHECKPOINT"
 FINGERPRINTS_VARIABLE = "RESILIENT_FINGERPRINTS"

@@ -15,7 +15,7 @@ def test_a_device_side_assert_stays_and_out_of_memory_does_not(python: Any, figu
     said = python(
         """
         import os, sys, time, torch
-        from resilient.worker import device
+        from resilient.devices import device
         where = torch.device("cuda", 0)
         torch.cuda.set_device(where)
 

@@ -33,7 +33,8 @@ import torch
 import torch.distributed as dist
 
 from resilient import wire
-from resilient.worker import groups, nccl
+from resilient.devices import groups
+from resilient.devices import nccl
 from resilient.worker.agent_client import AgentClient
 
 OUT = Path(os.environ["OUT"])
@@ -131,7 +132,8 @@ def test_an_abort_with_nobody_blocked_and_a_second_one(python: Any) -> None:
     python(
         """
         import os, torch, torch.distributed as dist
-        from resilient.worker import groups, nccl
+        from resilient.devices import groups
+        from resilient.devices import nccl
         device = groups.pick_device(0)
         for kind in ("abort", "abort", "orderly"):
             groups.join_alone(device)

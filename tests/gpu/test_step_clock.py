@@ -7,8 +7,8 @@ import time
 import pytest
 import torch
 
+from resilient.devices.step_clock import StepClock
 from resilient.page import Page
-from resilient.worker.step_clock import StepClock
 from tests.gpu.conftest import only_hardware
 
 

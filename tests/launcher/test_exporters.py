@@ -24,7 +24,7 @@ import psutil
 import pytest
 
 from resilient.errors import ConfigError
-from resilient.worker.metrics import MetricsLog
+from resilient.training.metrics import MetricsLog
 from resilient_run import exporters
 from resilient_run.options import KubeflowOptions
 from tests.launcher.harness import Launcher

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 from resilient import Job
-from resilient.worker import groups, nccl
+from resilient.devices import groups, nccl
 from tests.waiting import wait_at_most
 
 parser = argparse.ArgumentParser()

@@ -16,7 +16,7 @@ from resilient.report.journal import read_journal
 from resilient.report.live import Follower, page_data
 from resilient.report.metrics import Curve, thinned_curve
 from resilient.report.summary import summarize
-from resilient.worker.metrics import MetricsLog
+from resilient.training.metrics import MetricsLog
 from tests.report.journals import Job
 
 

@@ -13,7 +13,7 @@ import pytest
 from resilient import cli
 from resilient.errors import ConfigError
 from resilient.report.metrics import curve_of, read_metrics
-from resilient.worker.metrics import MetricsLog
+from resilient.training.metrics import MetricsLog
 from tests.report.journals import Job
 
 

@@ -333,7 +333,7 @@ def test_a_fifo_in_the_place_of_random_numbers_does_not_block_a_recovery(tmp_pat
 
 UNPICKLES = {"load", "loads", "Unpickler", "_Unpickler"}
 UNPICKLES_OWN_DATA = {
-    "resilient/worker/loader.py": "batches, which this process's own data workers have pickled",
+    "resilient/data/workers.py": "batches, which this process's own data workers have pickled",
     "resilient/torch_private/data_loader.py": "the same",
     "resilient/rendezvous/torchrun.py": "what torch has pickled in the same process",
 }

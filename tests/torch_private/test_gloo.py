@@ -29,7 +29,7 @@ import torch, torch.distributed as dist
 from resilient import wire
 from resilient.errors import Interrupted
 from resilient.torch_private import gloo
-from resilient.worker import groups
+from resilient.devices import groups
 from resilient.worker.agent_client import AgentClient
 
 client = AgentClient.from_environment()
@@ -151,7 +151,7 @@ BUSY = """
 import os, time
 import torch, torch.distributed as dist
 from resilient import wire
-from resilient.worker import groups
+from resilient.devices import groups
 from resilient.worker.agent_client import AgentClient
 
 client = AgentClient.from_environment()

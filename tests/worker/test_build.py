@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from resilient.worker.build import BuildCache
+from resilient.training.build import BuildCache
 
 
 def build_net() -> nn.Module:

@@ -21,9 +21,9 @@ import pytest
 import torch
 from torch.utils.data import Dataset, IterableDataset
 
+from resilient.data.indexed import Batches
+from resilient.data.workers import MAX_DEATHS, LoaderCache, Loading
 from resilient.errors import ConfigError, Interrupted
-from resilient.worker.data import Batches
-from resilient.worker.loader import MAX_DEATHS, LoaderCache, Loading
 from tests import waiting
 
 torch.set_num_threads(1)
@@ -599,7 +599,7 @@ def test_data_workers_die_with_their_rank():
     script = textwrap.dedent(
         """
         import os, sys, time, torch
-        from resilient.worker.data import Batches
+        from resilient.data.indexed import Batches
         class Numbers:
             def __len__(self): return 64
             def __getitem__(self, index): return index
@@ -655,7 +655,7 @@ def hang():
 def test_a_script_ends_at_once_though_its_data_workers_hang():
     script = PATIENT + textwrap.dedent(
         """
-        from resilient.worker.data import Batches
+        from resilient.data.indexed import Batches
         class Numbers:
             def __len__(self): return 64
             def __getitem__(self, index):

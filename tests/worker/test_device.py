@@ -8,7 +8,7 @@ from torch.distributed import DistBackendError
 
 from resilient import wire
 from resilient.core.model import Harm
-from resilient.worker import device
+from resilient.devices import device
 from resilient.worker.train import DEVICE_LOST_EXIT_CODE
 from tests.warm import WarmServer
 from tests.worker.harness import Agent

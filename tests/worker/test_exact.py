@@ -15,9 +15,9 @@ from torch.utils.checkpoint import checkpoint
 
 from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
+from resilient.gradients import buckets
+from resilient.gradients.reducers import Reducers
 from resilient.state.rng import set_seed
-from resilient.worker import buckets
-from resilient.worker.reducers import Reducers
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 

@@ -18,10 +18,10 @@ from torch.utils.checkpoint import checkpoint
 
 from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
+from resilient.gradients import buckets
+from resilient.gradients.allreduce import AllreduceReducer
+from resilient.gradients.reducers import Reducers
 from resilient.state.snapshot import AlternatingCopies
-from resilient.worker import buckets
-from resilient.worker.allreduce import AllreduceReducer
-from resilient.worker.reducers import Reducers
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 

@@ -17,7 +17,7 @@ import pytest
 from resilient.core.injections import KINDS, POINTS, RAISING, Injection, parse
 from resilient.errors import ConfigError
 from resilient.page import Page
-from resilient.worker.injector import InjectedError, Injector
+from resilient.training.injector import InjectedError, Injector
 from tests.waiting import wait_until
 
 
@@ -150,7 +150,7 @@ def start(text: str, ticks: str = "") -> subprocess.Popen[bytes]:
     code = f"""
         import sys, threading, time
         sys.path.insert(0, {str(Path(__file__).parents[2])!r})
-        from resilient.worker.injector import Injector
+        from resilient.training.injector import Injector
         def tick():
             if {ticks!r}:
                 with open({ticks!r}, "a") as file:

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from resilient.core.batches import BatchSchedule
-from resilient.worker.reducers import Reducers
+from resilient.gradients.reducers import Reducers
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from resilient.worker.liveness import live_variables
+from resilient.training.liveness import live_variables
 
 
 class Items:

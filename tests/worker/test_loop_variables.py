@@ -16,8 +16,8 @@ from torch.overrides import TorchFunctionMode
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import ABSENT, decode, encode, pack, unpack
-from resilient.worker import loop_variables
-from resilient.worker.loop_variables import LoopVariables
+from resilient.training import loop_variables
+from resilient.training.loop_variables import LoopVariables
 
 
 class Meter:

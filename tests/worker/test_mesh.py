@@ -22,9 +22,9 @@ from resilient import wire
 from resilient.core.layout import MeshLayout, choose
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.parallel import Parallel
+from resilient.devices.mesh import check_who_averages
 from resilient.errors import ConfigError
-from resilient.worker.loss_weights import LossWeights
-from resilient.worker.mesh import check_who_averages
+from resilient.gradients.weights import LossWeights
 from tests.forms import slow
 from tests.warm import WarmServer
 from tests.worker.harness import BEGINNING, Agent, Worker

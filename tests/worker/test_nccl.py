@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from resilient import wire
+from resilient.devices import groups, nccl
 from resilient.errors import ConfigError, DeviceFault
-from resilient.worker import groups, nccl
 from resilient.worker.train import DEVICE_LOST_EXIT_CODE
 from tests.waiting import wait_until
 from tests.warm import WarmServer
@@ -153,7 +153,8 @@ SCRIPT = """
 import torch
 from torch import nn
 import resilient
-from resilient.worker import groups, nccl
+from resilient.devices import groups
+from resilient.devices import nccl
 
 class Stuck:
     def abort(self):
@@ -205,7 +206,7 @@ import torch
 from torch import nn
 import resilient
 from resilient.state.protect import Protected
-from resilient.worker import nccl
+from resilient.devices import nccl
 
 class Blocked:
     '''The device waits in it, and whoever waits for the device.'''

@@ -13,9 +13,9 @@ from torch.utils.data import TensorDataset
 
 from resilient.core.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
-from resilient.worker.context import GenerationContext, NoAgent, ProcessContext
-from resilient.worker.injector import Injector
-from resilient.worker.job import Job
+from resilient.training.context import GenerationContext, NoAgent, ProcessContext
+from resilient.training.injector import Injector
+from resilient.training.job import Job
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 

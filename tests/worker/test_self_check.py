@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from resilient.errors import ConfigError
-from resilient.worker.reducers import Reducers
-from resilient.worker.self_check import SelfCheck, check_arithmetic, deterministic_kernels
+from resilient.gradients.exact_checks import SelfCheck, check_arithmetic, deterministic_kernels
+from resilient.gradients.reducers import Reducers
 from tests.worker.ranks import run_ranks
 
 CPU = torch.device("cpu")

@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from resilient.worker import buckets
-from resilient.worker.reducers import Reducers
-from resilient.worker.streams import Stream
+from resilient.data.stream import Stream
+from resilient.gradients import buckets
+from resilient.gradients.reducers import Reducers
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 from tests.worker.test_exact import Net

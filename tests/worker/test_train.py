@@ -235,7 +235,7 @@ def test_an_abort_before_the_entry_is_honoured(
 ABORTED_WHILE_CONNECTING = """
 import socket, sys
 import resilient
-from resilient.worker import groups
+from resilient.devices import groups
 
 def connect(host, port, check):
     client = sys._getframe(1).f_locals["self"]._client

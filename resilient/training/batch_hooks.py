@@ -12,13 +12,13 @@ from types import FrameType
 from typing import TYPE_CHECKING
 
 from resilient.errors import ConfigError, Interrupted
-from resilient.worker.loop_variables import count_on
+from resilient.training.loop_variables import count_on
 
 if TYPE_CHECKING:
-    from resilient.worker.data import Batches
-    from resilient.worker.dataloader import JobLoader
-    from resilient.worker.job import Job
-    from resilient.worker.streams import Stream
+    from resilient.data.indexed import Batches
+    from resilient.data.loader import JobLoader
+    from resilient.data.stream import Stream
+    from resilient.training.job import Job
 
 
 class BatchHooks:

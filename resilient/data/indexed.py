@@ -17,11 +17,11 @@ from typing import Any, Protocol
 from torch.utils.data import IterableDataset, default_collate
 
 from resilient.core.batches import BatchSchedule, Microbatch, Span
+from resilient.data.microbatch_rng import MicrobatchRandom
+from resilient.data.sampling import RankSampling, SamplerOrder
+from resilient.data.workers import Loader, LoaderCache, Loading, process_loaders
 from resilient.errors import ConfigError
 from resilient.state.rng import RandomState
-from resilient.worker.loader import Loader, LoaderCache, Loading, process_loaders
-from resilient.worker.microbatch_rng import MicrobatchRandom
-from resilient.worker.sampling import RankSampling, SamplerOrder
 
 NUM_MICROBATCHES_KEY = "num_parts"
 """The key of the number of microbatches in a `state_dict()`. Existing checkpoints have this key."""

@@ -18,13 +18,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
+from resilient.gradients.buckets import Bucket, Buffers, Flat, assign
+from resilient.gradients.local_part import part_of
 from resilient.state.snapshot import checksum
 from resilient.torch_private import gloo
 from resilient.torch_private.tensors import call_after_backward, current_backward, running_node
-from resilient.worker.buckets import Bucket, Buffers, Flat, assign
-from resilient.worker.local_part import part_of
-from resilient.worker.step_clock import StepClock
 
 ABSENT, ZEROS, VALUES = range(3)
 """States of a gradient: None, a tensor of zeros, or anything else."""

@@ -22,9 +22,9 @@ from resilient.page import Activity, Page
 from resilient.state.gather import gather_words
 from resilient.state.rng import num_sections_in, set_seed
 from resilient.stderr import say
-from resilient.worker.context import GenerationContext, ProcessContext
-from resilient.worker.epochs import AFTER_EPOCH, Epochs
-from resilient.worker.votes import Votes
+from resilient.training.context import GenerationContext, ProcessContext
+from resilient.training.epochs import AFTER_EPOCH, Epochs
+from resilient.training.votes import Votes
 
 NAME = "job.every"
 """Name of the `Recurring` object among the protected objects."""

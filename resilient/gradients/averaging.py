@@ -22,15 +22,15 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.core.parallel import Parallel
+from resilient.devices.mesh import check_who_averages
+from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
+from resilient.gradients.exact import DeterministicReducer
+from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
+from resilient.gradients.reducers import Reducers
+from resilient.gradients.weights import LossWeights
 from resilient.stderr import say
-from resilient.worker.context import GenerationContext
-from resilient.worker.deterministic_reduce import DeterministicReducer
-from resilient.worker.loss_weights import LossWeights
-from resilient.worker.mesh import check_who_averages
-from resilient.worker.reducers import Reducers
-from resilient.worker.self_check import SelfCheck, check_arithmetic
-from resilient.worker.step_clock import StepClock
+from resilient.training.context import GenerationContext
 
 
 class Gradients:

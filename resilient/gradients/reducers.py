@@ -21,13 +21,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
+from resilient.gradients.allreduce import AllreduceReducer
+from resilient.gradients.backward import BackwardHooks
+from resilient.gradients.exact import DeterministicReducer
+from resilient.gradients.pipeline import PipelineReducer
 from resilient.torch_private import gloo
-from resilient.worker.allreduce import AllreduceReducer
-from resilient.worker.backward import BackwardHooks
-from resilient.worker.deterministic_reduce import DeterministicReducer
-from resilient.worker.pipeline_reduce import PipelineReducer
-from resilient.worker.step_clock import StepClock
 
 _END = -1  # the announcement that this loop over the microbatches has no more exchanges
 

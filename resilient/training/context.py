@@ -14,16 +14,16 @@ import torch
 from resilient import wire
 from resilient.core.model import ResumePoint
 from resilient.core.parallel import Parallel
+from resilient.data.sources import ShardCache
+from resilient.data.workers import LoaderCache
 from resilient.errors import Interrupted
 from resilient.page import Page
 from resilient.state.fingerprint import Recorder
 from resilient.state.protect import Protected
 from resilient.state.rng import RandomState
-from resilient.worker.build import BuildCache
-from resilient.worker.injector import Injector
-from resilient.worker.loader import LoaderCache
-from resilient.worker.metrics import MetricsLog
-from resilient.worker.shards import ShardCache
+from resilient.training.build import BuildCache
+from resilient.training.injector import Injector
+from resilient.training.metrics import MetricsLog
 
 
 class AgentConnection(Protocol):

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from resilient.errors import ConfigError
-from resilient.worker.allreduce import AllreduceReducer
-from resilient.worker.local_part import mark_of
+from resilient.gradients.allreduce import AllreduceReducer
+from resilient.gradients.local_part import mark_of
 
 
 class PipelineReducer(AllreduceReducer):

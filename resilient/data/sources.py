@@ -29,6 +29,7 @@ import torch
 from torch import Tensor
 
 from resilient.core.batches import microbatch_seed, mix
+from resilient.data.workers import MAX_DEATHS
 from resilient.errors import CheckpointCorrupt, ConfigError, Interrupted
 from resilient.state.encoding import check_tensor, decode, dtype_name, encode, pack, unpack
 from resilient.state.rng import RandomState, set_seed
@@ -41,7 +42,6 @@ from resilient.torch_private.data_loader import (
     kill_data_workers,
 )
 from resilient.torch_private.tensors import tree_flatten, tree_unflatten, version_of
-from resilient.worker.loader import MAX_DEATHS
 
 log = logging.getLogger("resilient")
 

@@ -24,6 +24,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from resilient.devices import nccl
+from resilient.devices.mesh import poison_meshes, watch_meshes
 from resilient.errors import ConfigError, DeviceFault
 from resilient.resolver import without_name_servers
 from resilient.state.threads import start_thread
@@ -34,8 +36,6 @@ from resilient.torch_private.process_groups import (
     forget_process_groups,
     process_groups,
 )
-from resilient.worker import nccl
-from resilient.worker.mesh import poison_meshes, watch_meshes
 
 _CONNECT_TRY_S = 5.0
 _CONNECT_TIMEOUT_S = 60.0

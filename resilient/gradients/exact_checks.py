@@ -20,12 +20,12 @@ import torch
 import torch.distributed as dist
 
 from resilient.errors import ConfigError
+from resilient.gradients.buckets import Buffers
+from resilient.gradients.exact import DeterministicReducer
 from resilient.state.rng import set_seed
 from resilient.state.snapshot import same_bits
 from resilient.torch_private import gloo, tensors
 from resilient.torch_private.tensors import tree_leaves, tree_map
-from resilient.worker.buckets import Buffers
-from resilient.worker.deterministic_reduce import DeterministicReducer
 
 _SIGNATURE_BYTES = 512
 _SEED = 0x5E1F_C8EC

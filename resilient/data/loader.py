@@ -22,14 +22,14 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, SequentialSampler
 
 from resilient.core.batches import Span
+from resilient.data.indexed import Batch, Batches
 from resilient.errors import ConfigError
 from resilient.frameworks import accelerate
 from resilient.state.checkpoint_reader import saved_batch_size
 from resilient.torch_private.data_loader import pin_memory
-from resilient.worker.batch_hooks import BatchHooks
-from resilient.worker.data import Batch, Batches
-from resilient.worker.epochs import Epochs
-from resilient.worker.loop_variables import is_in_for_loop, is_left_by_script
+from resilient.training.batch_hooks import BatchHooks
+from resilient.training.epochs import Epochs
+from resilient.training.loop_variables import is_in_for_loop, is_left_by_script
 
 _ENDLESS = 1 << 40  # a number of global batches; `job.epochs` decides when the training ends
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")

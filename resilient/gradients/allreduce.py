@@ -30,9 +30,9 @@ import torch.distributed as dist
 from torch import nn
 
 from resilient.errors import ConfigError
-from resilient.worker.backward import ABSENT, VALUES, BackwardHooks
-from resilient.worker.buckets import Bucket, Flat
-from resilient.worker.local_part import mark_of
+from resilient.gradients.backward import ABSENT, VALUES, BackwardHooks
+from resilient.gradients.buckets import Bucket, Flat
+from resilient.gradients.local_part import mark_of
 
 
 class AllreduceReducer(BackwardHooks):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
-    from resilient.worker.sections import Section
+    from resilient.training.sections import Section
 
 NAME = "job.epochs"
 """Name of the `Epochs` object among the protected objects."""

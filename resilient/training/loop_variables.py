@@ -77,8 +77,8 @@ from resilient.state.encoding import (
 )
 from resilient.torch_private.ddp import unwrap
 from resilient.torch_private.tensors import tree_leaves, version_of
-from resilient.worker.epochs import EpochNumbers
-from resilient.worker.liveness import live_variables
+from resilient.training.epochs import EpochNumbers
+from resilient.training.liveness import live_variables
 
 MAX_ITEMS = 1000
 """The largest container that is kept, as the number of its elements at all levels. The containers

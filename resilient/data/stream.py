@@ -24,15 +24,15 @@ import torch.distributed as dist
 from torch import Tensor
 
 from resilient.core.batches import Microbatch, run_of
+from resilient.data.indexed import NUM_MICROBATCHES_KEY, Batch, Hooks, MicrobatchSource
+from resilient.data.microbatch_rng import MicrobatchRandom
+from resilient.data.sources import BEGINNING, ReadContext, Saved, ShardPosition, Shards, set_apart
 from resilient.errors import ConfigError
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import group_of
 from resilient.state.rng import RandomState
 from resilient.torch_private import gloo
 from resilient.torch_private.tensors import tree_leaves
-from resilient.worker.data import NUM_MICROBATCHES_KEY, Batch, Hooks, MicrobatchSource
-from resilient.worker.microbatch_rng import MicrobatchRandom
-from resilient.worker.shards import BEGINNING, ReadContext, Saved, ShardPosition, Shards, set_apart
 
 _UNKNOWN = 1 << 62  # the length of a shard that has not ended
 

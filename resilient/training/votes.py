@@ -24,11 +24,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from resilient.devices import nccl
 from resilient.errors import ConfigError, Interrupted
 from resilient.state.gather import group_of
 from resilient.torch_private import gloo
 from resilient.torch_private.process_groups import backend_of
-from resilient.worker import nccl
 
 _step_of_scaler = torch.amp.GradScaler.step
 

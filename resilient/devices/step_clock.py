@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
+from resilient.devices.device import is_capturing
 from resilient.page import Page, StepTimes
-from resilient.worker.device import is_capturing
 
 NUM_STEPS = 20
 """Number of steps in `StepClock.work_ns`."""

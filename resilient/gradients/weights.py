@@ -20,8 +20,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from resilient.gradients.buckets import Buffers
 from resilient.torch_private.tensors import is_dtensor, local_tensor, with_local_tensor
-from resilient.worker.buckets import Buffers
 
 
 class LossWeights:

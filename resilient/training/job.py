@@ -30,8 +30,14 @@ from torch.utils.hooks import RemovableHandle
 
 from resilient import frameworks, imports, wire
 from resilient.core.model import Mismatch
+from resilient.data.indexed import Batches
+from resilient.data.loader import JobLoader
+from resilient.data.stream import Stream
+from resilient.devices.device import is_capturing
+from resilient.devices.step_clock import NUM_STEPS, StepClock
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.frameworks import accelerate
+from resilient.gradients.averaging import Gradients
 from resilient.page import Activity
 from resilient.state.gather import gather_words, make_own_group
 from resilient.state.protect import WHOLE, Shard
@@ -43,16 +49,12 @@ from resilient.torch_private import ddp
 from resilient.torch_private.gloo import ConnectionWatch
 from resilient.torch_private.process_groups import backend_of, split_axis
 from resilient.torch_private.tensors import mark_as_stepped, scale_of
-from resilient.worker.batch_hooks import BatchHooks
-from resilient.worker.build import name_of
-from resilient.worker.context import GenerationContext, ProcessContext
-from resilient.worker.data import Batches
-from resilient.worker.dataloader import JobLoader
-from resilient.worker.device import is_capturing
-from resilient.worker.epochs import NAME as EPOCHS
-from resilient.worker.epochs import EpochNumbers, Epochs
-from resilient.worker.gradients import Gradients
-from resilient.worker.loop_variables import (
+from resilient.training.batch_hooks import BatchHooks
+from resilient.training.build import name_of
+from resilient.training.context import GenerationContext, ProcessContext
+from resilient.training.epochs import NAME as EPOCHS
+from resilient.training.epochs import EpochNumbers, Epochs
+from resilient.training.loop_variables import (
     LargeVariables,
     LoopVariables,
     count_on,
@@ -61,12 +63,10 @@ from resilient.worker.loop_variables import (
     is_left_by_script,
     read_carried_variables,
 )
-from resilient.worker.sections import NAME as RECURRING
-from resilient.worker.sections import Recurring, Sections, Task
-from resilient.worker.step_clock import NUM_STEPS, StepClock
-from resilient.worker.streams import Stream
-from resilient.worker.verifier import Verifier
-from resilient.worker.votes import Votes
+from resilient.training.sections import NAME as RECURRING
+from resilient.training.sections import Recurring, Sections, Task
+from resilient.training.verifier import Verifier
+from resilient.training.votes import Votes
 
 Module = TypeVar("Module", bound=nn.Module)
 Loader = TypeVar("Loader", bound=JobLoader)

@@ -36,8 +36,8 @@ from torch import nn
 from resilient.core.batches import run_of
 from resilient.core.sum_tree import TreeNode, merges_after, nodes_of_run
 from resilient.errors import ConfigError
-from resilient.worker.backward import ABSENT, VALUES, ZEROS, BackwardHooks
-from resilient.worker.buckets import Bucket, Flat
+from resilient.gradients.backward import ABSENT, VALUES, ZEROS, BackwardHooks
+from resilient.gradients.buckets import Bucket, Flat
 
 _FIRST_TAG = 0x72650000
 """The tag of a message between two ranks is this number plus the number of the bucket. The script

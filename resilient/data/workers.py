@@ -32,6 +32,7 @@ from typing import Any
 
 import torch
 
+from resilient.data.sampling import LoadRequest, RankSampling
 from resilient.errors import ConfigError
 from resilient.state.rng import RandomState, set_seed
 from resilient.state.snapshot import same_bits
@@ -44,7 +45,6 @@ from resilient.torch_private.data_loader import (
     keeping_child_handler,
 )
 from resilient.torch_private.tensors import tree_leaves
-from resilient.worker.sampling import LoadRequest, RankSampling
 
 log = logging.getLogger("resilient")
 

@@ -1,0 +1,1 @@
+"""Which sample is used in which step, and on which rank."""

@@ -1,0 +1,1 @@
+"""The averaging of gradients over the replicas of a model."""
