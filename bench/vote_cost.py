@@ -91,7 +91,7 @@ def gpu_votes_main(rank: int, num_ranks: int, num_steps: int, width: int, votes:
     """Measure how long the votes of a step hold up the training thread."""
     dist.init_process_group("gloo")
     torch.accelerator.synchronize = lambda device: None
-    voter, times_s = Votes(torch.device("cuda"), num_ranks, lambda: None), []
+    voter, times_s = Votes(torch.device("cuda"), num_ranks, lambda: None, lambda: None), []
     for _ in range(num_steps):
         time.sleep(0.002)
         dist.barrier()  # as the exchange of the gradients, which ends on all ranks together

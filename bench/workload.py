@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
+import math
 import os
 import signal
 import time
@@ -161,7 +162,8 @@ def run_ddp() -> None:
         model = DistributedDataParallel(build())
         optimizer = torch.optim.AdamW(model.parameters())
         loader = job.loader(data, GLOBAL_BATCH // job.world_size, shuffle=True, drop_last=True)
-        job.protect(model=model, optimizer=optimizer, loader=loader)
+        stats = resilient.State(total=0.0, best=math.inf)
+        job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
         for _ in job.epochs():
             for inputs, targets in loader:
                 step = job.step
@@ -170,12 +172,14 @@ def run_ddp() -> None:
                 if step >= args.steps:
                     return
                 maybe_die(job.rank, step)
-                F.cross_entropy(model(inputs), targets).backward()
+                loss = F.cross_entropy(model(inputs), targets)
+                loss.backward()
                 is_slow = job.rank == args.slow_rank and step >= args.slow_steps
                 per_sample_ms = args.pause_ms_per_sample * (2 if is_slow else 1)
                 pause(step, per_sample_ms * len(inputs))
                 optimizer.step()
                 optimizer.zero_grad()
+                stats.total += loss.item()
 
     main()
 

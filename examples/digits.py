@@ -51,19 +51,20 @@ def main(job: resilient.Job) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=20, gamma=0.5)
     loader = job.loader(train_set, batch_size=16, shuffle=True)  # resilient
-    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)  # resilient
+    stats = resilient.State(total=0.0)  # resilient, as is the next line
+    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, stats=stats)
 
     for epoch in job.epochs(args.epochs):  # resilient
-        total = 0.0
+        stats.total = 0.0
         for inputs, targets in loader:
             loss = F.cross_entropy(model(inputs.to(job.device)), targets.to(job.device))
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
-            total += loss.item()
+            stats.total += loss.item()
         scheduler.step()
         if job.rank == 0 and (epoch + 1) % args.evaluate_every == 0:
-            mean, share = total / len(loader), accuracy(net, job.device)
+            mean, share = stats.total / len(loader), accuracy(net, job.device)
             print(f"epoch {epoch:3d}  loss {mean:.4f}  accuracy {share:.4f}", flush=True)
 
     if job.rank == 0:

@@ -3,7 +3,7 @@
 A training script needs two names of this package: the decorator `resilient.train`, and the class
 `resilient.Job` of the object that the decorated function gets. Importing the package does not
 import torch, so that tools which only read a journal start fast. Torch is imported when one of the
-two names is first used.
+two names, or `resilient.State`, is first used.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from resilient.errors import (
 
 if TYPE_CHECKING:
     from resilient.core.parallel import Parallel
+    from resilient.state.objects import State
     from resilient.training.job import Job
     from resilient.worker.train import train
 
@@ -43,6 +44,7 @@ __all__ = [
     "RendezvousTimeout",
     "ResilientError",
     "StaleGeneration",
+    "State",
     "train",
 ]
 
@@ -60,6 +62,10 @@ def __getattr__(name: str) -> Any:
         from resilient.core.parallel import Parallel
 
         return Parallel
+    if name == "State":
+        from resilient.state.objects import State
+
+        return State
     if name == "Job":
         from resilient.training.job import Job
 

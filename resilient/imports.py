@@ -40,6 +40,9 @@ _LIBRARIES = (
     f"{os.sep}launcher{os.sep}resilient_run{os.sep}",  # installed with `pip install -e`
 )
 
+script_packages = {"__main__"}
+"""The packages of the main module and of the train function."""
+
 _known: frozenset[str] = frozenset()
 _environment: dict[str, str] = {}
 
@@ -75,6 +78,17 @@ def is_library_module(name: str) -> bool:
     """Return whether a loaded module belongs to Python or to an installed package."""
     path = getattr(sys.modules.get(name), "__file__", None)
     return isinstance(path, str) and is_library(path)
+
+
+def is_script_module(name: str) -> bool:
+    """Return whether a loaded module belongs to the user's script.
+
+    A script may be installed like a library, as in many container images. So the packages in
+    `script_packages` count as the script, wherever they are.
+    """
+    is_named = name.partition(".")[0] in script_packages
+    path = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
+    return name in sys.modules and (is_named or (isinstance(path, str) and not is_library(path)))
 
 
 def begin_script() -> None:

@@ -11,15 +11,13 @@ The page has three parts:
   that is newer than another one, which does no harm.
 * The *times* of the newest steps say how long the rank has worked, and how long it has waited for
   the other ranks.
-* The *records* and *areas* keep the state of the random number generators of the last steps. Each
-  rank has its own generators, so no other rank could provide their state after a fault.
+* The *records* and *areas* keep the small state of the rank at the last steps, such as its random
+  number generators. No other rank could provide this state after a fault.
 
 A record has a sequence number, the step, and the place, length and checksum of the bytes in an
-area. Records are written in turn. New bytes go to an area to which no other record refers. If the
-state has not changed since the last record, only a new record is written, which refers to the same
-area. So if the worker is killed while it writes, only this write is lost. The last two steps are
-always there, because each step is written twice at most: before the gradients are sent, and at the
-commit.
+area. Each record has an area of its own. A write replaces the oldest record, but never the newest
+one of the step before. So the last two steps are always there, and if the worker is killed while it
+writes, only this write is lost.
 
 `pin` keeps the state of a step that is in a memory checkpoint for longer.
 """
@@ -39,12 +37,11 @@ from typing import NamedTuple
 from resilient.core.detector import Activity
 
 HEADER_BYTES = 4096
-NUM_AREAS = 4
 AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
-NUM_RECORDS = 4  # The record that is being written refers to no area, so one area is always free.
-NUM_PINS = 4  # further records, each with an area of its own
+NUM_RECORDS = 4
+NUM_PINS = 4  # further records
 MAX_STATE_BYTES = AREA_BYTES
-PAGE_BYTES = HEADER_BYTES + (NUM_AREAS + NUM_PINS) * AREA_BYTES
+PAGE_BYTES = HEADER_BYTES + (NUM_RECORDS + NUM_PINS) * AREA_BYTES
 _NAME_OFFSET, _NAME_BYTES = 1024, 128
 
 # Indexes of the progress words.
@@ -53,6 +50,7 @@ _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 
 # Index of the first record. A record has five words: sequence number, step, area, length, checksum.
 _RECORDS, _RECORD_WORDS = 256, 5
+_RECORD_STARTS = range(_RECORDS, _RECORDS + NUM_RECORDS * _RECORD_WORDS, _RECORD_WORDS)
 
 # index of the times of the newest steps, in rotation; each is a `StepTimes`
 _TIMES, _TIMES_WORDS, _NUM_TIMES = 296, 5, 32
@@ -130,9 +128,6 @@ class Page:
         self.fd = fd
         self._map = mmap.mmap(fd, PAGE_BYTES)
         self._words = memoryview(self._map)[:HEADER_BYTES].cast("q")
-        # The bytes that this process has written last, and their area, length and checksum.
-        self._kept: tuple[bytes | None, int, int, int] = (None, 0, 0, 0)
-        self._areas = [-1] * NUM_RECORDS  # the area to which each record refers, or -1
 
     @classmethod
     def create(cls, name: str = "worker") -> Page:
@@ -212,37 +207,20 @@ class Page:
         self._words[_INJECTIONS] |= 1 << injection
         self._words[_FAULT_NS] = time.monotonic_ns()
 
-    def keep(self, step: int, data: bytes) -> bool:
-        """Keep the state of the random number generators at a step.
-
-        If `data` is the same object as in the last call, only a new record is written.
-
-        Returns:
-            False if `data` is larger than MAX_STATE_BYTES, so it was not kept.
-        """
+    def keep(self, step: int, data: bytes) -> None:
+        """Keep the small state of the rank at a step, unless it is larger than MAX_STATE_BYTES."""
+        if len(data) > MAX_STATE_BYTES:
+            return
         words = self._words
-        sequence = words[_SEQUENCE] + 1
-        number = sequence % NUM_RECORDS
-        record = _RECORDS + _RECORD_WORDS * number
-        if data is not self._kept[0] and len(data) > MAX_STATE_BYTES:
-            return False
+        oldest_first = sorted(_RECORD_STARTS, key=words.__getitem__)
+        before = [its for its in oldest_first if words[its] and words[its + 1] == step - 1]
+        record = oldest_first[before[-1:] == oldest_first[:1]]
         words[record] = 0  # the record is invalid while it is being written
-        self._areas[number] = -1
-        if data is not self._kept[0]:
-            self._kept = (data, *self._fill(data))
+        area = _RECORD_STARTS.index(record)
         words[record + 1] = step
-        _, area, words[record + 3], words[record + 4] = self._kept
-        words[record + 2] = self._areas[number] = area
-        words[record] = sequence
-        words[_SEQUENCE] = sequence
-        return True
-
-    def _fill(self, data: bytes) -> tuple[int, int, int]:
-        """Write the bytes to a free area. Return the area, the length and the checksum."""
-        area = 0
-        while area in self._areas:
-            area += 1
-        return self._write(area, data)
+        words[record + 2], words[record + 3], words[record + 4] = self._write(area, data)
+        words[_SEQUENCE] += 1
+        words[record] = words[_SEQUENCE]
 
     def _write(self, area: int, data: bytes) -> tuple[int, int, int]:
         start = HEADER_BYTES + area * AREA_BYTES
@@ -263,7 +241,7 @@ class Page:
         _, _, record = min((bool(age) and is_kept, age, its) for is_kept, age, its in pinned)
         number = max(age for _, age, _ in pinned) + 1
         self._words[record] = 0  # invalid while it is written
-        area, length, checksum = self._write(NUM_AREAS + records.index(record), data)
+        area, length, checksum = self._write(NUM_RECORDS + records.index(record), data)
         for index, value in enumerate((step, area, length, checksum), record + 1):
             self._words[index] = value
         self._words[record] = number
@@ -309,15 +287,15 @@ class Page:
         return found
 
     def kept(self, step: int, skip: Callable[[bytes], bool] = lambda data: False) -> bytes | None:
-        """Return the state of the random number generators at this step, or None if there is no
-        intact copy. `skip` says which states to ignore."""
+        """Return the newest small state of the rank at this step, or None if there is no intact
+        copy. `skip` says which states to ignore."""
         newest, found = 0, None
         for index in range(NUM_RECORDS + NUM_PINS):
             first = _RECORDS + _RECORD_WORDS * index
             sequence, its_step, area, length, checksum = self._words[first : first + _RECORD_WORDS]
             if sequence <= newest or its_step != step or not 0 <= length <= MAX_STATE_BYTES:
                 continue
-            if not 0 <= area < NUM_AREAS + NUM_PINS:
+            if not 0 <= area < NUM_RECORDS + NUM_PINS:
                 continue
             start = HEADER_BYTES + area * AREA_BYTES
             data = bytes(self._map[start : start + length])

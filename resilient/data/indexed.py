@@ -21,6 +21,7 @@ from resilient.data.microbatch_rng import MicrobatchRandom
 from resilient.data.sampling import RankSampling, SamplerOrder
 from resilient.data.workers import Loader, LoaderCache, Loading, process_loaders
 from resilient.errors import ConfigError
+from resilient.state.objects import Replicated
 from resilient.state.rng import RandomState
 
 NUM_MICROBATCHES_KEY = "num_parts"
@@ -29,8 +30,6 @@ NUM_MICROBATCHES_KEY = "num_parts"
 
 class Hooks(Protocol):
     """The calls from the batches to the job. `BatchHooks` implements these and optional ones."""
-
-    is_last_step: bool
 
     def ask(self) -> None:
         """Handle the request for the next batch. It also comes if there is no batch left.
@@ -108,7 +107,7 @@ class Batch:
         return self._giver._hand_out(self)
 
 
-class MicrobatchSource:
+class MicrobatchSource(Replicated):
     """Base class of `Batches` and `Stream`: yields the microbatches of a batch, and calls the job's
     hooks for each of them."""
 
@@ -283,13 +282,13 @@ class Batches(MicrobatchSource):
         return self
 
     def __next__(self) -> Batch:
-        self._hooks.is_last_step = self.consumed >= self._end()
         self._hooks.ask()
         if not self._is_checked:
             self.schedule.check()
             self._is_checked = True
         step = self.consumed
         if step >= self._end():
+            getattr(self._hooks, "verify", lambda: None)()
             raise StopIteration
         self.consumed = step + 1
         if self._handed_out is not None:

@@ -16,27 +16,69 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, SequentialSampler
 
 from resilient.core.batches import Span
-from resilient.data.indexed import Batch, Batches
+from resilient.data.indexed import Batch, Batches, Hooks
 from resilient.errors import ConfigError
-from resilient.frameworks import accelerate
 from resilient.state.checkpoint_reader import saved_batch_size
+from resilient.state.objects import Replicated
 from resilient.torch_private.data_loader import pin_memory
-from resilient.training.batch_hooks import BatchHooks
-from resilient.training.epochs import Epochs
-from resilient.training.loop_variables import is_in_for_loop, is_left_by_script
 
 _ENDLESS = 1 << 40  # a number of global batches; `job.epochs` decides when the training ends
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
 
 
-class JobLoader(DataLoader):
+class EpochCounter:
+    """The number of epochs that have ended on every rank. All protected loaders share it."""
+
+    def __init__(self) -> None:
+        self.num_ended = 0
+
+
+class LoaderHooks(Hooks, Protocol):
+    """The calls from a loader to the job.
+
+    Attributes:
+        protected: the script has passed the loader to `job.protect`.
+    """
+
+    protected: bool
+
+    @property
+    def has_unused_batch(self) -> bool:
+        """Whether the loop has received a global batch for which no step was made yet."""
+
+    def begin_pass(self) -> bool:
+        """Handle a new iterator. Return False if it may only show the first batch of the epoch."""
+
+    def end_pass(self) -> None:
+        """Handle the end of an iterator that has no batch left."""
+
+    def abandon_pass(self) -> None:
+        """Handle the end of an iterator that the script has dropped, for example with `break`."""
+
+    def check_accumulating(self) -> None:
+        """Raise ConfigError if the optimizer has stepped, although the step has further batches."""
+
+    def begin_microbatches(
+        self, num_microbatches: int, num_microbatches_here: int, ranks: list[int] | None = None
+    ) -> None:
+        """Handle the beginning of the loop over the microbatches of a batch.
+
+        Args:
+            num_microbatches: number of microbatches in the batch, over all ranks.
+            num_microbatches_here: number of microbatches on this rank.
+            ranks: the ranks that have a microbatch. None: as many of the first ranks as there are
+                microbatches.
+        """
+
+
+class JobLoader(DataLoader, Replicated):
     """DataLoader that yields the remaining local batches of the current epoch.
 
     A loader that the script does not pass to `job.protect` is for an evaluation. Then each pass
@@ -59,7 +101,7 @@ class JobLoader(DataLoader):
         accumulate: int,
         max_batch_size: int | None,
         seed: int,
-        epochs: Epochs,
+        epochs: EpochCounter,
         first_world_size: int,
         checkpoint_directory: str | None,
         options: dict[str, Any],
@@ -138,7 +180,7 @@ class JobLoader(DataLoader):
             self.sampler.set_epoch = lambda epoch: None  # type: ignore[attr-defined]
 
     @property
-    def hooks(self) -> BatchHooks:
+    def hooks(self) -> LoaderHooks:
         return self._batches.hooks
 
     def __len__(self) -> int:
@@ -156,18 +198,13 @@ class JobLoader(DataLoader):
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         self._batches.prepare(is_evaluation=not self.hooks.protected)
-        if self.hooks.protected:
-            frame = sys._getframe(1)
-            # A script may call next(iter(loader)) before the first batch, or after the last one.
-            is_after = self.num_done == len(self) and not is_in_for_loop(frame)
-            self.hooks.is_peek = is_after or self.hooks.repeats_peek(frame)
-            if self.hooks.is_peek:
-                yield from map(self._place, self._batches.first_of_epoch())
-                return
-            self._epochs.check_running()
-            if not self.hooks.is_commit_due():
-                self._batches.take_back()
-            self.hooks.begin_loop(frame, self.num_done)
+        if not self.hooks.begin_pass():
+            yield from map(self._place, self._batches.first_of_epoch())
+            raise ConfigError(
+                "the script reads the protected loader a second time in the same epoch. Read it "
+                "once in each epoch of job.epochs(). To train on two data sets, use "
+                "torch.utils.data.ConcatDataset or zip(loader_a, loader_b)"
+            )
         try:
             for batch in self._batches:
                 for index, data in enumerate(batch):
@@ -177,17 +214,17 @@ class JobLoader(DataLoader):
                     yield self._place(data)
                 self._check_asked()
         except GeneratorExit:
-            if self.hooks.protected and is_left_by_script(sys._getframe(1)):
-                self._leave_epoch()
+            self.hooks.abandon_pass()
             raise
-        if self.hooks.protected:
-            self.hooks.end_loop()
+        self.hooks.end_pass()
 
     def _place(self, data: Any) -> Any:
         """Move the batch to pinned memory or to the device, if the script has asked for that."""
         if self._pins_memory:
             data = pin_memory(data)
-        return data if self.device is None else accelerate.place(data, self.device)
+        if self.device is None:
+            return data
+        return sys.modules["accelerate.utils"].send_to_device(data, self.device, non_blocking=True)
 
     @property
     def _is_accelerate_prepared(self) -> bool:
@@ -198,7 +235,7 @@ class JobLoader(DataLoader):
     @_is_accelerate_prepared.setter
     def _is_accelerate_prepared(self, value: bool) -> None:
         """Move the batches to the device from now on. `Accelerator.prepare` sets this attribute."""
-        self.device = accelerate.device()
+        self.device = sys.modules["accelerate.state"].AcceleratorState().device
 
     def _check_asked(self) -> None:
         """Check that the script reads `step_due` if `max_batch_size` is set.
@@ -214,13 +251,9 @@ class JobLoader(DataLoader):
                 "`if loader.step_due:` before optimizer.step() and optimizer.zero_grad()"
             )
 
-    def _leave_epoch(self) -> None:
-        """End the epoch, because the script has left the loop with `break` or `return`."""
-        if not self.hooks.is_commit_due():
-            self._batches.take_back()
-        if self.num_done:  # otherwise the script has only inspected a batch, and not trained on it
-            self.end_epoch(self._epochs.num_ended + 1)
-            self.hooks.end_early()
+    def take_back(self) -> None:
+        """Return to the position before the last global batch, because no step has used it."""
+        self._batches.consumed -= 1
 
     def state_dict(self) -> dict[str, Any]:
         return self._batches.state_dict()
@@ -230,8 +263,14 @@ class JobLoader(DataLoader):
 
     @property
     def num_done(self) -> int:
-        """Number of local batches of the current epoch that the loop has received."""
+        """Number of local batches of the current epoch for which the optimizer has stepped.
+
+        After a fault, it includes those before the fault: `enumerate(loader, loader.num_done)`.
+        """
+        if not self.hooks.protected:
+            return 0
         num_steps = self._epochs.num_ended * self._batches.steps_per_epoch
+        num_steps += self.hooks.has_unused_batch
         return (self._batches.consumed - num_steps) * self._batches.num_per_step
 
     def rebalance(self, times_s: Sequence[float]) -> tuple[int, ...]:
@@ -252,7 +291,6 @@ class JobLoader(DataLoader):
 
     def end_epoch(self, num_epochs: int) -> None:
         """Skip the remaining batches, so that `num_epochs` epochs are complete."""
-        self.hooks.is_pending = False
         self._batches.consumed = num_epochs * self._batches.steps_per_epoch
 
 
@@ -378,13 +416,13 @@ class _EpochBatches(Batches):
     Every rank gets the same number of local batches from each global batch.
     """
 
-    hooks: BatchHooks
+    hooks: LoaderHooks
 
     def __init__(
         self,
         dataset: Any,
         *,
-        epochs_of_job: Epochs,
+        epochs_of_job: EpochCounter,
         local_batch: tuple[int, int, int | None],
         **options: Any,
     ) -> None:
@@ -440,15 +478,6 @@ class _EpochBatches(Batches):
         self.schedule = schedule
         self._sampling = replace(self._sampling, schedule=schedule)
         return schedule.shares
-
-    def take_back(self) -> None:
-        """Return to the position before the last batch, because no optimizer step has used it.
-
-        This happens if the script only inspects a batch with `next(iter(loader))`.
-        """
-        if self.hooks.is_pending:
-            self.hooks.is_pending = False
-            self.consumed -= 1
 
     def first_of_epoch(self) -> Iterator[Any]:
         """Return the local batches of the epoch's first step, without advancing the loader."""

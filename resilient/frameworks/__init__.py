@@ -9,13 +9,10 @@ from __future__ import annotations
 
 import re
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from resilient.errors import ConfigError
-
-if TYPE_CHECKING:
-    from resilient.training.job import Job
-
+from resilient.frameworks.loop import Loop
 
 RELEASES = {
     "transformers": ((5, 4), (6, 0)),
@@ -26,7 +23,7 @@ RELEASES = {
 """The oldest release that is supported, and the first one that is not."""
 
 
-def adapt(job: Job, trainer: Any) -> None:
+def adapt(loop: Loop, trainer: Any) -> None:
     """Make a framework's trainer recoverable; see `Job.adapt`."""
     transformers = sys.modules.get("transformers.trainer")
     if transformers is not None and isinstance(trainer, transformers.Trainer):
@@ -34,14 +31,14 @@ def adapt(job: Job, trainer: Any) -> None:
         check_release("accelerate")
         from resilient.frameworks.huggingface import HuggingFaceAdapter
 
-        HuggingFaceAdapter(job, trainer)
+        HuggingFaceAdapter(loop, trainer)
         return
     package = next((name for name in _packages_of(trainer) if name in RELEASES), None)
     if package is not None and hasattr(trainer, "fit_loop"):
         check_release(package)
-        from resilient.frameworks.lightning import LightningAdapter as LightningAdapter
+        from resilient.frameworks.lightning import LightningAdapter
 
-        LightningAdapter(job, trainer)
+        LightningAdapter(loop, trainer)
         return
     raise ConfigError(
         f"job.adapt() does not support {type(trainer).__name__}: pass the Trainer of transformers "

@@ -31,16 +31,6 @@ def begin_generation(device: torch.device) -> None:
         state.GradientState._reset_state()
 
 
-def device() -> Any:
-    """Return the device on which Accelerate puts the batches."""
-    return sys.modules["accelerate.state"].AcceleratorState().device
-
-
-def place(batch: Any, device: Any) -> Any:
-    """Put the tensors of a batch on the device."""
-    return sys.modules["accelerate.utils"].send_to_device(batch, device, non_blocking=True)
-
-
 def unwrap(value: Any, first_world_size: int) -> Any:
     """Return the optimizer or scheduler in a wrapper of Accelerate, and everything else as it is.
 

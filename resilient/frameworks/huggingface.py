@@ -17,7 +17,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import accelerate
 import torch
@@ -28,14 +28,9 @@ from transformers.trainer_callback import ExportableState
 
 from resilient.data.loader import FrameworkLoader, Normalization
 from resilient.errors import ConfigError
-from resilient.frameworks.attributes import Attributes
-from resilient.state.registry import VARIABLES
-from resilient.training.epochs import NAME as EPOCHS
-from resilient.training.epochs import TIMEOUT_S
-
-if TYPE_CHECKING:
-    from resilient.training.job import Job
-    from resilient.training.sections import Section
+from resilient.frameworks.attributes import ScriptAttributes
+from resilient.frameworks.loop import Loop, OpenSection
+from resilient.state.objects import Fields, Replicated
 
 _SUMS = (
     "_total_loss_scalar",
@@ -51,7 +46,7 @@ and the last two belong to the trainers of the library TRL."""
 _OF_RANK = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks", "log_history")
 
 
-class _HuggingFaceState:
+class _HuggingFaceState(Replicated):
     """The state of a trainer, without the model, the optimizer and the scheduler.
 
     Attributes:
@@ -102,63 +97,47 @@ class _HuggingFaceState:
         return [callback for callback in callbacks if isinstance(callback, ExportableState)]
 
 
-class _SumsOfRank:
+class _SumsOfRank(Fields):
     """The loss and the floating-point operations of this rank since the last log, and what the
-    classes of the script count.
-
-    The job keeps them for each rank, like the local variables of a training loop.
-    """
-
-    are_known_early = True  # see `Protected.tentative`
+    classes of the script count."""
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
-        self._values = {"loss": 0.0, "operations": 0.0, "since": 0}
+        self._values = {"loss": 0.0, "operations": 0.0}
         callbacks = trainer.callback_handler.callbacks
         others = [its for its in callbacks if not isinstance(its, ExportableState)]
-        self._attributes = Attributes([trainer, *others])
+        self._attributes = ScriptAttributes([trainer, *others])
 
-    def read(self, new_loss: torch.Tensor | float = 0.0) -> None:
-        """Read the values. On a GPU, this waits for the device.
+    def update(self, new_loss: torch.Tensor | float = 0.0) -> None:
+        """Take the sums from the trainer. On a GPU, this waits for the device.
 
         Args:
             new_loss: the trainer will add this loss after the backward.
         """
         trainer = self._trainer
-        self._values = {
-            "loss": (trainer._tr_loss + new_loss).item(),
-            "operations": float(trainer.current_flos),
-            "since": trainer._globalstep_last_logged,
-        }
+        loss = (trainer._tr_loss + new_loss).item()
+        self._values = {"loss": loss, "operations": float(trainer.current_flos)}
 
-    def state_dict(self) -> dict[str, Any]:
-        values = {"sums": self._values, "attributes": self._attributes.read()}
-        return {"values": values, "large": {}}
+    def read(self) -> dict[str, Any]:
+        return self._values | self._attributes.read()
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._values = dict(state["values"]["sums"])
-        self._trainer._tr_loss.fill_(self._values["loss"])
-        self._trainer.current_flos = self._values["operations"]
-        self._attributes.write(state["values"]["attributes"])
-
-    def adopt(self, state: dict[str, Any]) -> None:
-        """Restore the values of this rank, after those of another rank were loaded."""
-        own = state.get("values", {}).get("sums", {})
-        if own.get("since") == self._values["since"]:
-            self.load_state_dict(state)
+    def write(self, values: dict[str, Any]) -> None:
+        self._values = {name: values[name] for name in self._values}
+        self._trainer._tr_loss.fill_(values["loss"])
+        self._trainer.current_flos = values["operations"]
+        self._attributes.write(values)
 
 
 class HuggingFaceAdapter(TrainerCallback):
     """Connects one trainer with one job."""
 
-    def __init__(self, job: Job, trainer: Trainer) -> None:
+    def __init__(self, job: Loop, trainer: Trainer) -> None:
         _check(job, trainer)
         self._job, self._trainer = job, trainer
-        self._epochs = job._sections.epochs
         self._state, self._sums = _HuggingFaceState(trainer), _SumsOfRank(trainer)
         self._loader: Any = None
         self._num_epochs_begun = 0
-        self._section: Section | None = None
+        self._section: OpenSection | None = None
         self._continues = job.step > 0  # until the trainer has come to the step
         # The original methods. Those of the trainer are replaced, and not those of its class.
         self._train = trainer.train
@@ -204,13 +183,10 @@ class HuggingFaceAdapter(TrainerCallback):
             )
         batches = loader.batch_sampler
         batches = getattr(batches, "batch_sampler", batches)  # Accelerate has put one around it
-        self._loader = self._job._make_loader(
-            FrameworkLoader,
+        self._loader = self._job.make_loader(
             loader.dataset,
             args.per_device_train_batch_size,
-            False,
             accumulate=args.gradient_accumulation_steps,
-            max_batch_size=None,
             seed=args.seed if args.data_seed is None else args.data_seed,
             options={
                 "sampler": batches.sampler,
@@ -240,30 +216,29 @@ class HuggingFaceAdapter(TrainerCallback):
             "scheduler": trainer.lr_scheduler,
             "loader": self._loader,
             "trainer": self._state,
-            EPOCHS: self._epochs,
-            VARIABLES: self._sums,
+            "sums": self._sums,
         }
         if trainer.accelerator.scaler is not None:
             objects["scaler"] = trainer.accelerator.scaler
-        self._job.protect(**objects)
+        self._job.protect(objects)
 
     # ------------------------------------------------------------ epochs
 
     def begin_epoch(self, args: Any, state: Any, control: Any) -> Any:
         """Replaces `on_epoch_begin` of the callbacks. Skips epochs that ended before the fault."""
         self._num_epochs_begun += 1
-        if self._num_epochs_begun <= self._epochs.num_ended or self._state.is_over:
+        if self._num_epochs_begun <= self._job.num_epochs or self._state.is_over:
             return control
         return self._begin_epoch(args, state, control)
 
     def run_epoch(self, *args: Any, **kwargs: Any) -> None:
         """Replaces `Trainer._run_epoch`."""
         trainer, epoch = self._trainer, kwargs["epoch"]
-        if epoch < self._epochs.num_ended or self._state.is_over:
+        if epoch < self._job.num_epochs or self._state.is_over:
             trainer.control.should_training_stop = self._state.is_over
             return
         if self._continues:
-            self._job._rewind()
+            self._job.rewind()
             names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
             self.log_save_evaluate(trainer._tr_loss, None, *[kwargs[name] for name in names])
             is_stopped = trainer.control.should_training_stop or trainer.control.should_epoch_stop
@@ -283,7 +258,7 @@ class HuggingFaceAdapter(TrainerCallback):
             self._section.rewind_random()
 
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
-        self._epochs.end_of_data()
+        self._job.end_batches()
 
     # ------------------------------------------------------------ steps
 
@@ -301,14 +276,12 @@ class HuggingFaceAdapter(TrainerCallback):
     def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
         """Replaces `Accelerator.backward`. Other ranks may commit the step before it returns."""
         if loss.device.type == "cpu":
-            self._sums.read(loss.detach())
+            self._sums.update(loss.detach())
         self._backward(loss, **kwargs)
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         """Read the complete sums. On a GPU, the job waits for the gradients here anyway."""
-        self._sums.read()
-        if self._trainer._tr_loss.device.type != "cpu":
-            self._job._others_may_commit()
+        self._sums.update()
 
     def log_save_evaluate(
         self,
@@ -320,23 +293,22 @@ class HuggingFaceAdapter(TrainerCallback):
         """Replaces `Trainer._maybe_log_save_evaluate`. The trainer calls it after each step, and
         after each epoch."""
         job, trainer = self._job, self._trainer
-        if job._is_commit_due():
+        if job.is_step_made:
             self._state.last = grad_norm, learning_rate
             job.commit()
         grad_norm, learning_rate = self._state.last
-        control, is_epoch_end = trainer.control, self._epochs.is_in_code_after
+        control, is_epoch_end = trainer.control, job.is_after_batches
         if control.should_save or control.should_training_stop:
-            job._verify()
+            job.verify()
         if control.should_log or control.should_evaluate or control.should_save:
-            section = self._section = job._sections.begin(
+            section = self._section = job.begin_section(
                 "logging, evaluation and saving",
-                TIMEOUT_S,
                 copies_state=control.should_evaluate or control.should_save,
             )
             try:
                 self._log_save_evaluate(tr_loss, grad_norm, *arguments, learning_rate=learning_rate)
-                self._sums.read()
-                job._votes.wait_for_all()
+                self._sums.update()
+                job.wait_for_all()
                 if not is_epoch_end:
                     section.end()
             finally:
@@ -344,9 +316,7 @@ class HuggingFaceAdapter(TrainerCallback):
                 section.leave()
         if is_epoch_end:
             self._state.is_over = control.should_training_stop
-            self._loader.end_epoch(self._epochs.num_ended + 1)
-            job._votes.wait_for_all()
-            self._epochs.end()
+            job.end_epoch(self._loader)
 
 
 def _skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
@@ -366,7 +336,7 @@ def _without_labels(data: Any) -> Any:
     return {**data, **{name: torch.full_like(data[name], -100) for name in names}}
 
 
-def _check(job: Job, trainer: Trainer) -> None:
+def _check(job: Loop, trainer: Trainer) -> None:
     """Raises ConfigError if the trainer uses an option that is not supported."""
     args = trainer.args
     if args.world_size != job.world_size:

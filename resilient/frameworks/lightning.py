@@ -15,25 +15,19 @@ attributes of the metrics in it, and `_sampler` of the wrapper around a sampler 
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import IterableDataset
 
-from resilient.data.loader import FrameworkLoader
 from resilient.errors import ConfigError
-from resilient.frameworks.attributes import Attributes
-from resilient.state.registry import VARIABLES
-from resilient.training.epochs import NAME as EPOCHS
-from resilient.training.epochs import TIMEOUT_S
-
-if TYPE_CHECKING:
-    from resilient.training.job import Job
-    from resilient.training.sections import Section
+from resilient.frameworks.attributes import ScriptAttributes
+from resilient.frameworks.loop import Loop, OpenSection
+from resilient.state.objects import Fields, Replicated
 
 
-class _LightningState:
+class _LightningState(Replicated):
     """The state of a trainer, without the model, the optimizers and the schedulers.
 
     Attributes:
@@ -66,39 +60,29 @@ class _LightningState:
         self.is_step_open, self.is_epoch_open = state["is_step_open"], state["is_epoch_open"]
 
 
-class _RunningMeans:
+class _RunningMeans(Fields):
     """The values that this rank has logged in the epoch, whose mean is logged at its end, and what
-    the classes of the script count.
-
-    The job keeps them for each rank, like the local variables of a training loop.
-    """
-
-    are_known_early = True  # see `Protected.tentative`
+    the classes of the script count."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._results = trainer.fit_loop.epoch_loop._results
         self._update, self._results.update_metrics = self._results.update_metrics, self.update
         self._restored: dict[str, Any] = {}  # until the trainer has logged the value again
-        self.attributes = Attributes([])
+        self.attributes = ScriptAttributes([])
 
-    def state_dict(self) -> dict[str, Any]:
+    def read(self) -> dict[str, Any]:
         found = dict(self._restored)
         for key, metric in self._results.items():
             if not metric.has_reset:
                 total = _plain(metric.value) if metric.is_tensor else 0.0
                 size = _plain(getattr(metric, "cumulated_batch_size", None))
                 found[key] = [total, size, _options_of(metric.meta)]
-        return {"values": {"means": found, "attributes": self.attributes.read()}, "large": {}}
+        return {"logged": found, **self.attributes.read()}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._restored = dict(state["values"]["means"])
-        self.attributes.write(state["values"]["attributes"])
-
-    def adopt(self, state: dict[str, Any]) -> None:
-        """Restore the values of this rank, after those of another rank were loaded."""
-        self._restored |= state.get("values", {}).get("means", {})
-        self.attributes.write(state.get("values", {}).get("attributes", {}))
+    def write(self, values: dict[str, Any]) -> None:
+        self._restored = values["logged"]
+        self.attributes.write(values)
 
     def restore(self) -> None:
         """Give the trainer the values, which it expects to find at the end of the epoch."""
@@ -162,13 +146,12 @@ class _Devices(list[Any]):
 class LightningAdapter:
     """Connects one trainer with one job."""
 
-    def __init__(self, job: Job, trainer: Any) -> None:
+    def __init__(self, job: Loop, trainer: Any) -> None:
         _check(trainer)
         self._job, self._trainer = job, trainer
-        self._epochs = job._sections.epochs
         self._state, self._means = _LightningState(trainer), _RunningMeans(trainer)
         self._loader: Any = None
-        self._section: Section | None = None
+        self._section: OpenSection | None = None
         self._continues = False  # until the trainer has come to the step
         fit, loop, strategy = trainer.fit_loop, trainer.fit_loop.epoch_loop, trainer.strategy
         # The original methods. Those of the objects are replaced, and not those of their classes.
@@ -211,13 +194,10 @@ class LightningAdapter:
         sampler = dataloader.sampler
         # The trainer has wrapped a sampler of the script to divide its samples.
         sampler = getattr(getattr(sampler, "dataset", None), "_sampler", sampler)
-        self._loader = self._job._make_loader(
-            FrameworkLoader,
+        self._loader = self._job.make_loader(
             dataloader.dataset,
             dataloader.batch_size,
-            False,
             accumulate=self._trainer.accumulate_grad_batches,
-            max_batch_size=None,
             seed=int(os.environ.get("PL_GLOBAL_SEED", "0")),
             options={
                 "sampler": sampler,
@@ -239,7 +219,7 @@ class LightningAdapter:
         if self._loader is None:
             self._run()  # there is nothing to train
             return
-        self._means.attributes = Attributes([trainer.lightning_module, *trainer.callbacks])
+        self._means.attributes = ScriptAttributes([trainer.lightning_module, *trainer.callbacks])
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         averages = {
             f"callback{i}.{name}": its
@@ -256,14 +236,16 @@ class LightningAdapter:
             steps += epochs.processed * self._loader.steps_per_epoch
             self._loader.skip_to(steps, epochs.processed)
         self._job.protect(
-            model=trainer.lightning_module,
-            loader=self._loader,
-            trainer=self._state,
-            **{f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)},
-            **{f"scheduler{i}": its for i, its in enumerate(schedulers)},
-            **({} if scaler is None else {"scaler": scaler}),
-            **averages,
-            **{EPOCHS: self._epochs, VARIABLES: self._means},
+            {
+                "model": trainer.lightning_module,
+                "loader": self._loader,
+                "trainer": self._state,
+                "means": self._means,
+                **{f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)},
+                **{f"scheduler{i}": its for i, its in enumerate(schedulers)},
+                **({} if scaler is None else {"scaler": scaler}),
+                **averages,
+            }
         )
         self._continues = self._state.is_epoch_open
         if self._is_after_fault and not self._continues:
@@ -283,7 +265,7 @@ class LightningAdapter:
         self._begin_steps(data_fetcher)
         if self._continues:
             self._continues = False
-            self._job._rewind()
+            self._job.rewind()
             self._forget_restart()
             self._means.restore()
             if self._state.is_step_open:
@@ -293,14 +275,14 @@ class LightningAdapter:
     def end_step(self, data_fetcher: Any) -> None:
         """Replaces `on_advance_end` of that loop, which validates."""
         state = self._state
-        if self._job._is_commit_due():
+        if self._job.is_step_made:
             state.is_step_open = True
             self._job.commit()
         try:
             self._end_step(data_fetcher)
             state.is_step_open = False
             if self._section is not None:
-                self._job._votes.wait_for_all()
+                self._job.wait_for_all()
                 self._section.end()
         finally:
             if self._section is not None:
@@ -310,20 +292,18 @@ class LightningAdapter:
     def validate(self) -> Any:
         """Replaces `run` of the validation loop."""
         if self._loader is not None:
-            self._job._verify()  # a callback may save the model after the validation
-            self._section = self._job._sections.begin("validation", TIMEOUT_S)
+            self._job.verify()  # a callback may save the model after the validation
+            self._section = self._job.begin_section("validation")
         return self._validate()
 
     def end_epoch(self) -> None:
         """Replaces `on_advance_end` of the loop over the epochs."""
-        self._job._verify()
-        self._epochs.end_of_data()
+        self._job.verify()
+        self._job.end_batches()
         self._end_epoch()
         self._means.end_epoch()
         self._state.is_epoch_open = False
-        self._loader.end_epoch(self._epochs.num_ended + 1)
-        self._job._votes.wait_for_all()
-        self._epochs.end()
+        self._job.end_epoch(self._loader)
 
 
 def _check(trainer: Any) -> None:

@@ -22,6 +22,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.core.parallel import Parallel
+from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import check_who_averages
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
@@ -30,7 +31,6 @@ from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
 from resilient.gradients.reducers import Reducers
 from resilient.gradients.weights import LossWeights
 from resilient.stderr import say
-from resilient.training.context import GenerationContext
 
 
 class Gradients:
@@ -177,7 +177,7 @@ class Gradients:
     ) -> None:
         """Handle the beginning of the loop over the microbatches of a batch.
 
-        The arguments are those of `BatchHooks.begin_microbatches`.
+        The arguments are those of `LoaderHooks.begin_microbatches`.
         """
         if self._exchanges is not None:
             self._exchanges.begin_microbatches(num_microbatches, num_microbatches_here, ranks)

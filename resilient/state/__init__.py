@@ -2,8 +2,9 @@
 
 * `protect` keeps the state of a process, so that the training can continue after a fault. `sharded`
   does the same in jobs with a mesh.
-* `registry` and `optimizers` read and write the objects that the user protects. `generators` and
-  `rng` do this for the random number generators.
+* `registry` and `optimizers` read and write the objects that are equal on all replicas.
+* `rank_state` keeps the small state of each rank. It reads the other objects with `objects`,
+  `values` and `marks`, and the random number generators with `rng`.
 * `rollback` and `snapshot` make it possible to return to a committed step.
 * `transfer` sends the whole state to other ranks. `reshard` moves parts of it to a new mesh, which
   `sharding` describes and `shard_checks` checks.

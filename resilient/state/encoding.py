@@ -35,9 +35,6 @@ it."""
 Get = Callable[[str, str], torch.Tensor]
 """A function (key, type of the device that the tensor was on) that returns the tensor."""
 
-ABSENT: Any = torch.empty(0)
-"""The placeholder for a tensor whose data was not stored."""
-
 _LIST, _TUPLE, _DICT, _ORDERED, _COUNTER, _DEFAULT, _SET, _FROZENSET, _DEQUE = range(9)
 _TENSOR, _ARRAY, _NUMPY, _BIG, _SIZE, _DTYPE, _DEVICE, _COMPLEX = range(9, 17)
 
@@ -59,23 +56,6 @@ _FACTORIES: dict[str | None, Any] = {
 }
 
 
-class PrepackedDict(dict[str, Any]):
-    """A dict for which `pack` can reuse an earlier result for the items that do not change.
-
-    Args:
-        changing: the items that are packed each time.
-        fixed: the other items. At least one must be a container, so that `pack` returns a list for
-            them. They must not contain tensors.
-        node: the result of `pack` for `fixed`.
-    """
-
-    __slots__ = ("changing", "node")
-
-    def __init__(self, changing: dict[str, Any], fixed: dict[str, Any], node: Node) -> None:
-        super().__init__(fixed, **changing)
-        self.changing, self.node = changing, node
-
-
 def dtype_name(dtype: torch.dtype) -> str:
     """Return the name under which a dtype is stored and sent, such as "float32"."""
     return str(dtype).removeprefix("torch.")
@@ -91,6 +71,22 @@ def dtype_of(name: str) -> torch.dtype:
     if not isinstance(dtype, torch.dtype):
         raise CheckpointCorrupt(f"{name!r} is not a dtype")
     return dtype
+
+
+def node_of_tensor(tensor: torch.Tensor) -> Node:
+    """Return a node with the content of a small tensor. On a GPU, this waits for the device."""
+    flat = tensor.detach().cpu().contiguous().view(-1)
+    # A tensor with one element can have any stride, but `view(dtype)` needs a stride of 1.
+    data = flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy().tobytes()
+    return [dtype_name(tensor.dtype), list(tensor.shape), data]
+
+
+def tensor_of_node(node: Node) -> torch.Tensor:
+    """Return a new tensor on the CPU for a result of `node_of_tensor`."""
+    dtype, shape, data = node
+    if not data:
+        return torch.empty(shape, dtype=dtype_of(dtype))
+    return torch.frombuffer(bytearray(data), dtype=dtype_of(dtype)).view(shape).clone()
 
 
 def check_tensor(tensor: torch.Tensor, path: str) -> None:
@@ -139,14 +135,14 @@ def pack(value: Any, path: str, put: Put) -> Node:
         and _KEYS.issuperset(map(type, value))
     ):
         return value.copy()  # a shortcut for most objects, which are packed at every commit
-    if kind is PrepackedDict:
-        return _pack_items(value.node.copy(), value.changing, path, put)
     tag = _MAPPINGS.get(kind)
     if tag is not None:
         return _pack_items([tag], value, path, put)
     tag = _SEQUENCES.get(kind)
     if tag is not None:
         node: list[Any] = [tag]
+        if tag in (_SET, _FROZENSET):  # the order of a set differs between processes
+            value = sorted(value, key=repr)
         for index, item in enumerate(value):
             node.append(item if type(item) in _PLAIN else pack(item, f"{path}.{index}", put))
         return node
@@ -189,8 +185,8 @@ def _pack_rare(value: Any, path: str, put: Put) -> Node:
             if isinstance(value, numpy.generic):
                 return [_NUMPY, dtype.str, value.tobytes()]
     raise ConfigError(
-        f"{path} ({kind.__module__}.{kind.__qualname__}) cannot be kept as state: let "
-        "state_dict() return numbers, strings, tensors, arrays, and dicts, lists or tuples of them"
+        f"{path} ({kind.__module__}.{kind.__qualname__}) cannot be kept as state: use "
+        "numbers, strings, tensors, arrays, and dicts, lists or tuples of them"
     )
 
 

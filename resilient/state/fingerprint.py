@@ -22,8 +22,7 @@ import torch
 from torch import Tensor
 
 from resilient.state.encoding import dtype_name, encode
-from resilient.state.registry import VARIABLES
-from resilient.state.snapshot import SECTIONS, StateSnapshot, Tensors, local_of
+from resilient.state.snapshot import RANK, SECTIONS, StateSnapshot, Tensors, local_of
 
 VERSION = 1
 DIGEST_BYTES = 8
@@ -81,15 +80,14 @@ def of_tensor(tensor: Tensor) -> str:
 def of_snapshot(snapshot: StateSnapshot) -> dict[str, str]:
     """Return the fingerprint of each tensor, and one of everything else in each protected object.
 
-    The local variables of the training loop are left out, because each rank has its own.
+    The small state of the rank is left out, because each rank has its own.
     """
     found = {}
     for section in SECTIONS:
         for name, tensor in snapshot.section(section).items():
-            if not name.startswith(VARIABLES):
-                found[name] = of_tensor(tensor)
+            found[name] = of_tensor(tensor)
     for name, node in snapshot.tree.items():
-        if name.startswith(VARIABLES):
+        if name == RANK or node is None:
             continue
         digest = hashlib.blake2b(encode(node), digest_size=DIGEST_BYTES)
         found[f"{name} (all but tensors)"] = digest.hexdigest()

@@ -7,7 +7,7 @@ state. A checkpoint on disk also begins as such a copy. The writer process then 
 disk.
 
 All ranks agree on the steps of these checkpoints, because each rank must keep its own random number
-generators and local variables of exactly these steps. To agree, the ranks exchange their
+generators and small values of exactly these steps. To agree, the ranks exchange their
 `Readiness` at each checkpoint. They compute the interval from the times in these reports, so that
 the checkpoints cost about 0.5 % of the time.
 

@@ -10,7 +10,9 @@ tensors. They are copied only if they do not fit.
 
 from __future__ import annotations
 
-from itertools import chain
+import zlib
+from collections.abc import Iterable
+from itertools import chain, islice
 from operator import is_, methodcaller
 from typing import Any
 
@@ -31,9 +33,10 @@ class OptimizerEntry:
     """A protected optimizer.
 
     Attributes:
-        order: a checksum of the names of the parameters, in the order in which the optimizer has
-            them. The optimizer state refers to parameters by position, so the order must not
-            change.
+        params: the parameters of all groups.
+        names: their names. The optimizer state refers to parameters by position, so their order
+            must not change.
+        num_first_groups: the number of parameter groups at `job.protect`.
         states: the state tensors by name, such as "optimizer.state.0.exp_avg".
         tensors: the same tensors as a list.
     """
@@ -41,9 +44,8 @@ class OptimizerEntry:
     def __init__(self, name: str, optimizer: Optimizer) -> None:
         self.name = name
         self.optimizer = optimizer
-        self.params: list[Tensor] = [p for group in optimizer.param_groups for p in group["params"]]
-        self._num_groups = len(optimizer.param_groups)
-        self.order = 0
+        self.names: list[str] = []
+        self.num_first_groups = len(optimizer.param_groups)
         self.states: Tensors = {}
         self.tensors: list[Tensor] = []
         # All values of the state at the last `read`. None: the next `read` must encode them again.
@@ -51,7 +53,21 @@ class OptimizerEntry:
         self._state_node: Node = None
         self._group_values: list[list[Any] | None] = []
         self._group_nodes: list[Node] = []
+        self._names_by_group: list[list[str]] = []
         self._groups_node: Node = None
+        self.look_again()
+
+    def look_again(self) -> None:
+        """Accept the current parameter groups. The caller must set `names` again."""
+        groups = self.optimizer.param_groups
+        self.params: list[Tensor] = [param for group in groups for param in group["params"]]
+        self._num_groups = len(groups)
+        self._values, self._group_values = None, []
+
+    @property
+    def order(self) -> int:
+        """A checksum of `names`."""
+        return _order_of(self.names)
 
     def forget(self) -> None:
         """Make the next `read` encode the whole state again, because other code has changed it."""
@@ -103,6 +119,8 @@ class OptimizerEntry:
         if len(self._group_values) != len(groups):
             self._group_values = [None] * len(groups)
             self._group_nodes = [None] * len(groups)
+            names = iter(self.names)
+            self._names_by_group = [list(islice(names, len(its["params"]))) for its in groups]
         changed = False
         for index, group in enumerate(groups):
             values = list(group.values())
@@ -111,7 +129,7 @@ class OptimizerEntry:
                 continue
             changed = True
             path = f"{self.name}.param_groups.{index}"
-            rest = {key: value for key, value in group.items() if key != "params"}
+            rest = _without_params(group)
             self._group_nodes[index] = pack(_numbers(rest), path, _refuse)
             flat = [
                 item
@@ -121,19 +139,19 @@ class OptimizerEntry:
             immutable = all(isinstance(item, _IMMUTABLE) for item in flat)
             self._group_values[index] = values if immutable else None
         if changed:  # create a new list, because snapshots refer to the old one
-            sizes = [len(group["params"]) for group in groups]
-            self._groups_node = [list(self._group_nodes), sizes, self.order]
+            self._groups_node = [list(self._group_nodes), self._names_by_group]
         return self._groups_node
 
     def check(self, node: Node) -> None:
         """Raise ConfigError if this state belongs to an optimizer with other parameter groups."""
         sizes = [len(group["params"]) for group in self.optimizer.param_groups]
-        if sizes != node[0][1]:
+        saved = list(map(len, names_of(node)))
+        if sizes != saved:
             raise ConfigError(
                 f"{self.name} has parameter groups of {sizes} parameters, the state to be restored "
-                f"{node[0][1]}: make the same groups before job.protect()"
+                f"{saved}: make the same groups, of parameters of the protected modules"
             )
-        self.check_order(node[0][2])
+        self.check_order(_order_of(chain.from_iterable(names_of(node))))
 
     def check_order(self, order: int) -> None:
         """Raise ConfigError if the parameters are in another order. Otherwise, a parameter would
@@ -187,8 +205,16 @@ class OptimizerEntry:
     def write_groups(self, node: Node) -> None:
         """Restore the hyperparameters. Call this after all schedulers are restored, because their
         `load_state_dict` may have changed the learning rate."""
-        for group, saved in zip(self.optimizer.param_groups, groups_of(node), strict=True):
-            for key, value in unpack(saved, _no_tensor).items():
+        self.set_hyperparameters([unpack(saved, _no_tensor) for saved in groups_of(node)])
+
+    def hyperparameters(self) -> list[dict[str, Any]]:
+        """Return the parameter groups without their parameters, and with numbers for tensors."""
+        return [_numbers(_without_params(group)) for group in self.optimizer.param_groups]
+
+    def set_hyperparameters(self, groups: list[dict[str, Any]]) -> None:
+        """Restore a result of `hyperparameters`."""
+        for group, saved in zip(self.optimizer.param_groups, groups, strict=True):
+            for key, value in saved.items():
                 old = group.get(key)
                 if isinstance(old, Tensor):
                     with torch.no_grad():
@@ -216,6 +242,19 @@ def groups_of(node: Node) -> list[Node]:
     """Return the hyperparameters of each parameter group from the result of
     `OptimizerEntry.read`."""
     return node[0][0]  # type: ignore[no-any-return]
+
+
+def names_of(node: Node) -> list[list[str]]:
+    """Return the names of the parameters of each group from the result of `OptimizerEntry.read`."""
+    return node[0][1]  # type: ignore[no-any-return]
+
+
+def _order_of(names: Iterable[str]) -> int:
+    return zlib.crc32("\n".join(names).encode())
+
+
+def _without_params(group: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in group.items() if key != "params"}
 
 
 def _numbers(group: dict[str, Any]) -> dict[str, Any]:

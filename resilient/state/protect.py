@@ -10,7 +10,8 @@ from a replica. Only a job with a mesh can be resharded; see sharded.py.
 
 The tensor state (parameters and optimizer state) is kept by reference, with a rollback copy if one
 may be needed; see rollback.py. The metadata, such as buffers, schedulers and the position in the
-data, is copied at each commit. The copies of the last two steps are kept.
+data, is copied at each commit. The copies of the last two steps are kept. The small state that may
+differ between the ranks is kept for each rank; see rank_state.py.
 """
 
 from __future__ import annotations
@@ -21,12 +22,13 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import astuple, dataclass, replace
 from operator import is_
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.resume_point import sources
@@ -34,16 +36,16 @@ from resilient.errors import CheckpointMissing, ConfigError
 from resilient.page import Activity, Page
 from resilient.state import transfer
 from resilient.state.checkpoint_files import DiskRequest
-from resilient.state.encoding import Node, encode, pack
+from resilient.state.encoding import Node
 from resilient.state.gather import gather_words, group_of
-from resilient.state.generators import Generators
 from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness
-from resilient.state.registry import VARIABLES, ProtectedObjects
-from resilient.state.rng import variables_in
+from resilient.state.rank_state import EpochStart, RankState, num_sections_in
+from resilient.state.registry import ProtectedObjects
 from resilient.state.rollback import STEPS_WITH_ROLLBACK, RollbackState, TensorState
 from resilient.state.snapshot import (
     NAMES,
     PLACEMENT_KEY,
+    RANK,
     AlternatingCopies,
     StateSnapshot,
     Tensors,
@@ -58,9 +60,7 @@ WRITE_TIMEOUT_S = 1200.0
 
 _POLL_S = 0.002  # while the ranks wait for a memory checkpoint
 
-# Keys of further values that a rank sends to another one with the metadata.
-_COURSE = ".generators"
-_IS_SPLIT = ".is_split"
+_IS_SPLIT = ".is_split"  # key of a further value that a rank sends with the metadata
 
 
 class _Metadata(NamedTuple):
@@ -69,24 +69,12 @@ class _Metadata(NamedTuple):
     Attributes:
         tree: the encoded state of each protected object, by name, without its tensors.
         buffers: the buffers of modules.
-        others: tensors in the `state_dict()` of objects that are neither modules nor optimizers.
+        others: tensors of objects that are neither modules nor optimizers.
     """
 
     tree: dict[str, Node]
     buffers: Tensors
     others: Tensors
-
-
-class _Sections(NamedTuple):
-    """The sections that have ended since a commit.
-
-    Attributes:
-        number: how many they are.
-        before: the metadata from before the first of them.
-    """
-
-    number: int
-    before: _Metadata
 
 
 @dataclass(frozen=True)
@@ -136,21 +124,21 @@ class Protected:
     """The state of one process. Its methods are called from the training thread.
 
     Attributes:
+        rank_state: the small state of this rank.
         rebalances: whether slow ranks get fewer samples (`--slow-ranks rebalance`). It is the same
             on all ranks.
         verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
 
     Args:
-        page: the progress page, which keeps the random number generators if this process dies.
-            None: nothing keeps them.
+        page: the progress page, which keeps the small state of the rank if this process dies.
+            None: nothing keeps it.
         note: is called with each line that the user should read.
         derived_random: the random numbers are a function of the seed, the step and the microbatch,
             so the generators need not be kept.
         memory_checkpoints: the memory checkpoints of this process, or None if there are none.
         rebalances, verify_every: the options with which this process was started. Nodes may differ.
         checkpoint_directory: the directory of the checkpoints on disk. Each rank also leaves its
-            random number generators there, for the rank that writes a checkpoint. It may be set
-            later.
+            small state there, for the rank that writes a checkpoint. It may be set later.
     """
 
     HAS_MESH = False
@@ -173,13 +161,14 @@ class Protected:
         self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
         self.checkpoint_directory = checkpoint_directory
         self._note = note or (lambda line: None)
-        self._generators = Generators(page, self._note, are_derived=derived_random)
+        self.rank_state = RankState(page, self._note, has_derived_random=derived_random)
         self._registry: ProtectedObjects | None = None
         # A weak reference, because the process group must not outlive its generation.
         self._group: Callable[[], Any] = _no_group
         self._rank = 0
         self._world_size = 1
         self._hooks: list[Any] = []
+        self._backends: list[Any] = []  # of gloo, for the script and for the runtime
         # The state, which is kept between two generations.
         self._tensor_state = RollbackState()  # the tensor state
         self._metadata: dict[int, _Metadata] = {}  # the metadata, by step
@@ -195,8 +184,9 @@ class Protected:
         self._tensor_cache: tuple[Tensors, Tensors, list[Tensor]] | None = None
         self._tensor_sources: list[Tensors] = []
         self._buffer_copies = AlternatingCopies()
-        self._sections: dict[int, _Sections] = {}  # by step
-        self._section_copies = AlternatingCopies()
+        self._field_copies = AlternatingCopies()
+        self._before_sections: dict[int, _Metadata] = {}  # by step
+        self._section_copies = AlternatingCopies(), AlternatingCopies()  # of buffers and fields
         # The final state, if the script has changed the model after the last step.
         self._final: StateSnapshot | None = None
 
@@ -242,8 +232,27 @@ class Protected:
         self._group = _no_group if group is None else weakref.ref(group)
         for param in registry.parameters.values():
             param.grad = None
+        modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
+        self.rank_state.attach(
+            modules | registry.of_rank, registry.replicated(), rank, self._layout
+        )
         self._restore(registry, resume_point, generation, predecessor, shard)
         return resume_point.step
+
+    def _settle(self, resume_point: ResumePoint) -> None:
+        """Complete the restore of the small state, when every rank has the step. Collective."""
+        if resume_point.kind is not ResumeKind.INITIAL:
+            tree = self._metadata[resume_point.step].tree
+            tree[RANK] = [self.rank_state.settle(self._peers()), tree[RANK][1]]
+
+    @property
+    def _layout(self) -> tuple[int, ...]:
+        """See `RankRecord.layout`."""
+        return (self._world_size,)
+
+    def _peers(self) -> Any:
+        """Return the process group of all ranks, or None if this rank is alone."""
+        return self._group() if self._world_size > 1 else None
 
     def _restore(
         self,
@@ -262,30 +271,27 @@ class Protected:
         )
         shards = [its.shard for its in configs]
         senders: dict[int, int] = {}
-        course: list[bytes] = []
         checkpoint: StateSnapshot | None = None
-        has_own_variables = True
+        restored: StateSnapshot | None = None
         if resume_point.kind is ResumeKind.INITIAL:
             self._shard = shard
             self._begin(registry, group, shards)
         elif resume_point.kind is ResumeKind.DISK:
-            self._shard, has_own_variables = shard, False
-            self._load(registry, step)
+            self._shard = shard
+            restored = self._load(registry, step)
         else:
             senders = sources(resume_point, shards, [its.old_shard for its in configs])
             if rank in senders:
-                course, has_own_variables = self._receive(registry, senders[rank], group), False
+                restored = self._receive(registry, senders[rank], group)
             else:
                 if not self.has_step(step) and shard.num_shards == 1:
                     checkpoint = self._read_memory_checkpoint(registry, step)
-                    has_own_variables = checkpoint is None
-                self._keep_own(registry, step)
-            self._generators.restore(step, rank, predecessor, self._rng_on_disk)
-            self._generators.follow(step, course)
-        if VARIABLES in registry.objects and not has_own_variables:
-            # The restored variables belong to another rank. Replace them by this rank's own values,
-            # which the page has kept.
-            registry.objects[VARIABLES].adopt(variables_in(self._generators.by_step.get(step, b"")))
+                restored = self._keep_own(registry, step)
+        if restored is not None:
+            own = None
+            if resume_point.kind is ResumeKind.MEMORY:
+                own = self.rank_state.find(step, predecessor, num_sections_in(restored.tree))
+            self.rank_state.restore(restored, own or self._record_on_disk(step))
         self._generation, self._shard = generation, shard
         self._tensor_state.votes = shard.num_shards > 1 and 1 in Counter(shards).values()
         # With `verify_every`, the ranks write the checkpoint of this step again, so it cannot be
@@ -295,12 +301,10 @@ class Protected:
         self._adopt(registry, resume_point, shards, checkpoint if can_borrow else None)
         if receivers := [other for other, sender in senders.items() if sender == rank]:
             snapshot = self._snapshot(step)
-            snapshot.tree = {
-                **snapshot.tree,
-                _COURSE: self._generators.course(step),
-                _IS_SPLIT: self._tensor_state.is_split,  # the new process runs the same script
-            }
+            # The new process runs the same script.
+            snapshot.tree = {**snapshot.tree, _IS_SPLIT: self._tensor_state.is_split}
             transfer.send(snapshot, receivers, group, self._progress)
+        self._settle(resume_point)
         if self.votes and self._writes and not self._tensor_state.is_split:
             self._note(
                 "some shards belong to only one rank, so the ranks vote before each step, and copy "
@@ -349,7 +353,7 @@ class Protected:
         kept."""
         for hook in self._hooks:
             hook.remove()
-        self._hooks = []
+        self._hooks, self._backends = [], []
         self._registry = None
         self._group = _no_group
         self._tensor_cache = None
@@ -363,10 +367,10 @@ class Protected:
             shards: the shard of each rank.
         """
         self._tensor_state.drop()
-        # Keep the generators before anything is sent. If the generation ends during the transfer,
+        # Keep the small state before anything is sent. If the generation ends during the transfer,
         # some ranks have the state of step 0. This rank then gets their state, but no other rank
-        # has its generators.
-        self._generators.keep(0)
+        # has its small state.
+        self.rank_state.begin()
         if self._world_size == 1:
             return
         first, *others = [r for r, index in enumerate(shards) if index == shards[self._rank]]
@@ -381,14 +385,14 @@ class Protected:
             for entry in registry.optimizers:
                 entry.check_order(snapshot.tree.get(entry.name, entry.order))
 
-    def _load(self, registry: ProtectedObjects, step: int) -> None:
-        """Restore the objects from a checkpoint on disk."""
+    def _load(self, registry: ProtectedObjects, step: int) -> StateSnapshot:
+        """Restore the objects from a checkpoint on disk, and return its snapshot."""
         if self.checkpoint_directory is None:
             raise CheckpointMissing("resuming from disk needs a checkpoint directory", step=step)
         self._tensor_state.drop()
         checkpoint_writer = disk_module()
         shard = self._shard
-        snapshot, rng = checkpoint_writer.load(
+        snapshot, _ = checkpoint_writer.load(
             self.checkpoint_directory, step, self._rank, shard.index, shard.num_shards
         )
         if PLACEMENT_KEY in snapshot.tree:
@@ -398,18 +402,18 @@ class Protected:
             )
         snapshot.tree.pop(NAMES, None)
         registry.restore(snapshot)
-        self._generators.adopt(step, self._rank, rng)
+        return snapshot
 
-    def _rng_on_disk(self, step: int) -> bytes | None:
-        """Return this rank's random number generators from the checkpoint on disk, or None.
+    def _record_on_disk(self, step: int) -> bytes | None:
+        """Return this rank's `RankRecord` from the checkpoint on disk, or None.
 
-        They are needed if a fault has interrupted this rank while it loaded the checkpoint. The
-        other ranks then send it the state, but they do not have its generators.
+        It is also needed if a fault has interrupted this rank while it loaded the checkpoint. The
+        other ranks then send it the state, but they do not have its record.
         """
         if self.checkpoint_directory is None:
             return None
-        rng: bytes | None = disk_module().rng_of(self.checkpoint_directory, step, self._rank)
-        return rng
+        data: bytes | None = disk_module().rng_of(self.checkpoint_directory, step, self._rank)
+        return data
 
     def _prepare_disk(self, resume_point: ResumePoint, shards: list[int]) -> None:
         """Choose the ranks that write checkpoints, and remove files that are no longer valid.
@@ -428,8 +432,8 @@ class Protected:
             self.wait_for_writer(disk_module().RANKS_TIMEOUT_S)
             disk_module().clear_pending(directory)
 
-    def _keep_own(self, registry: ProtectedObjects, step: int) -> None:
-        """Restore the objects from the copy that this process has."""
+    def _keep_own(self, registry: ProtectedObjects, step: int) -> StateSnapshot:
+        """Restore the objects from the copy that this process has, and return its snapshot."""
         tensor_state = self._held(step)
         if tensor_state is None:
             raise CheckpointMissing(
@@ -439,18 +443,15 @@ class Protected:
                 rank=self._rank,
                 step=step,
             )
-        registry.restore(self._snapshot(step))
+        snapshot = self._snapshot(step)
+        registry.restore(snapshot)
         if tensor_state is self._tensor_state.rollback:
             # The optimizers use its tensors now, so it is no copy any more.
             self._tensor_state.drop_rollback()
+        return snapshot
 
-    def _receive(self, registry: ProtectedObjects, source: int, group: Any) -> list[bytes]:
-        """Restore the objects with the state that another rank sends.
-
-        Returns:
-            The states that the generators of the sender had during the step; see
-            `Generators.course`.
-        """
+    def _receive(self, registry: ProtectedObjects, source: int, group: Any) -> StateSnapshot:
+        """Restore the objects with the state that another rank sends, and return its snapshot."""
 
         def memory(section: str, key: str, dtype: torch.dtype, shape: Any, kind: str) -> Tensor:
             # Forget the old state before the first byte arrives, because it may be overwritten.
@@ -458,10 +459,9 @@ class Protected:
             return registry.memory_for(section, key, dtype, shape, kind)
 
         snapshot = transfer.receive(source, memory, group, self._progress)
-        course: list[bytes] = snapshot.tree.pop(_COURSE, [])
         self._tensor_state.is_split |= snapshot.tree.pop(_IS_SPLIT, False)
         registry.restore(snapshot)
-        return course
+        return snapshot
 
     # ------------------------------------------------------------ continuing in a new process
 
@@ -477,21 +477,19 @@ class Protected:
         if not held:
             return None, {}
         snapshot = self._snapshot(step if step in held else held[0])
-        rng = self._generators.by_step.get(snapshot.step)
-        course = self._generators.course(snapshot.step)
-        node = [snapshot.step, snapshot.tree, self._extra(), rng, course, [*astuple(self._shard)]]
+        record = self.rank_state.by_step.get(snapshot.step)
+        node = [snapshot.step, snapshot.tree, self._extra(), record, [*astuple(self._shard)]]
         return node, {key: tensor.detach().cpu() for key, tensor in snapshot.flatten().items()}
 
     def put_in(self, node: Node, tensors: Tensors) -> None:
         """Keep the state that `take_out` has returned in another process."""
         if node is None:
             return
-        step, tree, extra, rng, course, shard = node
+        step, tree, extra, record, shard = node
         self._shard = Shard(*shard)
         self._hold(StateSnapshot.unflatten(step, tree, tensors), extra)
-        if rng is not None:
-            self._generators.by_step[step] = rng
-        self._generators.inherit(step, course)
+        if record is not None:
+            self.rank_state.by_step[step] = record
 
     def _extra(self) -> Node:
         """Return what another process needs besides a snapshot, to continue from this state."""
@@ -522,14 +520,17 @@ class Protected:
         without a fault would not do this, so it must not change the training.
         """
         if self._tensor_state.live is not None and self._tensor_state.num_commits == 0:
-            self._generators.rewind(self._tensor_state.live.step)
+            self.rank_state.rewind_generators()
 
-    def rewind_metadata(self) -> None:
-        """Restore schedulers, hyperparameters and other small objects to the committed step.
-        Modules and the state of optimizers stay as they are."""
+    def rewind_small_state(self) -> None:
+        """Restore the generators, schedulers, hyperparameters and other small objects to the
+        committed step. Parameters, buffers and the state of optimizers stay as they are."""
+        self.rewind_rng()
         live, registry = self._tensor_state.live, self._registry
         if live is not None and registry is not None and self._tensor_state.num_commits == 0:
-            registry.restore_others(self._snapshot(live.step))
+            snapshot = self._snapshot(live.step)
+            registry.restore_others(snapshot)
+            self.rank_state.rewind_values(snapshot)
             self._scalers_seen = _scaler_marks(registry)  # this was no step of the scalers
 
     def rewind_modules(self) -> None:
@@ -542,6 +543,22 @@ class Protected:
         if live is not None and registry is not None:
             snapshot = self._snapshot(live.step)
             registry.restore(replace(snapshot, parameters=live.parameters, states=live.states))
+
+    def drop_added_groups(self) -> None:
+        """Remove the parameter groups that the script has added after `protect`, because the code
+        that adds them may run again. The `rewind` methods undo this."""
+        for entry in self._registry.optimizers if self._registry else ():
+            del entry.optimizer.param_groups[entry.num_first_groups :]
+
+    def read_epoch_start(self, step: int) -> EpochStart:
+        """Return the small state, because an epoch begins."""
+        assert self._registry is not None
+        return self.rank_state.read_epoch_start(step, self._registry.read_schedules())
+
+    def repeat_epoch(self, start: EpochStart) -> None:
+        """Return to the small state with which an epoch began. The `rewind` methods undo this."""
+        assert self._registry is not None
+        self._registry.write_schedules(self.rank_state.repeat_epoch(start))
 
     def _adopt(
         self,
@@ -560,6 +577,8 @@ class Protected:
         self._prepare_disk(resume_point, shards)
         self._tensor_state.is_sharded = self._shard.num_shards > 1
         self._registry = registry
+        if (group := self._group()) is not None:
+            self._backends = [backend_of(each, "cpu") for each in {group, group_of(group)}]
         self._keep_names()
         registry.begin_scales()
         for optimizer in registry.hooked:
@@ -574,11 +593,10 @@ class Protected:
                 )
         for old in [other for other in self._metadata if not step - 1 <= other <= step]:
             del self._metadata[old]
-        self._generators.forget(step - 1, step)
         if registry.parameters and not registry.hooked and not self._tensor_state.is_moved_early:
             self._move_early("no torch optimizer is protected")
         self._tensor_state.num_commits = 0
-        self._record(step, checkpoint)
+        self._record(step, self.rank_state.read_restored(), checkpoint)
 
     @staticmethod
     def _num_tensor_bytes(registry: ProtectedObjects) -> int:
@@ -645,31 +663,28 @@ class Protected:
     def _collectives(self) -> int | None:
         """Return how many collectives this rank has started over gloo, or None without a group. A
         collective over NCCL is followed by a vote over gloo, so it counts, too."""
-        group = self._group()
-        if group is None:
-            return None
-        return sum(num_collectives(backend_of(each, "cpu")) for each in {group, group_of(group)})
+        return sum(map(num_collectives, self._backends)) if self._backends else None
 
-    def tentative(self, step: int) -> None:
-        """Keep the random number generators for a step that other ranks may commit from now on.
+    def end_step(self) -> None:
+        """Look at what the script has done since the optimizer step. Call this before the runtime
+        starts a collective of its own in this step, or else `commit` calls it."""
+        if self._sequence is not None and self._collectives() != self._sequence:
+            self.copy_each_step("a collective")
+        self._sequence = None
 
-        Call this before the last gradients of the step are sent. If this process dies then, its
-        replacement needs the generators of this moment.
+    def hold_step(self) -> None:
+        """Let the step in progress go on with code that may change anything, until `commit`.
+
+        The state counts as changed, even if no optimizer has stepped.
         """
-        variables = None
-        if self._registry is not None:
-            variables = self._registry.objects.get(VARIABLES)
-        if getattr(variables, "are_known_early", False):  # before the optimizer steps
-            self.set_variables(step, variables.state_dict())  # type: ignore[union-attr]
-        self._generators.keep(step)
+        self._before_step(None, (), {})
 
-    def set_variables(self, step: int, state: dict[str, Any]) -> None:
-        """Record the loop variables after `step` steps. `tentative` writes them to the page."""
-        node = pack(state, VARIABLES, lambda key, tensor: key)
-        self._generators.variables = encode([[step, 0], node])
-
-    def commit(self, step: int) -> None:
+    def commit(self, step: int, *, is_wary: bool = False) -> None:
         """Record the current state as that of `step` committed steps.
+
+        Args:
+            is_wary: the step has run unusual code, which may have written to large buffers without
+                changing their version counters.
 
         Raises:
             ConfigError: a value in the metadata cannot be kept. The message names it.
@@ -678,15 +693,18 @@ class Protected:
             raise ConfigError("nothing is protected: call job.protect() before the first step")
         # If a GradScaler skips the optimizer step, `_before_step` is not called.
         self.wait_for_copies()
-        if self._sequence is not None and self._collectives() != self._sequence:
-            self.copy_each_step("a collective")
+        self.end_step()
         if self._tensor_state.is_early or any(
             entry.has_new_groups() for entry in self._registry.optimizers
         ):
             self._look_again()
         self._tensor_state.watch_static(self._registry.static)
         self._tensor_state.num_commits += 1
-        self._record(step)
+        self._record(step, self.rank_state.commit(step), is_wary=is_wary)
+
+    def compare_ranks(self) -> None:
+        """Find out which small values differ between the ranks. Collective."""
+        self.rank_state.compare(self._peers())
 
     def copy_each_step(self, cause: str) -> None:
         """Copy the state before each step from now on.
@@ -730,36 +748,38 @@ class Protected:
         if self.checkpoint_directory is not None and self._registry is not None:
             self._names = dict(self._registry.state_dict_names())
 
-    def _record(self, step: int, checkpoint: StateSnapshot | None = None) -> None:
-        """Record the current state as that of a step."""
+    def _record(
+        self,
+        step: int,
+        of_rank: tuple[Node, Tensors],
+        checkpoint: StateSnapshot | None = None,
+        *,
+        is_wary: bool = False,
+    ) -> None:
+        """Record the current state as that of a step.
+
+        Args:
+            of_rank: the result of `RankState.commit`.
+        """
         registry = self._registry
         assert registry is not None
         tree, others = registry.read_metadata()
         parameters, states, tensors = self._read_tensor_state(registry, tree)
         buffers = registry.read_buffers()
-        is_early = self._tensor_state.num_commits <= STEPS_WITH_ROLLBACK
-        copies: Tensors = {}
-        if buffers:
-            copies = self._buffer_copies.take(step, buffers, registry.always, compare=is_early)
-        self._keep_rank(step, tree)
-        self._generators.forget(step - 1, step)
+        compare = is_wary or self._tensor_state.num_commits <= STEPS_WITH_ROLLBACK
+        copies = self._buffer_copies.take(step, buffers, registry.always, compare=compare)
+        tree[RANK], fields = of_rank
+        others |= self._field_copies.take(step, fields, set(), compare=compare)
         self._metadata[step] = _Metadata(tree, copies, others)
         self._metadata.pop(step - 2, None)
-        self._sections = {old: ended for old, ended in self._sections.items() if old == step - 1}
+        sections = self._before_sections.items()
+        self._before_sections = {old: before for old, before in sections if old == step - 1}
         versions = versions_of(tensors)
         live = TensorState(step, self._generation, parameters, states, tensors, versions)
         self._tensor_state.record(live, registry, checkpoint)
         self._num_stepped = 0
         self._sequence = None
         self._scalers_seen = _scaler_marks(registry)
-
-    def _keep_rank(self, step: int, tree: dict[str, Node], num_sections: int = 0) -> None:
-        """Keep the state that only this rank has: its random number generators and local variables.
-        The progress page keeps them for a process that replaces this one."""
-        if VARIABLES in tree:
-            read_at = [step, num_sections, self._generation] if num_sections else [step, 0]
-            self._generators.variables = encode([read_at, tree[VARIABLES]])
-        self._generators.keep(step)
 
     # ------------------------------------------------------------ sections
 
@@ -775,45 +795,30 @@ class Protected:
         live, registry = self._tensor_state.live, self._registry
         if live is None or registry is None or self._tensor_state.is_dirty:
             return
-        if getattr(registry.objects.get(VARIABLES), "repeats_code", False):
-            return  # the restored state already includes the changes of this section
         self._tensor_state.end_section(registry)
         step = live.step
-        known = self._sections.get(step, _Sections(0, self._metadata[step]))
+        self._before_sections.setdefault(step, self._metadata[step])
         tree, others = registry.read_metadata()
         for entry in registry.optimizers:
             tree[entry.name] = entry.read()
-        buffers = registry.read_buffers()
-        copies: Tensors = {}
-        if buffers:
-            copies = self._section_copies.take(step, buffers, registry.always, compare=True)
-        self._keep_rank(step, tree, known.number + 1)
-        self._generators.inherit(step, [])  # the inherited course lacks this section
+        of_buffers, of_fields = self._section_copies
+        copies = of_buffers.take(step, registry.read_buffers(), registry.always, compare=True)
+        tree[RANK], fields = self.rank_state.commit(step, ends_section=True)
+        others |= of_fields.take(step, fields, set(), compare=True)
         self._metadata[step] = _Metadata(tree, copies, others)
-        self._sections[step] = known._replace(number=known.number + 1)
         self._copy_section_to_memory(step)
 
     def num_sections(self, step: int) -> int:
-        """Return how many sections have ended since the commit of this step."""
-        return self._sections[step].number if step in self._sections else 0
+        """Return how many sections have ended after this step, or -1 if this process lacks it."""
+        return num_sections_in(self._metadata[step].tree) if step in self._metadata else -1
 
-    def generation_of(self, step: int) -> int:
-        """Return the generation of this process's state of the step, or -1 if it has none."""
-        return self._generation if self.has_step(step) else -1
-
-    def drop_sections(self, step: int, generation: int = -1) -> None:
-        """Remove the changes of all sections after this step, because some rank has not ended
-        them.
-
-        Args:
-            generation: the newest result of `generation_of` on any rank. The sections of earlier
-                generations have become a part of the step when this generation began.
-        """
-        self._generators.drop_sections(step, generation)
+    def drop_sections(self, step: int) -> None:
+        """Remove the changes of the sections that this generation has made after this step, because
+        some rank has not ended them."""
         self._tensor_state.drop_sections()
-        known = self._sections.pop(step, None)
-        if known is not None:
-            self._metadata[step] = known.before
+        if (before := self._before_sections.pop(step, None)) is not None:
+            self._metadata[step] = before
+            self.rank_state.by_step[step] = before.tree[RANK][0]
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.erase_unsharded(step)  # see `_copy_section_to_memory`
 
@@ -825,7 +830,9 @@ class Protected:
         """
         self.wait_for_copies()
         live, registry = self._tensor_state.live, self._registry
-        if live is None or registry is None or self._tensor_state.is_dirty or live.is_unchanged():
+        if live is None or registry is None or self._tensor_state.is_dirty:
+            return
+        if live.is_unchanged() and not self._tensor_state.is_amended:
             return
         if self._held(live.step) is None:  # there is no rollback copy
             self._tensor_state.accept_changes(registry)
@@ -892,11 +899,12 @@ class Protected:
         if (
             live is not None
             and self._has_gradients()
-            and live.step + 1 not in self._generators.by_step
+            and live.step + 1 not in self.rank_state.by_step
         ):
             # A fault has interrupted the step after a backward pass, so others may have committed
             # it.
-            self.tentative(live.step + 1)
+            with suppress(ConfigError):  # a value that cannot be kept may have ended the function
+                self.rank_state.keep(live.step + 1)
         if live is not None and self._held(live.step) is live:
             found.append(self._state_copy(live, "live"))
         steps = [state_copy.step for state_copy in found]
@@ -907,7 +915,7 @@ class Protected:
         ):
             found.append(self._state_copy(rollback, "rollback"))
         if self.checkpoint_directory is not None and found:
-            self._generators.leave(disk_module(), self.checkpoint_directory, self._rank)
+            self.rank_state.leave(disk_module(), self.checkpoint_directory)
         self.release()
         return tuple(found)
 
@@ -926,6 +934,10 @@ class Protected:
         if live is None or self._held(live.step) is None:
             return None
         return self._snapshot(live.step)
+
+    def parameters(self) -> Tensors:
+        """Return the parameters with which the script trains."""
+        return {} if self._registry is None else self._registry.parameters
 
     def live_tensors(self) -> Tensors:
         """Return the parameters and the optimizer state with which the script trains."""
@@ -1021,8 +1033,7 @@ class Protected:
     def _copy_to_memory(self, step: int, request: DiskRequest | None = None) -> bool:
         """Write a step to the memory of the node. All ranks call this at the same step.
 
-        Only one rank of each node writes a shard. Every rank keeps its own random number
-        generators and local variables.
+        Only one rank of each node writes a shard. Every rank keeps its own small state.
 
         Args:
             request: have the writer process write the copy to disk.
@@ -1036,7 +1047,7 @@ class Protected:
         is_new = self._pinned_step != step or self._shard.num_shards > 1  # see `ShardSlots.disk`
         if is_new:
             self._pinned_step = step
-            self._generators.pin(step, checkpoints.steps())
+            self.rank_state.pin(step, checkpoints.steps())
         if tensor_state is None or not (request or (is_new and checkpoints.can_write)):
             return False
         label = self._state_copy(tensor_state, "memory")
@@ -1097,7 +1108,7 @@ class Protected:
 
         The first rank of each shard copies its state to the memory of the node, and the writer
         process writes the copy. If there is no memory for a copy, the rank writes the state itself
-        before it returns. The other ranks only write their random number generators. If the storage
+        before it returns. The other ranks only write their small state. If the storage
         fails, the user gets a note.
 
         Args:
@@ -1123,14 +1134,14 @@ class Protected:
                 self._copy_to_memory(step)
             self._pinned_step = step
             return
-        self._generators.leave_in_background(disk, directory, self._rank, step)
+        self.rank_state.leave_in_background(disk, directory, step)
         if self._writes:
             if not self._copy_to_memory(step, request):
                 self._write_without_copy(request, step)
         elif self._shard.num_shards == 1:
             self._copy_to_memory(step)
         elif checkpoints is not None:
-            self._generators.pin(step, checkpoints.steps())
+            self.rank_state.pin(step, checkpoints.steps())
 
     def persist_last(
         self,
@@ -1141,8 +1152,8 @@ class Protected:
         """Write the last checkpoint of the job, or some of its shards, and return when they are on
         disk.
 
-        Any rank that has a shard can write it. If a rank has not written its random number
-        generators in time, the checkpoint lacks them.
+        Any rank that has a shard can write it. If a rank has not written its small state in
+        time, the checkpoint lacks it.
 
         Args:
             request: this method sets its world size and its shard.
@@ -1157,8 +1168,8 @@ class Protected:
         has_changed = self._final is not None
         if not has_changed and disk.newest_complete(request.directory) == step:
             return
-        if step in self._generators.by_step:
-            disk.write_rng(request.directory, step, self._rank, self._generators.by_step[step])
+        if step in self.rank_state.by_step:
+            disk.write_rng(request.directory, step, self._rank, self.rank_state.by_step[step])
         for number, (its, snapshot) in enumerate(self._last_shards(order, request)):
             if number and is_stale():
                 raise CheckpointMissing("the leader has abandoned this checkpoint", step=step)

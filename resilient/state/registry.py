@@ -2,30 +2,29 @@
 
 Modules and optimizers are read directly, and not through `state_dict()`. So each tensor appears
 once, even with tied weights or a module that has two names, and a surviving rank copies nothing.
-All other objects are read with `state_dict()` and written with `load_state_dict()`.
+Schedulers, gradient scalers and the objects of the runtime are read with `state_dict()`. All other
+objects may differ between the ranks, so `RankState` reads them.
 """
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import Node, check_tensor, pack, unpack
-from resilient.state.optimizers import OptimizerEntry
-from resilient.state.snapshot import StateSnapshot, Tensors
+from resilient.state.objects import Replicated
+from resilient.state.optimizers import OptimizerEntry, names_of
+from resilient.state.snapshot import RANK, StateSnapshot, Tensors, on_device
 from resilient.torch_private.tensors import init_scale, is_saved, module_buffers, scaler_state
 
-VARIABLES = "job.variables"
-"""The name of the local variables of the training loop among the protected objects."""
-
-LARGE_VARIABLES = "job.variables.large"
-"""The name of the local variables that are too large to be copied at each step."""
+_REPLICATED = (LRScheduler, torch.amp.GradScaler, Replicated)
+"""Objects whose state is equal on all ranks."""
 
 
 class _Buffer(NamedTuple):
@@ -46,6 +45,7 @@ class ProtectedObjects:
         always: keys of buffers that change without increasing their version counter.
         static: keys of parameters that are not trained, such as those of a frozen backbone.
         aliases: for each further name of a tied parameter, its name in `parameters`.
+        of_rank: the objects that may differ between the ranks, by name.
     """
 
     def __init__(self, objects: Mapping[str, Any], *, sharded: bool = False) -> None:
@@ -59,23 +59,30 @@ class ProtectedObjects:
         self.static: set[str] = set()
         self.optimizers: list[OptimizerEntry] = []
         self.scalers: list[torch.amp.GradScaler] = []
+        self.of_rank: dict[str, Any] = {}
         self._buffers: list[_Buffer] = []
         self._extra: list[tuple[str, str, nn.Module]] = []  # protected name, path, submodule
         self._others: list[tuple[str, Any]] = []
-        self._referred: dict[str, tuple[Any, Node, Tensors]] = {}
         self._claimed: set[int] = set()
         self._hooked: list[Optimizer] = []
-        modules: dict[str, list[str]] = {}
+        self._modules: dict[str, list[str]] = {}  # the keys of the parameters of each module
         for name, value in self.objects.items():
             if isinstance(value, nn.Module):
-                modules[name] = self._add_module(name, value)
+                self._modules[name] = self._add_module(name, value)
         for name, value in self.objects.items():
             if not isinstance(value, nn.Module):
                 self._add_other(name, value)
+        # An optimizer restores the parameters that it trains.
+        self.of_rank = {k: v for k, v in self.of_rank.items() if id(v) not in self._claimed}
+        self._find_trained()
+
+    def _find_trained(self) -> None:
+        """Name the parameters of each optimizer, and find those that no optimizer trains."""
         for entry in self.optimizers:
-            entry.order = zlib.crc32("\n".join(self.param_names(entry)).encode())
+            entry.names = self.param_names(entry)
         trained = {id(p) for entry in self.optimizers for p in entry.params}
-        for keys in modules.values():
+        self.static = set()
+        for keys in self._modules.values():
             if any(id(self.parameters[key]) in trained for key in keys):
                 # A module without any trained parameter may be an average that the script updates.
                 self.static.update(
@@ -89,11 +96,6 @@ class ProtectedObjects:
     def hooked(self) -> list[Optimizer]:
         """Every optimizer whose step makes the state dirty."""
         return self._hooked
-
-    @property
-    def others(self) -> list[tuple[str, Any]]:
-        """The objects that are neither modules nor plain optimizers, by name."""
-        return self._others
 
     @property
     def has_extra_state(self) -> bool:
@@ -135,11 +137,6 @@ class ProtectedObjects:
                 self.always.add(key)
 
     def _add_other(self, name: str, value: Any) -> None:
-        if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
-            raise ConfigError(
-                f"job.protect({name}=...) has the type {type(value).__name__}, which lacks "
-                "state_dict() or load_state_dict(): give an object that has both"
-            )
         if isinstance(value, torch.amp.GradScaler):
             self.scalers.append(value)
         if isinstance(value, Optimizer):
@@ -150,7 +147,10 @@ class ProtectedObjects:
                 f"job.protect({name}=...) has the type {type(value).__name__}, an optimizer "
                 "without torch's step hooks: protect the torch.optim.Optimizer that it drives"
             )
-        self._others.append((name, value))
+        if isinstance(value, _REPLICATED):
+            self._others.append((name, value))
+        else:
+            self.of_rank[name] = value
 
     def _add_optimizer(self, name: str, optimizer: Optimizer) -> None:
         kind = type(optimizer).__name__
@@ -218,12 +218,11 @@ class ProtectedObjects:
     def read_metadata(self) -> tuple[dict[str, Node], Tensors]:
         """Read the state of everything except modules and plain optimizers.
 
-        Return a node for each name, and copies of the tensors.
-
-        The state of an object with `owns_state` is not copied. Such an object returns another
-        dictionary when its state has changed, and nobody writes to the tensors.
+        Returns:
+            A node for each name, and copies of the tensors. An object in `of_rank` has the node
+            None, so that a restore notices if it is missing.
         """
-        tree: dict[str, Node] = {}
+        tree: dict[str, Node] = dict.fromkeys(self.of_rank)
         copies: Tensors = {}
 
         def put(key: str, tensor: Tensor) -> str:
@@ -236,10 +235,6 @@ class ProtectedObjects:
             label = f"{name}.{path}._extra_state"
             tree[label] = pack(owner.get_extra_state(), label, put)
         for name, value in self._others:
-            if getattr(value, "owns_state", False):
-                tree[name], tensors = self._refer_to(name, value.state_dict())
-                copies.update(tensors)
-                continue
             if isinstance(value, torch.amp.GradScaler):
                 state = scaler_state(value)
             else:
@@ -247,21 +242,29 @@ class ProtectedObjects:
             tree[name] = pack(state, name, put)
         return tree, copies
 
-    def _refer_to(self, name: str, state: dict[str, Any]) -> tuple[Node, Tensors]:
-        """Pack a state without copying its tensors, or return what was packed before."""
-        known, node, tensors = self._referred.get(name, (None, None, {}))
-        if known is not state:
-            tensors = {}
+    def replicated(self) -> list[Any]:
+        """Return the objects that this class restores, and the parts of them that scripts use."""
+        found = [its for name, its in self.objects.items() if name not in self.of_rank]
+        for optimizer in self._hooked:
+            found += [optimizer.param_groups, *optimizer.param_groups, optimizer.state]
+        return [*found, *self.parameters.values(), *self.read_buffers().values()]
 
-            def put(key: str, tensor: Tensor) -> str:
-                while key in tensors:
-                    key += "'"
-                tensors[key] = tensor
-                return key
+    def read_schedules(self) -> dict[str, Any]:
+        """Return the states of the schedulers and the hyperparameters of the optimizers, by
+        reference."""
+        found = {
+            name: its.state_dict() for name, its in self._others if isinstance(its, LRScheduler)
+        }
+        return found | {entry.name: entry.hyperparameters() for entry in self.optimizers}
 
-            node = pack(state, name, put)
-            self._referred[name] = (state, node, tensors)
-        return node, tensors
+    def write_schedules(self, schedules: Mapping[str, Any]) -> None:
+        """Return to an earlier result of `read_schedules`, until the next call of `restore`."""
+        for name, value in self._others:
+            if name in schedules:
+                value.load_state_dict(schedules[name])
+        for entry in self.optimizers:
+            del entry.optimizer.param_groups[len(schedules[entry.name]) :]
+            entry.set_hyperparameters(schedules[entry.name])
 
     def state_dict_names(self) -> dict[str, dict[str, str]]:
         """Return the keys of each module's `state_dict()`, and the names of these tensors here.
@@ -304,17 +307,35 @@ class ProtectedObjects:
                 )
         if modules_only:
             return
-        names = set(snapshot.tree)
+        self.check_names(snapshot.tree)
+        self.fit_groups(snapshot.tree)
+        for entry in self.optimizers:
+            entry.check(snapshot.tree[entry.name])
+
+    def check_names(self, tree: Mapping[str, Node]) -> None:
+        """Raise ConfigError if the tree of a snapshot belongs to other objects than these."""
+        names = tree.keys() - {RANK}
         mine = {name for name, _ in self._others} | {entry.name for entry in self.optimizers}
         mine |= {f"{name}.{path}._extra_state" for name, path, _ in self._extra}
+        mine |= self.of_rank.keys()
         if names != mine:
             raise ConfigError(
                 f"job.protect() was given {', '.join(sorted(mine)) or 'nothing'} beside modules, "
                 f"the state to be restored holds {', '.join(sorted(names)) or 'nothing'}: protect "
                 "the same objects at each entry"
             )
+
+    def fit_groups(self, tree: Mapping[str, Node]) -> None:
+        """Give the optimizers the parameter groups that the script has added after `protect`."""
+        params = self.parameters | {a: self.parameters[name] for a, name in self.aliases.items()}
         for entry in self.optimizers:
-            entry.check(snapshot.tree[entry.name])
+            groups = entry.optimizer.param_groups
+            del groups[entry.num_first_groups :]
+            for names in names_of(tree[entry.name])[len(groups) :]:
+                if params.keys() >= set(names):  # else `OptimizerEntry.check` refuses the state
+                    groups.append({"params": [params[name] for name in names]})
+            entry.look_again()
+        self._find_trained()
 
     def check_parameter(self, key: str, dtype: torch.dtype, shape: Any) -> Tensor:
         param = self.parameters.get(key)
@@ -386,13 +407,9 @@ class ProtectedObjects:
             entry.write_groups(snapshot.tree[entry.name])
 
     def _unpack(self, snapshot: StateSnapshot, name: str) -> Any:
-        def get(key: str, kind: str) -> Tensor:
-            tensor = snapshot.others[key].clone()  # the object may keep it and write to it
-            if kind == "cpu" or not torch.accelerator.is_available():
-                return tensor
-            return tensor.to(torch.accelerator.current_accelerator())
-
-        return unpack(snapshot.tree[name], get)
+        # The object may keep a tensor and write to it, so it gets a copy.
+        others = snapshot.others
+        return unpack(snapshot.tree[name], lambda key, kind: on_device(others[key].clone(), kind))
 
     def _slots_for(self, saved: Tensors) -> dict[str, _Buffer]:
         slots = {buffer.key: buffer for buffer in self._buffers}

@@ -129,6 +129,11 @@ class RollbackState:
         return self.is_split or self.is_sharded
 
     @property
+    def is_amended(self) -> bool:
+        """Whether a section has changed parameters since the last step."""
+        return self._before_sections is not None
+
+    @property
     def may_be_moved_early(self) -> bool:
         """Whether the script may change parameters before an optimizer steps."""
         return self.is_early or self.is_moved_early or self.is_static_moved

@@ -27,8 +27,6 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 import msgspec
-import torch
-from torch import Tensor
 
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
@@ -36,11 +34,20 @@ from resilient.page import Page
 from resilient.state import shard_checks as checks
 from resilient.state import transfer
 from resilient.state.checkpoint_files import DiskRequest
-from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode, unpack
+from resilient.state.encoding import (
+    Node,
+    decode,
+    dtype_name,
+    encode,
+    node_of_tensor,
+    tensor_of_node,
+    unpack,
+)
 from resilient.state.gather import gather, gather_distinct
 from resilient.state.memory_checkpoint import AUTOMATIC
 from resilient.state.optimizers import groups_of
 from resilient.state.protect import Protected, Shard, disk_module
+from resilient.state.rank_state import num_sections_in
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import Held, reshard
 from resilient.state.rollback import STEPS_WITH_ROLLBACK, TensorState
@@ -133,6 +140,10 @@ class ShardedState(Protected):
         self._mesh = mesh
         self._copy_every = AUTOMATIC if copy_every is None else copy_every
 
+    @property
+    def _layout(self) -> tuple[int, ...]:
+        return self._mesh
+
     # ------------------------------------------------------------ entering
 
     def _restore(
@@ -173,6 +184,7 @@ class ShardedState(Protected):
         self._adopt(registry, resume_point, shards)
         configs = self._gather_configs(registry, self._shard, self._copy_every)
         self._agree_on_options(configs, resume_point.step, generation, predecessor)
+        self._settle(resume_point)
         self._begin_copies(resume_point, group)
         self._say_what_is_copied(registry)
 
@@ -182,7 +194,7 @@ class ShardedState(Protected):
         self._tensor_state.drop()
         self._older = None
         self._kept = []
-        self._generators.keep(0)
+        self.rank_state.begin()
         checks.check_groups(registry, group)
         state = checks.state_of(registry)
         tables = exchange(state, group)
@@ -219,27 +231,27 @@ class ShardedState(Protected):
         if resume_point.kind is ResumeKind.DISK:
             # The shards that this rank has read may belong to other ranks, but it gets the
             # generators of the rank with its own number.
-            rng = self._rng_on_disk(resume_point.step)
+            rng = self._record_on_disk(resume_point.step)
             rngs.update({self._rank: rng} if rng else {})
             reports = self._tell(self._rank, parts, rngs, group)
         else:
-            kept = None if predecessor is None else predecessor.kept(resume_point.step)
-            if old_rank < 0 and kept:
-                rngs.setdefault(self._rank, kept)
+            num_sections = -1 if any_part is None else num_sections_in(any_part.part.tree)
+            kept = self.rank_state.find(resume_point.step, predecessor, num_sections)
             own_rank, last = old_rank, self._placement
-            if self._reads_memory:
-                # A part has only the generators of the rank that has copied it. Each rank has also
-                # kept its own generators in its page.
+            if old_rank < 0 or self._reads_memory:
+                # A part has only the record of the rank that has copied it. Each rank has also kept
+                # its own record in its page.
                 is_same = last is not None and last.name == resume_point.sharding_id
                 own_rank = last.rank if last is not None and is_same else self._rank
-                rng = (self.page and self.page.kept(resume_point.step)) or kept
-                if not rng and own_rank == self._rank:
-                    rng = self._rng_on_disk(resume_point.step)
-                if rng:
-                    rngs.setdefault(own_rank, rng)
+                if not kept and own_rank == self._rank and self._reads_memory:
+                    kept = self._record_on_disk(resume_point.step)
+                if kept:
+                    rngs.setdefault(own_rank, kept)
                 elif not is_same:
-                    own_rank = -1  # on another mesh, a surviving rank continues these generators
+                    own_rank = -1  # on another mesh, a surviving rank continues with this record
             reports = self._tell(own_rank, parts, rngs, group)
+        metadata = self._share_metadata(resume_point.step, any_part, reports, group)
+        self._fit_groups(registry, metadata.tree)
         for entry in registry.optimizers:
             entry.optimizer.state.clear()
             named = list(zip(registry.param_names(entry), entry.params, strict=True))
@@ -253,9 +265,9 @@ class ShardedState(Protected):
         held = Held(old_rank, copies.pop(old_rank, {}), copies) if parts else None
         state = checks.state_of(registry, with_optimizers=True)
         moved = reshard(old, held, state, group, node=self._node, progress=self._progress)
-        self._share_metadata(registry, any_part, reports, group)
+        registry.restore_others(metadata)
         self._check_consistency(registry, layouts_of(moved.tables), old, resume_point.step, group)
-        self._take_rng(resume_point.step, reports)
+        self._restore_rank(metadata, reports)
         return moved.tables
 
     def _tell(
@@ -348,7 +360,7 @@ class ShardedState(Protected):
 
     def _extra(self) -> Node:
         live = self._tensor_state.live
-        return [self._rank, None if live is None else self._generators.by_step.get(live.step)]
+        return [self._rank, None if live is None else self.rank_state.by_step.get(live.step)]
 
     def _num_bytes_to_copy(self, live: TensorState) -> int:
         assert self._placement is not None
@@ -384,7 +396,7 @@ class ShardedState(Protected):
         )
         values = checks.values_of(snapshot.tree, self._param_names)
         tree = {**snapshot.tree, _VALUES: values, NAMES: self._names}
-        return Part(tensors, states, tree, snapshot.others, self._generators.by_step.get(step))
+        return Part(tensors, states, tree, snapshot.others, self.rank_state.by_step.get(step))
 
     def _label(self, key: str) -> str:
         """Return the name of an optimizer state tensor that begins with the name of its parameter.
@@ -426,14 +438,10 @@ class ShardedState(Protected):
         return list(found.values()), values
 
     def _share_metadata(
-        self,
-        registry: ProtectedObjects,
-        any_part: _HeldPart | None,
-        reports: list[_RankReport],
-        group: Any,
-    ) -> None:
-        """Restore the metadata that all ranks have in common. The first rank that has it sends it
-        to all others. Collective.
+        self, step: int, any_part: _HeldPart | None, reports: list[_RankReport], group: Any
+    ) -> StateSnapshot:
+        """Return the metadata that all ranks have in common. The first rank that has it sends it to
+        all others. Collective.
 
         Args:
             any_part: a part of the resume point that this process has, if there is one.
@@ -446,29 +454,20 @@ class ShardedState(Protected):
         data = b""
         if source == self._rank:
             assert any_part is not None
-            tensors = [
-                [key, dtype_name(t.dtype), list(t.shape), _bytes_of(t)]
-                for key, t in any_part.part.others.items()
-            ]
+            tensors = {key: node_of_tensor(its) for key, its in any_part.part.others.items()}
             data = encode([dict(any_part.part.tree), tensors])
         (all_data,) = gather_distinct([data], group)
         tree, tensors = decode(all_data[source])
         tree.pop(_VALUES, None)
         tree.pop(NAMES, None)
-        others = {
-            key: torch.frombuffer(bytearray(content), dtype=dtype_of(dtype)).view(shape)
-            if content
-            else torch.empty(shape, dtype=dtype_of(dtype))
-            for key, dtype, shape, content in tensors
-        }
-        snapshot = StateSnapshot(0, tree, others=others)
-        names = {name for name, _ in registry.others} | {e.name for e in registry.optimizers}
-        if names != set(tree):
-            raise ConfigError(
-                f"job.protect() was given {', '.join(sorted(names))} beside modules, the state to "
-                f"be restored holds {', '.join(sorted(tree))}: protect the same objects at each "
-                "entry"
-            )
+        others = {key: tensor_of_node(node) for key, node in tensors.items()}
+        return StateSnapshot(step, tree, others=others)
+
+    def _fit_groups(self, registry: ProtectedObjects, tree: Mapping[str, Node]) -> None:
+        """Give the optimizers as many parameter groups as the saved state has."""
+        registry.check_names(tree)
+        if self._mesh[0] == 1:  # the tree names only the parameters of one pipeline stage
+            registry.fit_groups(tree)
         for entry in registry.optimizers:
             num_groups = len(entry.optimizer.param_groups)
             num_saved = len(groups_of(tree[entry.name]))
@@ -478,23 +477,22 @@ class ShardedState(Protected):
                     f"{num_saved}: create the same groups on every rank. If a pipeline stage has "
                     "no parameters for a group, leave the group empty"
                 )
-        registry.restore_others(snapshot)
 
-    def _take_rng(self, step: int, reports: list[_RankReport]) -> None:
-        """Set the random number generators of this rank.
+    def _restore_rank(self, snapshot: StateSnapshot, reports: list[_RankReport]) -> None:
+        """Restore the small state of this rank.
 
-        If the mesh is the same as before, each rank gets its own ones. Otherwise, all ranks of a
-        tensor-parallel group get those of its first rank, because they must draw the same numbers
-        for the values that they compute together.
+        If the mesh has changed, all ranks of a tensor-parallel group get the random number
+        generators of its first rank. They must draw the same numbers for the values that they
+        compute together.
         """
-        rngs = {rank: rng for report in reports for rank, rng in report.rngs.items()}
+        records = {rank: data for report in reports for rank, data in report.rngs.items()}
         old_mesh = next((report.mesh for report in reports if report.mesh is not None), None)
-        first = self._rank
-        if old_mesh != self._mesh:
-            first -= first % self._mesh[2]
-        rng = rngs.get(first if old_mesh == self._mesh else reports[first].old_rank)
-        self._generators.by_step.pop(step, None)
-        self._generators.adopt(step, first, rng)
+        if old_mesh == self._mesh:
+            self.rank_state.restore(snapshot, records.get(self._rank))
+            return
+        first = self._rank - self._rank % self._mesh[2]
+        own, of_first = (records.get(reports[rank].old_rank) for rank in (self._rank, first))
+        self.rank_state.restore(snapshot, own, generators_of=(first, of_first))
 
     def _check_consistency(
         self, registry: ProtectedObjects, layouts: Layouts, old: Layouts, step: int, group: Any
@@ -527,9 +525,9 @@ class ShardedState(Protected):
 
     # ------------------------------------------------------------ copies of the state
 
-    def commit(self, step: int) -> None:
+    def commit(self, step: int, *, is_wary: bool = False) -> None:
         """Record the current state, and drop the parts of older generations."""
-        super().commit(step)
+        super().commit(step, is_wary=is_wary)
         metadata = self._metadata[step]
         checks.check_others(metadata.others)
         # Optimizers create their state in the first steps.
@@ -680,7 +678,3 @@ def _held_part(
 
 def _shard_of(placement: ShardPlacement) -> Shard:
     return Shard(placement.shard, placement.num_shards, placement.name)
-
-
-def _bytes_of(tensor: Tensor) -> bytes:
-    return bytes(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy())

@@ -27,6 +27,10 @@ NAMES = ".names"
 """Key in the tree of a snapshot that is written to disk. For each protected module, the value has
 the keys of its `state_dict()`, and the names of these tensors in the snapshot."""
 
+RANK = ".rank"
+"""Key in the tree of every snapshot. The value has the `RankRecord` of the rank that has made the
+snapshot, and the large fields; see rank_state.py."""
+
 Tensors = dict[str, Tensor]
 
 
@@ -83,6 +87,13 @@ def local_of(tensor: Tensor) -> Tensor:
     """
     local: Tensor = local_tensor(tensor)
     return local.detach()
+
+
+def on_device(tensor: Tensor, kind: str) -> Tensor:
+    """Return a restored tensor on the current device, if it was on a device of this type."""
+    if kind == "cpu" or not torch.accelerator.is_available():
+        return tensor
+    return tensor.to(torch.accelerator.current_accelerator())
 
 
 class ToHost:
@@ -231,6 +242,10 @@ class AlternatingCopies:
         """
         moving: list[str] = []
         copies: Tensors = {}
+        for key in self._static.keys() - tensors.keys():
+            del self._static[key]
+        if not tensors:
+            return copies
         for key, tensor in tensors.items():
             small = tensor.nbytes <= self.SMALL_BYTES
             if small or key in always or key in self._changed_silently:

@@ -20,7 +20,6 @@ __all__ = [
     "call_after_backward",
     "current_backward",
     "deterministic_kernels",
-    "generator_address",
     "init_scale",
     "is_dtensor",
     "is_saved",
@@ -83,12 +82,6 @@ def strided_split_factor(placement: Any) -> int | None:
 def num_storage_uses(tensor: Tensor) -> int:
     """Return how many tensors share the memory of this one, including views in C++."""
     return int(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata))
-
-
-def generator_address(generator: torch.Generator) -> int:
-    """Return the address of the generator's C++ object."""
-    address: int = generator._cdata  # type: ignore[attr-defined]
-    return address
 
 
 def offset_in_file(reader: Any, file: Any, archive: Any) -> tuple[int, ...]:

@@ -1,125 +1,161 @@
-"""The calls from the batches to the job, for example when the script requests the next batch.
+"""The calls from the batches to the steps, for example when the script requests the next batch.
 
 Each `Batches`, `Stream` or `JobLoader` has its own `BatchHooks`. If the script has passed this
 object to `job.protect`, each request for a batch commits the last step. Otherwise the batches are
-for an evaluation, and commit nothing.
+for an evaluation, and commit nothing. `data.loader.LoaderHooks` describes the calls.
 """
 
 from __future__ import annotations
 
+import dis
+import inspect
+import sys
+import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
-from typing import TYPE_CHECKING
+from typing import Any
 
 from resilient.errors import ConfigError, Interrupted
-from resilient.training.loop_variables import count_on
-
-if TYPE_CHECKING:
-    from resilient.data.indexed import Batches
-    from resilient.data.loader import JobLoader
-    from resilient.data.stream import Stream
-    from resilient.training.job import Job
+from resilient.imports import is_script_module
+from resilient.page import Page
+from resilient.training.epochs import Epochs
+from resilient.training.steps import StepPhase, Steps
 
 
 class BatchHooks:
-    """Connects one object that yields batches with the job.
+    """Connects one object that yields batches with the steps.
 
     Attributes:
         batches: this object.
         protected: the script has passed it to `job.protect`.
-        is_pending: the script has received a batch since the last commit.
-        begins_pass: the script has begun a new iterator over the batches.
-        is_last_step: the epoch has no batches left after the step that is committed next.
-        is_peek: the script must not train on the newest batch, because the job has already trained
-            on it. The script may only inspect the batch.
+        trains: the script may train on these batches. If it has protected other batches, these are
+            for an evaluation, and there are no gradients.
+
+    Args:
+        at_first_request: is called when the script requests its first protected batch.
+        verify: compares the state of the ranks, if the user has asked for that.
     """
 
-    batches: Batches | JobLoader | Stream
+    batches: Any
 
-    def __init__(self, job: Job) -> None:
-        self._job = job
-        self.protected = False
-        self.is_pending = self.begins_pass = self.is_last_step = self.is_peek = False
+    def __init__(
+        self,
+        steps: Steps,
+        epochs: Epochs,
+        page: Page,
+        at_first_request: Callable[[], None],
+        verify: Callable[[], None],
+    ) -> None:
+        self.protected, self.trains = False, True
+        self._steps, self._epochs, self._page = steps, epochs, page
+        self._at_first_request, self._verify = at_first_request, verify
+        self._place = ""  # the lines of the script that have begun the current pass
 
-    def begin_loop(self, frame: FrameType, num_done: int) -> None:
-        """Handle the beginning of the loop over the batches of an epoch.
+    # ------------------------------------------------------------ a pass over a loader
 
-        Args:
-            frame: the frame of the function with the loop.
-            num_done: number of local batches of this epoch that the job has trained on before.
-        """
-        self._job._variables.watch(frame, has_batches=True)
-        if not num_done:
-            self._job._variables.begin_iterator(self, frame)
-        # If the script reads several loaders at once, only the first one begins the loop.
-        others = [hooks for hooks in self._job._batch_hooks if hooks is not self]
-        self.begins_pass = not any(hooks.is_pending for hooks in others)
-        if self.begins_pass and not self._job._committed:
-            count_on(num_done)
+    @property
+    def has_unused_batch(self) -> bool:
+        return self in self._steps.pending and not self._steps.is_made
 
-    def repeats_peek(self, frame: FrameType) -> bool:
-        """See `LoopVariables.repeats_peek`."""
-        return self._job._variables.repeats_peek(frame)
+    def begin_pass(self) -> bool:
+        if not self.protected:
+            return True
+        if self._take_back() and not (self.batches.num_done and self._steps.has_committed):
+            self._epochs.has_only_looked(self._place)
+        frames = [its for its, _ in traceback.walk_stack(sys._getframe(1))]
+        lines = [
+            its.f_lineno for its in frames if is_script_module(its.f_globals.get("__name__", ""))
+        ]
+        self._place = " ".join(map(str, lines))
+        return self._epochs.may_train(self._place)
 
-    def end_loop(self) -> None:
-        """Handle the end of this loop. The code after the epoch begins."""
-        self._job._variables.end_batches()
-        self._job._warn_of_missing_variables()
-        self._job._sections.epochs.end_of_data()
+    def end_pass(self) -> None:
+        if self.protected:
+            self._steps.end_batches()
 
-    def is_commit_due(self) -> bool:
-        """Return whether an optimizer has stepped since the last commit."""
-        return self._job._is_commit_due()
-
-    def end_early(self) -> None:
-        """Handle a `break` out of this loop. The other batches of the epoch count as done."""
-        if self.is_commit_due():
-            self._job._variables.is_last_step = True
-            self._job._commit()
-        else:
-            self._job._context.protected.end_section()
-        # Python ignores exceptions while it closes the generator of the loader. The next call of
-        # a `Job` method raises the error again.
+    def abandon_pass(self) -> None:
+        steps = self._steps
+        if not self.protected or steps.phase is StepPhase.ENDED or steps.is_after_batches:
+            return
+        if not _is_left_by_script(sys._getframe(1)):
+            return
+        self._take_back()
+        if not self.batches.num_done:
+            self._epochs.has_only_looked(self._place)
+            return
+        # Python ignores exceptions while it closes a generator. The next call of a method of the
+        # job raises the error again.
         with suppress(Interrupted, ConfigError, RuntimeError):
+            steps.end_batches()
             self.verify()
-        self.end_loop()
+
+    def _take_back(self) -> bool:
+        """Give the last batch back if no optimizer step has used it. Return whether this was so."""
+        if not self.has_unused_batch or self._steps.is_after_batches:
+            return False
+        self._steps.take_back(self)
+        self.batches.take_back()
+        return True
 
     def verify(self) -> None:
         """Verify the state after the last batch, because scripts often save the model there."""
         if self.protected:
-            self._job._check()
-            self._job._verify()
+            self._steps.check()
+            self._verify()
 
-    def check_accumulating(self) -> None:
-        """Check the order of the calls when the loop requests a further batch for the same step.
+    # ------------------------------------------------------------ batches
+
+    def ask(self) -> None:
+        steps = self._steps
+        if not self.protected:
+            steps.begin_call()
+            steps.check_in_evaluation()
+            self._check_unprotected()
+            return
+        steps.end_step()
+        if self in steps.pending and steps.is_after_batches:
+            raise ConfigError(
+                "the script reads a protected loader after another one has ended. An epoch ends "
+                "with the shortest protected loader, as in zip(loader_a, loader_b)"
+            )
+        if self in steps.pending:
+            steps.refuse_missing_step()
+        self._at_first_request()
+        steps.run_between_steps()
+
+    def _check_unprotected(self) -> None:
+        """Check that these batches are for an evaluation.
 
         Raises:
-            ConfigError: the optimizer has already stepped.
+            ConfigError: the script trains on them.
         """
-        if self.protected and self.is_commit_due():
+        steps = self._steps
+        if self.trains and not steps.is_protected and steps.gradients.has_modules:
+            raise ConfigError(
+                "job.protect(model=model, optimizer=optimizer, loader=loader) comes before the "
+                "loop. Otherwise the ranks start with different models, and a fault loses the "
+                "training state"
+            )
+        if self.trains and steps.is_made:
+            raise ConfigError(
+                "the batches of the training loop are not protected, so its steps are not saved. "
+                "Pass the loader or the batches to job.protect()"
+            )
+
+    def handed_out(self) -> None:
+        """Note that the loop receives a global batch now."""
+        if self.protected:
+            loader, epochs = self.batches, self._epochs
+            is_last = loader in epochs.loaders and not loader.steps_until(epochs.num_ended + 1)
+            self._steps.begin_step(self, ends_epoch=is_last)
+
+    def check_accumulating(self) -> None:
+        if self.protected and self._steps.is_made:
             raise ConfigError(
                 "optimizer.step() was called too early, because more batches belong to this step: "
                 "write `if loader.step_due:` before optimizer.step() and optimizer.zero_grad()"
             )
-
-    def ask(self) -> None:
-        """Handle the request for the next batch. It also comes if there is no batch left.
-
-        Raises:
-            Interrupted: the generation was aborted.
-            ConfigError: the last batch had no optimizer step.
-        """
-        if self.protected:
-            self._job._ask_for_batch(self)
-        else:
-            self._job._begin_call()
-            self._job._check_in_evaluation()
-            self._job._check_protected()
-
-    def handed_out(self) -> None:
-        """Note that the loop receives a batch now."""
-        if self.protected:
-            self.is_pending = True
 
     def loaded(self, began_ns: int, num_samples: int) -> None:
         """Measure the time for loading data.
@@ -129,33 +165,27 @@ class BatchHooks:
             num_samples: number of samples that were loaded.
         """
         if self.protected:
-            self._job._clock.add_data(began_ns, num_samples)
+            self._steps.clock.add_data(began_ns, num_samples)
 
     def check_interrupted(self) -> None:
         """Raise Interrupted if the generation was aborted. Called again and again during a wait for
         data."""
         if self.protected:
-            self._job._check()
+            self._steps.check()
         else:
-            self._job._check_in_evaluation()
+            self._steps.check_in_evaluation()
 
     def progress(self) -> None:
         """Show the agent that this rank does not hang, while it skips data."""
-        self._job._page.progress()
+        self._page.progress()
+
+    # ------------------------------------------------------------ microbatches
 
     def begin_microbatches(
         self, num_microbatches: int, num_microbatches_here: int, ranks: list[int] | None = None
     ) -> None:
-        """Handle the beginning of the loop over the microbatches of a batch.
-
-        Args:
-            num_microbatches: number of microbatches in the batch, over all ranks.
-            num_microbatches_here: number of microbatches on this rank.
-            ranks: the ranks that have a microbatch. None: as many of the first ranks as there are
-                microbatches.
-        """
         if self.trains:
-            self._job._gradients.begin_microbatches(num_microbatches, num_microbatches_here, ranks)
+            self._steps.gradients.begin_microbatches(num_microbatches, num_microbatches_here, ranks)
 
     def microbatch(
         self,
@@ -166,20 +196,27 @@ class BatchHooks:
         num_previous: float,
         /,
     ) -> None:
-        """Prepare the backward pass of the microbatch that the loop receives now.
-
-        The arguments are those of `data.Hooks.microbatch`.
-        """
         if self.trains:
-            self._job._gradients.microbatch(index, is_last, num_samples, num_total, num_previous)
+            self._steps.gradients.microbatch(index, is_last, num_samples, num_total, num_previous)
 
     def end_microbatches(self) -> None:
         """Handle the end of the loop over the microbatches of a batch."""
         if self.trains:
-            self._job._gradients.end_microbatches()
+            self._steps.gradients.end_microbatches()
 
-    @property
-    def trains(self) -> bool:
-        """Whether the script may train on these batches. If it has protected other batches, these
-        are for an evaluation, and there are no gradients."""
-        return self.protected or not any(hooks.protected for hooks in self._job._batch_hooks)
+
+def _is_left_by_script(frame: FrameType | None) -> bool:
+    """Return whether the script drops an iterator because its loop is over, and not because of an
+    exception or a call such as `next(iter(loader))`.
+
+    `break` and `return` remove the iterator with an instruction of its own. `zip` and `islice` drop
+    it in the instruction that asks for the next item. If the answer is wrongly False, the code
+    after the batches only has the hang timeout of a step.
+
+    Args:
+        frame: the frame of the iterator. Generators between it and the loop are skipped.
+    """
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    name = "" if frame is None else dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    return name in ("POP_TOP", "POP_ITER", "FOR_ITER", "END_FOR")

@@ -1,18 +1,17 @@
 """Everything that a worker process keeps from one generation to the next (`ProcessContext`).
 
 Process groups, hooks and the `Job` belong to one generation, and are created again for the next
-one. A `GenerationContext` describes one call of the train function.
+one.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 
 from resilient import wire
-from resilient.core.model import ResumePoint
 from resilient.core.parallel import Parallel
 from resilient.data.sources import ShardCache
 from resilient.data.workers import LoaderCache
@@ -20,7 +19,7 @@ from resilient.errors import Interrupted
 from resilient.page import Page
 from resilient.state.fingerprint import Recorder
 from resilient.state.protect import Protected
-from resilient.state.rng import RandomState
+from resilient.state.rng import Generators, RandomState
 from resilient.training.build import BuildCache
 from resilient.training.injector import Injector
 from resilient.training.metrics import MetricsLog
@@ -78,39 +77,6 @@ class CheckpointOptions:
     compress: int = 0
 
 
-@dataclass(frozen=True)
-class GenerationContext:
-    """A call of the train function, in one generation.
-
-    Attributes:
-        resume_point: the resume point: the step from which the training continues, and the ranks
-            that have the state of this step.
-        predecessor: the page of the process that had this rank before. It has the rank's own
-            random number generators.
-        mesh: the sizes of the axes (pp, dp, tp), if the train function needs a mesh.
-    """
-
-    generation: int
-    rank: int
-    local_rank: int
-    world_size: int
-    resume_point: ResumePoint
-    predecessor: Page | None = None
-    mesh: tuple[int, int, int] | None = None
-
-    @property
-    def replica(self) -> tuple[int, int]:
-        """The number of the replica to which this rank belongs, and the number of all replicas.
-
-        The data is divided among the replicas. With tensor or pipeline parallelism, a replica has
-        several ranks, which all get the same data.
-        """
-        if self.mesh is None:
-            return self.rank, self.world_size
-        _, dp, tp = self.mesh
-        return self.rank // tp % dp, dp
-
-
 @dataclass
 class ProcessContext:
     """Everything that this process keeps from one generation to the next.
@@ -123,6 +89,7 @@ class ProcessContext:
             default size of a microbatch follows from it.
         exact, parallel: the arguments of `@resilient.train`.
         ran_out_of_memory: the device of this process had too little memory for a step.
+        has_result: the train function has returned something else than None.
         recorder: writes fingerprints of the state, if the user has asked for them.
         metrics: writes the values of `job.log`.
         first_random_state: state of the random number generators before the first call of the train
@@ -131,7 +98,6 @@ class ProcessContext:
             other work on this rank; -1 if there was none.
         loaders, streams: data workers and open sources, which the next generation uses again.
         builds: modules of `job.build`, which the next generation uses again.
-        changes_in_modules: what the training loops have changed in the variables of modules.
     """
 
     client: AgentConnection
@@ -144,15 +110,15 @@ class ProcessContext:
     exact: bool = False
     parallel: Parallel | None = None
     ran_out_of_memory: bool = False
+    has_result: bool = False
     recorder: Recorder | None = None
     metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
-    first_random_state: bytes | None = None
+    first_random_state: Generators | None = None
     interrupted_section_step: int = -1
     loaders: LoaderCache = field(default_factory=LoaderCache)
     streams: ShardCache = field(default_factory=ShardCache)
     random_state: RandomState = field(default_factory=RandomState)
     builds: BuildCache = field(default_factory=BuildCache)
-    changes_in_modules: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     @property
     def page(self) -> Page:

@@ -1,33 +1,45 @@
-"""The epochs of `job.epochs`, with the code that a script runs after the last batch of an epoch.
+"""The epochs of `job.epochs`, and the repetition of an epoch that a fault has interrupted.
 
-This code can be an evaluation or `scheduler.step()`, for example. An epoch ends when every rank has
-completed this code. After an earlier fault, all ranks return to the state after the last step, and
-run the code again. So its changes to protected objects, such as a new learning rate, take effect
-exactly once.
+The script runs some code again that the restored state already includes: the code between
+`job.protect` and the loop over the epochs, and the code before the batches of the current epoch.
+This code must compute the same variables as the first time, and its changes to protected objects
+must not count twice. So it gets the small state that the epoch began with. When the loop over the
+batches begins, all protected objects return to the committed step.
 
-The last epoch ends when the train function returns. So an evaluation after the loop over the epochs
-can also run again after a fault, with the variables that the last epoch has set.
+An epoch ends when the script asks for the next one. The last epoch of a loop ends with the next
+loop over `job.epochs`, or when the train function returns. So a fault in the code after the loop
+repeats the last batch, too. steps.py explains how the end of an epoch is committed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
+import torch
+import torch.distributed as dist
+from msgspec.structs import replace
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from resilient.core.model import ResumeKind
+from resilient.data.loader import EpochCounter, JobLoader
+from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
-
-if TYPE_CHECKING:
-    from resilient.training.sections import Section
+from resilient.state.gather import gather_words
+from resilient.state.objects import Replicated
+from resilient.state.rank_state import EpochStart
+from resilient.state.rng import Generators
+from resilient.stderr import say
+from resilient.training.context import ProcessContext
+from resilient.training.steps import StepPhase, Steps
 
 NAME = "job.epochs"
 """Name of the `Epochs` object among the protected objects."""
 
-AFTER_EPOCH = "after epoch"
-"""The name of the section for the code after an epoch begins with these words."""
 
-TIMEOUT_S = 1800.0
-"""Seconds after which a rank counts as hanging in the code after an epoch. This is a long time,
-because the progress of an evaluation cannot be measured."""
+class AlreadyReturned(BaseException):
+    """Ends a call of the train function, which had returned None on every rank before."""
 
 
 class EpochNumbers:
@@ -46,126 +58,252 @@ class EpochNumbers:
         return self._length
 
 
-class Epochs:
-    """Counts the epochs, and opens a section for the code after each of them.
+class Epochs(EpochCounter, Replicated):
+    """The loops over `job.epochs` in one call of the train function. This is a protected object.
 
     Attributes:
-        num_ended: number of epochs that have ended on every rank.
-        num_loops: the number of the current loop over `job.epochs`, counted from 1.
-        first: the number of the first epoch of the current loop over `job.epochs`.
-        was_in_loop: the restored step was made in the current loop over `job.epochs`, or in a later
-            one. So the restored state already has the changes of the code before this loop.
+        loaders: the protected loaders.
+        has_returned: the train function has returned on every rank after the committed step.
+        repeated_step: while the code before the batches runs again, the value that `job.step` had
+            there the first time.
     """
 
-    def __init__(self, begin_section: Callable[[str, float], Section]) -> None:
-        self.num_ended = self.first = 0
-        self._lines: list[int] = []  # the line of each loop in the script
-        self._begin_section = begin_section
-        self._section: Section | None = None
-        self._is_running = False
-        self.num_loops = 0
-        self._total: int | None = None
-        self.was_in_loop = False
-        # The loop in which the restored step was made, counted from 1, and its number of epochs.
-        self._restored: tuple[int, int | None] = (0, None)
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
+    ) -> None:
+        super().__init__()
+        self.loaders: list[JobLoader] = []
+        self.repeated_step: int | None = None
+        self._context, self._generation_context, self._steps = context, generation_context, steps
+        self._protected, self._rank_state = context.protected, context.protected.rank_state
+        self._is_in_epoch = False
+        self._loop = 0  # the number of the current loop over `job.epochs`, counted from 1
+        self._total: int | None = None  # the argument of the newest loop of the job
+        self._lines: list[int] = []  # the line of each loop of the job in the script
+        self._restored_loop = 0  # the loop in which the restored step was made
+        self.has_returned = False
+        self._start: EpochStart | None = None  # of the current epoch
+        self._forward_hook: RemovableHandle | None = None
 
     @property
     def are_restored(self) -> bool:
         """Whether the restored step was made in a loop over `job.epochs`."""
-        return self._restored[0] > 0
+        return self._restored_loop > 0
 
     @property
-    def has_left_loop(self) -> bool:
-        """Whether the restored step was made in a later loop than the current one."""
-        return self._restored[0] > self.num_loops
+    def _is_within_batches(self) -> bool:
+        """Whether the job has already trained on batches of the current epoch."""
+        return any(loader.num_done for loader in self.loaders)
 
-    def enter_loop(self, num_epochs: int | None, line: int, *, is_after_fault: bool) -> None:
-        """Handle the beginning of a loop over `job.epochs`.
+    def numbers(self, num_epochs: int | None, line: int) -> Iterator[int]:
+        """Return the iterator of `job.epochs`.
 
         Args:
-            num_epochs: the argument of `job.epochs`.
-            line: the line of the loop in the script.
-            is_after_fault: the train function was called before, so its loops must not have
-                changed.
+            line: the line of the call in the script.
+        """
+        numbers = self._run(num_epochs, line)
+        if num_epochs is None:
+            return numbers
+        return EpochNumbers(numbers, max(0, num_epochs - self.num_ended - self._is_in_epoch))
+
+    def _run(self, num_epochs: int | None, line: int) -> Iterator[int]:
+        if not self.loaders:
+            raise ConfigError(
+                "job.epochs() needs a protected loader: call job.protect(model=model, "
+                "optimizer=optimizer, loader=loader) before the loop, with a loader that "
+                "job.loader() returned"
+            )
+        self._enter_loop(num_epochs, line)
+        self._rank_state.set_anchor(f"loop {self._loop}")
+        if self._loop <= self._restored_loop and not self._steps.has_committed:
+            self._rewind()
+            if self._loop < self._restored_loop:
+                self._protected.drop_added_groups()
+                return
+            if self.has_returned:
+                self._skip_the_rest()
+                return
+            if self._loop > 1:
+                self._warn_of_newer_model("between the loops over job.epochs()")
+        while num_epochs is None or self.num_ended + self._is_in_epoch < num_epochs:
+            self._end()
+            if num_epochs is not None:
+                num_left = min(loader.steps_until(num_epochs) for loader in self.loaders)
+                self._context.page.set_total_steps(self._context.step + num_left)
+            self._begin()
+            yield self.num_ended
+
+    def _skip_the_rest(self) -> None:
+        """End the train function, because it has returned on every rank before. A rank was lost
+        afterwards, for example while the last checkpoint was written.
+
+        The restored state has the changes of the code after the loop. So this code runs again only
+        if the script needs a return value.
+        """
+        results = [[int(self._context.has_result)]]
+        if self._generation_context.world_size > 1 and dist.is_initialized():
+            results = gather_words(results[0], None)
+        if [1] not in results:
+            raise AlreadyReturned
+
+    def _enter_loop(self, num_epochs: int | None, line: int) -> None:
+        """Find out which loop of the job this is.
 
         Raises:
             ConfigError: the same loop had another number of epochs before the fault.
         """
-        self.num_loops += 1
-        self._total = num_epochs
-        number, before = self._restored
-        later = self._lines[self.num_loops - 1 :]
+        later = self._lines[self._loop :]
+        self._loop += 1
         if line in later:  # this call may have skipped loops, such as a warm-up
-            self.num_loops += later.index(line)
+            self._loop += later.index(line)
         elif not later:
             self._lines.append(line)
-        self.was_in_loop = number >= self.num_loops
-        if not self.was_in_loop:
-            self.first = self.num_ended + self.is_in_code_after
-        if is_after_fault and number == self.num_loops and before != num_epochs:
+        before = self._total
+        is_after_fault = self._generation_context.generation > 0
+        if is_after_fault and self._loop == self._restored_loop and before != num_epochs:
             raise ConfigError(
                 f"job.epochs({num_epochs}) was job.epochs({before}) before the fault: give it the "
                 "number of epochs of the whole training, which must not depend on files that the "
                 "script writes"
             )
+        if self._loop >= self._restored_loop:
+            self._total = num_epochs
 
-    def begin(self) -> None:
-        """Mark the beginning of an epoch."""
-        self._is_running = True
+    def _begin(self) -> None:
+        """Prepare for the code between `for epoch` and the loop over the batches."""
+        self._is_in_epoch, self.has_returned = True, False
+        self._steps.begin_epoch()
+        self._protected.begin_section()  # this code may change parameters, too
+        start = self._rank_state.epoch_start if self._is_within_batches else None
+        if start is None:
+            self._start = self._protected.read_epoch_start(self._context.step)
+            return
+        self._start, self.repeated_step = start, start.step
+        self._protected.repeat_epoch(start)
 
-    def check_running(self) -> None:
-        """Check that the script may read the protected loader now.
+        def warn(*_: Any) -> None:
+            if not torch.compiler.is_compiling():
+                hook.remove()
+                self._warn_of_newer_model("before the batches of the epoch")
+
+        # A hook of the model itself would also get into its copies, and into pickles of it.
+        hook = self._forward_hook = register_module_forward_pre_hook(warn)
+
+    def may_train(self, place: str) -> bool:
+        """Return whether the script may train on a new iterator over a protected loader.
+
+        Otherwise the iterator only shows the first batch of the epoch, as in `next(iter(loader))`.
+
+        Args:
+            place: the lines of the script that have created the iterator.
 
         Raises:
-            ConfigError: the script is not in a loop over `job.epochs`, or it reads the loader a
-                second time in the same epoch.
+            ConfigError: the script is not in a loop over `job.epochs`.
         """
-        if not self._is_running:
+        if not self._is_in_epoch:
             raise ConfigError(
                 "the loop over the protected loader must be in a loop over job.epochs(), so that "
                 "training continues with the right epoch after a fault: write `for epoch in "
                 "job.epochs(10):` instead of `for epoch in range(10):`. To train for a number of "
                 "steps, use job.epochs() without an argument, and leave both loops at that job.step"
             )
-        if self._section is not None:
-            raise ConfigError(
-                "the script reads the protected loader a second time in the same epoch. Read it "
-                "once in each epoch of job.epochs(). To train on two data sets, use "
-                "torch.utils.data.ConcatDataset or zip(loader_a, loader_b)"
+        if self._steps.phase is StepPhase.LAST_STEP and self._steps.is_made:
+            self._steps.end_batches()
+        if self._steps.is_after_batches:
+            return False
+        if self._steps.phase is not StepPhase.BEFORE_BATCHES:
+            return True
+        assert self._start is not None
+        if self.repeated_step is not None and place in self._start.peeks:
+            return False
+        self._begin_batches(self._start)
+        return True
+
+    def _begin_batches(self, start: EpochStart) -> None:
+        """Handle the end of the code before the batches."""
+        self.close()
+        self._rank_state.set_anchor("batches")
+        if not self._is_within_batches:
+            now = self._context.random_state.read()
+            drawn = (
+                b"" if old == new else old for old, new in zip(start.generators, now, strict=True)
             )
+            self._rank_state.epoch_start = replace(start, generators=Generators(*drawn))
+        elif not self._steps.has_committed:  # the restored state has the changes of this code
+            self._rewind()
+        self._steps.begin_batches()
 
-    def end_of_data(self) -> None:
-        """Begin the section for the code after the epoch."""
-        if self._section is None:
-            self._section = self._begin_section(f"{AFTER_EPOCH} {self.num_ended}", TIMEOUT_S)
+    def has_only_looked(self, place: str) -> None:
+        """Note that the script has dropped an iterator, and is still before its batches."""
+        assert self._start is not None
+        self._start = replace(self._start, peeks=(*self._start.peeks, place))
+        if self._steps.phase is not StepPhase.BEFORE_BATCHES:
+            self._steps.begin_epoch()
 
-    def end(self) -> None:
-        """End the epoch. Call this when every rank has run the code after the epoch."""
-        self.end_of_data()  # the script may not have read the loader in this epoch
-        section, self._section = self._section, None
-        self.num_ended += 1
-        self._is_running = False
-        assert section is not None
-        section.end()
+    def _end(self, *, has_returned: bool = False) -> None:
+        """End the epoch that has begun, if there is one."""
+        if not self._is_in_epoch:
+            return
 
-    @property
-    def is_in_code_after(self) -> bool:
-        """Whether the script runs the code after an epoch."""
-        return self._section is not None
+        def advance() -> None:
+            self._is_in_epoch, self.has_returned = False, has_returned
+            self._rank_state.epoch_start = None
+            self.num_ended += 1
+            for loader in self.loaders:
+                loader.end_epoch(self.num_ended)
+
+        self.close()
+        self._steps.end_epoch(advance)
+        if not has_returned:
+            self._steps.check()
+            self._steps.run_between_steps()
+
+    def finish(self) -> None:
+        """End the last epoch, because the train function has returned.
+
+        Raises:
+            ConfigError: the function has not come to the loop in which the training was.
+        """
+        if 0 < self._loop < self._restored_loop:
+            raise ConfigError(
+                "the train function has returned before it came to the loop over job.epochs() in "
+                "which the training was. Enter all loops in each call, also the finished ones"
+            )
+        self._end(has_returned=True)
 
     def close(self) -> None:
-        """Leave the section for the code after the epoch, if it is open."""
-        section, self._section = self._section, None
-        self._is_running = False
-        if section is not None:
-            section.leave()
+        """End the repetition of the code before the batches."""
+        self.repeated_step = None
+        if self._forward_hook is not None:
+            self._forward_hook.remove()
+
+    def _rewind(self) -> None:
+        """Undo what the function has done to protected objects since they were restored."""
+        self._protected.rewind_modules()
+        self._protected.rewind_small_state()
+
+    def _warn_of_newer_model(self, where: str) -> None:
+        if self._generation_context.rank == 0:
+            say(
+                f"the code {where} runs again, but with the model of step {self._context.step}. If "
+                "this code evaluates or saves the model, its results differ from the first time. "
+                "To avoid this, move it into the epoch, after the batches"
+            )
 
     def state_dict(self) -> dict[str, Any]:
-        number, total = self._restored if self.has_left_loop else (self.num_loops, self._total)
-        state = {"num_ended": self.num_ended, "loop": number, "total": total}
-        return state if number < 2 else {**state, "first": self.first, "lines": self._lines}
+        return {
+            "num_ended": self.num_ended,
+            "loop": max(self._loop, self._restored_loop),
+            "total": self._total,
+            "lines": self._lines,
+            "has_returned": self.has_returned,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.num_ended = int(state["num_ended"])
-        self._restored = state["loop"], state["total"]
-        self.first, self._lines = state.get("first", 0), state.get("lines", self._lines)
+        self.num_ended = state["num_ended"]
+        # A job that is started again from its last checkpoint may want to train for longer.
+        is_same_job = self._generation_context.resume_point.kind is not ResumeKind.DISK
+        self.has_returned = state["has_returned"] and is_same_job
+        self._restored_loop, self._lines = state["loop"], state["lines"]
+        if self._loop < self._restored_loop:
+            self._total = state["total"]

@@ -17,17 +17,22 @@ import torch.distributed as dist
 
 from resilient.core.batches import stream_seed
 from resilient.core.model import ResumeKind
+from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.page import Activity, Page
 from resilient.state.gather import gather_words
-from resilient.state.rng import num_sections_in, set_seed
+from resilient.state.objects import Replicated
+from resilient.state.rank_state import record_of
+from resilient.state.rng import set_seed
 from resilient.stderr import say
-from resilient.training.context import GenerationContext, ProcessContext
-from resilient.training.epochs import AFTER_EPOCH, Epochs
+from resilient.training.context import ProcessContext
 from resilient.training.votes import Votes
 
 NAME = "job.every"
 """Name of the `Recurring` object among the protected objects."""
+
+AFTER_BATCHES = "after the batches of an epoch"
+"""The name of the section for this code."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +45,7 @@ class Task:
     timeout_s: float | None
 
 
-class Recurring:
+class Recurring(Replicated):
     """The tasks of `job.every`, in the order of the calls. This is a protected object."""
 
     def __init__(self) -> None:
@@ -76,13 +81,12 @@ class Recurring:
 
 
 class Sections:
-    """Runs the sections and tasks of one generation, and has its epochs."""
+    """Runs the sections and tasks of one generation."""
 
     def __init__(
         self, context: ProcessContext, generation_context: GenerationContext, votes: Votes
     ) -> None:
         self.recurring = Recurring()
-        self.epochs = Epochs(self.begin)
         self._context, self._generation_context = context, generation_context
         self._votes = votes
 
@@ -99,16 +103,18 @@ class Sections:
         if generation_context.resume_point.kind is not ResumeKind.MEMORY or not self._has_peers:
             return
         step = generation_context.resume_point.step
+        number = -1  # not known
         if generation_context.rank in generation_context.resume_point.source_ranks:
             number = context.protected.num_sections(step)
         else:  # the process with this rank may have died in a section that the others have ended
             page = generation_context.predecessor or context.page
-            number = num_sections_in(page.kept(step) or b"")
+            if data := page.kept(step):
+                number = record_of(data).num_sections
             was_interrupted |= self._ended_in_section(page)
-        words = [number, int(was_interrupted), context.protected.generation_of(step)]
-        numbers, interrupted, generations = zip(*gather_words(words, dist.group.WORLD), strict=True)
+        words = [number, int(was_interrupted)]
+        numbers, interrupted = zip(*gather_words(words, dist.group.WORLD), strict=True)
         if len({number for number in numbers if number >= 0}) > 1:
-            context.protected.drop_sections(step, max(generations))
+            context.protected.drop_sections(step)
         if generation_context.rank == 0 and any(interrupted):
             say(
                 f"a fault interrupted the code after step {step}, and this code does "
@@ -118,32 +124,35 @@ class Sections:
     def _ended_in_section(self, page: Page) -> bool:
         """Return whether the process died in a section that does not run again."""
         seen = page.read()
-        runs_again = {task.name for task in self.recurring.tasks}
+        runs_again = {AFTER_BATCHES, *(task.name for task in self.recurring.tasks)}
         return (
             seen.activity is Activity.SECTION
             and seen.step == self._generation_context.resume_point.step
             and seen.section not in runs_again
-            and not seen.section.startswith(AFTER_EPOCH)
+            and page.kept(seen.step + 1) is None  # else the section was a part of a held step
         )
 
     @contextmanager
-    def once(self, name: str, timeout_s: float | None) -> Iterator[None]:
-        """Run the body of `with job.section(...)`. It does not run again after a fault."""
-        with self._section(name, timeout_s):
+    def once(self, name: str, timeout_s: float | None, *, is_repeated: bool) -> Iterator[None]:
+        """Run the body of `with job.section(...)`. It does not run again after a fault.
+
+        Args:
+            is_repeated: it is a part of code that does run again, so it changes no committed step.
+        """
+        with self._section(name, timeout_s, amends=not is_repeated):
             try:
                 with self._votes.in_section():
                     yield
             except BaseException:
-                self._context.interrupted_section_step = self._context.step
+                if not is_repeated:
+                    self._context.interrupted_section_step = self._context.step
                 raise
 
-    def do_due(self) -> None:
-        """Run the tasks that are due after the newest committed step."""
-        context = self._context
-        step = context.step
+    def do_due(self, step: int) -> None:
+        """Run the tasks that are due after this step."""
         for task in self.recurring.due(step):
             with self._section(task.name, task.timeout_s):
-                if context.exact:  # the task must always draw the same random numbers
+                if self._context.exact:  # the task must always draw the same random numbers
                     set_seed(stream_seed(0, step, -1, -1))
                 task.call()
                 self._votes.wait_for_all()
@@ -154,12 +163,17 @@ class Sections:
         return self._generation_context.world_size > 1 and dist.is_initialized()
 
     @contextmanager
-    def _section(self, name: str, timeout_s: float | None) -> Iterator[None]:
+    def _section(
+        self, name: str, timeout_s: float | None, *, amends: bool = True
+    ) -> Iterator[None]:
         """Run a block of code as a section. Its changes count only if it raises no exception."""
         section = self.begin(name, timeout_s)
         try:
             yield
-            section.end()
+            if amends:
+                section.end()
+            else:
+                section.rewind_random()
         finally:
             section.leave()
 
@@ -191,13 +205,17 @@ class Section:
         self._generators = context.random_state.read()
         context.client.is_interruptible = True
 
-    def end(self) -> None:
+    def end(self, *, keeps_random: bool = False) -> None:
         """End the section, and add its changes of protected objects to the last committed step.
 
         A vote must have confirmed the collectives of the section.
+
+        Args:
+            keeps_random: the random numbers that the section has drawn count for the training.
         """
         self._context.client.is_interruptible = False
-        self.rewind_random()
+        if not keeps_random:
+            self.rewind_random()
         if self._outside.activity is not Activity.SECTION:  # else the outer section decides
             self._context.protected.end_section()
         self.leave()

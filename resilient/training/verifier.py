@@ -28,7 +28,8 @@ class Verifier:
 
     Attributes:
         every: number of steps between two comparisons.
-        last_due_step: the last step that `Job._verify` has handled, or None before its first call.
+        compared_step: the step of the last comparison. None: there was none.
+        last_due_step: the last step that `Monitors.verify` has handled. None: there is none.
     """
 
     def __init__(self, every: int, resume_point: ResumePoint) -> None:
@@ -37,7 +38,7 @@ class Verifier:
         self._has_one_source = len(resume_point.source_ranks) == 1
         self._earlier = resume_point.mismatch
         self._first_step = resume_point.step
-        self._compared_step: int | None = None
+        self.compared_step: int | None = None
         self._verified: tuple[int, int] | None = None  # the step and checksum of a checkpoint
 
     def is_due(self, step: int) -> bool:
@@ -48,7 +49,8 @@ class Verifier:
 
     def compare(self, step: int, tensors: Tensors) -> Mismatch | None:
         """Compare the tensors with those of the other ranks. Return None if no rank is wrong."""
-        is_first, self._compared_step = self._compared_step is None, step
+        is_first, is_again = self.compared_step is None, self.compared_step == step
+        self.compared_step = step
         if not dist.is_initialized() or dist.get_world_size() == 1:
             if is_first:
                 say("--verify-every cannot find anything while the job has only one rank")
@@ -69,7 +71,7 @@ class Verifier:
                 verified_step=verified_step - verified_step % self.every,
                 verified_checksum=checksum,
             )
-        if earlier is not None and dist.get_rank() == 0:
+        if earlier is not None and not is_again and dist.get_rank() == 0:
             self._report_result(earlier, step, own)
         if step % self.every == 0:
             self._verified = step, own
@@ -77,7 +79,7 @@ class Verifier:
 
     def warn_if_unverified(self, last_step: int) -> None:
         """Tell the user if the training has ended between two comparisons."""
-        step = self._first_step if self._compared_step is None else self._compared_step
+        step = self._first_step if self.compared_step is None else self.compared_step
         if last_step > step:
             say(
                 f"the final state is not verified: the ranks last compared step {step}, and the "

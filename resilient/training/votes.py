@@ -53,10 +53,18 @@ class Votes:
 
     Args:
         check: raises Interrupted if this process may have begun to abort its communicators.
+        before_step_vote: is called before the vote after which other ranks may commit the step.
     """
 
-    def __init__(self, device: torch.device, world_size: int, check: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        device: torch.device,
+        world_size: int,
+        check: Callable[[], None],
+        before_step_vote: Callable[[], None],
+    ) -> None:
         self._device, self._world_size, self._check = device, world_size, check
+        self._before_step_vote = before_step_vote
         self._is_on_device = device.type != "cpu" and world_size > 1
         self.in_each_step = self._is_on_device
         self._has_voted_in_step = False
@@ -95,6 +103,7 @@ class Votes:
     def before_optimizer(self) -> None:
         """Confirm the gradients before the first optimizer of a step."""
         if self.in_each_step and not self._has_voted_in_step:
+            self._before_step_vote()
             self.wait_for_all(VotePlace.OPTIMIZER)
             self._has_voted_in_step = True
 

@@ -25,6 +25,7 @@ from resilient import wire
 from resilient.errors import ConfigError
 from resilient.page import Activity, Page
 from resilient.state.encoding import decode, encode
+from resilient.state.rng import Generators
 from resilient.stderr import say
 from resilient.training.context import ProcessContext
 from resilient.worker.agent_client import FDS_VARIABLE, AgentClient
@@ -127,7 +128,8 @@ def continue_order(context: ProcessContext) -> tuple[wire.Start, Page | None] | 
     tensors = torch.load(path, mmap=True, weights_only=True)
     os.unlink(path)
     data = bytes(tensors.pop(_META).numpy())
-    order, page_fd, context.step, context.first_random_state, held = decode(data)
+    order, page_fd, context.step, generators, held = decode(data)
+    context.first_random_state = generators and Generators(*generators)
     context.protected.put_in(held, tensors)
     start = wire.decode_from_agent(order)
     if not isinstance(start, wire.Start):

@@ -12,7 +12,9 @@ from __future__ import annotations
 import argparse
 import atexit
 import builtins
+import copy
 import dataclasses
+import dis
 import functools
 import inspect
 import logging
@@ -42,23 +44,26 @@ from resilient.core.model import (
 from resilient.core.parallel import Parallel
 from resilient.devices import groups, nccl
 from resilient.devices.device import free_memory, harm_of
+from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
 from resilient.gradients.exact_checks import deterministic_kernels
-from resilient.imports import import_all
+from resilient.imports import import_all, script_packages
 from resilient.node_memory import NodeMemory
 from resilient.page import Activity, Page
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.fingerprint import Recorder
+from resilient.state.marks import ATOMS
 from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.protect import Protected
 from resilient.state.sharded import ShardedState
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
-from resilient.training.context import CheckpointOptions, GenerationContext, NoAgent, ProcessContext
+from resilient.training.call import TrainCall
+from resilient.training.context import CheckpointOptions, NoAgent, ProcessContext
+from resilient.training.epochs import AlreadyReturned
 from resilient.training.injector import Injector
 from resilient.training.job import Job
-from resilient.training.loop_variables import NotKept, globals_set_by, is_equal, refer
 from resilient.training.metrics import MetricsLog
 from resilient.worker import failure, idle_rank_transfer, new_process
 from resilient.worker.agent_client import AgentClient
@@ -72,6 +77,8 @@ VERIFY_VARIABLE = "RESILIENT_VERIFY"
 DEVICE_LOST_EXIT_CODE = 71
 WRITER_WAIT_S = 30.0
 """How long the search for the newest checkpoint waits for one that is being written."""
+MAX_OPTION_ITEMS = 100_000
+"""A larger container is no option, but data. `_FirstValues` does not copy it."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -132,18 +139,21 @@ def train(
     @functools.wraps(fn)
     def main(*args: Any, **kwargs: Any) -> Any:
         calls.append(None)
+        script_packages.add(fn.__module__.partition(".")[0])
         result = None
         first = _FirstValues(fn, (*args, *kwargs.values()))
 
-        def call(job: Job) -> None:
+        def function(call: TrainCall) -> None:
             nonlocal result
             result = None  # free the value of an earlier call
             first.write()
-            job.before_protect = first.keep_changed
+            call.before_protect = first.restore_handlers
             pid = os.getpid()
             with groups.made_already() if init_process_group else nullcontext():
                 try:
-                    result = fn(job, *args, **kwargs)
+                    with suppress(AlreadyReturned):
+                        result = fn(Job(call), *args, **kwargs)
+                    call.context.has_result = result is not None
                 except BaseException as error:
                     if os.getpid() != pid:
                         _exit_forked_child(error)
@@ -157,7 +167,7 @@ def train(
                         f"the train function called sys.exit({error.code!r}). {advice}"
                     ).with_traceback(error.__traceback__) from None
                 finally:
-                    job._context.client.is_interruptible = False
+                    call.context.client.is_interruptible = False
             if os.getpid() != pid:
                 _exit_forked_child(SystemExit())
 
@@ -169,7 +179,7 @@ def train(
                 # Raise it in a generation, so that the agent prints it once for all ranks.
                 _run(functools.partial(_raise_at, mistake, sys._getframe(1)), True, False, None)
             with deterministic_kernels() if exact else nullcontext():
-                _run(call, init_process_group, exact, parallel)
+                _run(function, init_process_group, exact, parallel)
         except ConfigError as error:
             # The user has to correct the script, so one line is more useful than a traceback.
             frame = failure.describe(error).frame
@@ -192,16 +202,14 @@ class _FirstValues:
     `args.batch_size //= world_size` would take effect again after each fault. Options are the
     attributes of an `argparse.Namespace` or of a dataclass.
 
-    Values that the function changes only after `job.protect`, such as a running loss, are not
-    reset.
-
     The function may also have replaced `print`, `sys.stdout`, `sys.stderr`, the working directory
     and the log handlers. Often only rank 0 prints, and this process can have another rank now.
     """
 
     def __init__(self, fn: Callable[..., Any], arguments: Iterable[Any]) -> None:
         variables = getattr(fn, "__globals__", {})
-        names = globals_set_by(fn.__code__) if variables else ()
+        instructions = dis.get_instructions(fn.__code__) if variables else ()
+        names = {its.argval for its in instructions if its.opname == "STORE_GLOBAL"}
         given = {name: variables[name] for name in names if name in variables}
         self._places = [(variables, _plain_values(given))]
         for value in {id(value): value for value in (*variables.values(), *arguments)}.values():
@@ -217,12 +225,9 @@ class _FirstValues:
         self._handlers = _log_handlers()
         self._removed_handlers: list[tuple[logging.Logger, logging.Handler]] = []
 
-    def keep_changed(self) -> None:
-        """Forget the values that the function has not changed before `job.protect`.
-
-        Put back the log handlers that this call has not created again, because the code that
-        creates them runs only once in a process.
-        """
+    def restore_handlers(self) -> None:
+        """Put back the log handlers that this call has not created again, because the code that
+        creates them runs only once in a process."""
         new = [(pair[0], repr(pair[1])) for pair in _log_handlers() if pair not in self._handlers]
         for logger, handler in reversed(self._removed_handlers):
             if (logger, repr(handler)) in new:
@@ -230,10 +235,6 @@ class _FirstValues:
             else:
                 logger.addHandler(handler)
         self._removed_handlers = []
-        self._places = [
-            (place, {k: v for k, v in values.items() if not is_equal(place.get(k), v)})
-            for place, values in self._places
-        ]
 
     def write(self) -> None:
         """Set the variables and options to their first values."""
@@ -262,11 +263,14 @@ def _log_handlers() -> list[tuple[logging.Logger, logging.Handler]]:
 
 def _plain_values(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values that are numbers, strings, or containers of these. Copy the containers."""
-    found = {}
-    for name, value in values.items():
-        with suppress(NotKept, ConfigError):
-            found[name] = refer(value)
-    return found
+    return {name: copy.deepcopy(value) for name, value in values.items() if _is_plain(value)}
+
+
+def _is_plain(value: Any, depth: int = 8) -> bool:
+    items = value.values() if type(value) is dict else value
+    if type(value) in (list, tuple, set, dict) and depth and len(value) <= MAX_OPTION_ITEMS:
+        return all(_is_plain(item, depth - 1) for item in items)
+    return type(value) in ATOMS
 
 
 def _exit_forked_child(error: BaseException) -> NoReturn:
@@ -303,9 +307,9 @@ def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:
         )
 
 
-def _raise_at(mistake: ConfigError, frame: types.FrameType, job: Job) -> NoReturn:
+def _raise_at(mistake: ConfigError, frame: types.FrameType, call: TrainCall) -> NoReturn:
     """Raise the error as if it came from the current line of the frame."""
-    job._votes.wait_for_all()  # a rank that still connects would print errors of torch
+    call.steps.votes.wait_for_all()  # a rank that still connects would print errors of torch
     raise mistake.with_traceback(types.TracebackType(None, frame, frame.f_lasti, frame.f_lineno))
 
 
@@ -343,7 +347,10 @@ _was_called = False
 
 
 def _run(
-    call: Callable[[Job], None], init_process_group: bool, exact: bool, parallel: Parallel | None
+    function: Callable[[TrainCall], None],
+    init_process_group: bool,
+    exact: bool,
+    parallel: Parallel | None,
 ) -> None:
     """Run the train function until the job ends, or only once if there is no agent."""
     global _was_called
@@ -354,10 +361,10 @@ def _run(
                 "a job can call only one train function, and only once. To train several models, "
                 "for example in a cross-validation, start resilient-run once for each of them"
             )
-        _run_alone(call, init_process_group, exact, parallel)
+        _run_alone(function, init_process_group, exact, parallel)
         return
     _was_called = True
-    worker = _Worker(client, call, init_process_group, exact, parallel)
+    worker = _Worker(client, function, init_process_group, exact, parallel)
     try:
         worker.run()
     finally:
@@ -368,7 +375,10 @@ def _run(
 
 
 def _run_alone(
-    call: Callable[[Job], None], init_process_group: bool, exact: bool, parallel: Parallel | None
+    function: Callable[[TrainCall], None],
+    init_process_group: bool,
+    exact: bool,
+    parallel: Parallel | None,
 ) -> None:
     """Run the train function in a process that `resilient-run` has not started."""
     rank = int(os.environ.get("RANK", "0"))
@@ -397,16 +407,16 @@ def _run_alone(
     generation_context = GenerationContext(
         0, rank, local_rank, world_size, ResumePoint(ResumeKind.INITIAL, 0), mesh=mesh
     )
-    job = Job(context, generation_context, device)
+    call = TrainCall(context, generation_context, device)
     try:
-        call(job)
-        job._finish()
+        function(call)
+        call.finish()
     except BaseException:
-        job._close()
+        call.close()
         with suppress(DeviceFault):  # the error of the train function is more useful
             groups.leave()
         raise
-    job._close()
+    call.close()
     groups.leave(orderly=True)
 
 
@@ -466,13 +476,13 @@ class _Worker:
     def __init__(
         self,
         client: AgentClient,
-        call: Callable[[Job], None],
+        function: Callable[[TrainCall], None],
         init_process_group: bool,
         exact: bool,
         parallel: Parallel | None,
     ) -> None:
         self._client = client
-        self._call = call
+        self._function = function
         self._init_process_group = init_process_group
         self._context = ProcessContext(
             client,
@@ -558,34 +568,34 @@ class _Worker:
         client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
         client.page.enter(start.generation)
         context.injector.arm(start.injections, rank=start.rank, generation=start.generation)
-        job = None
+        call = None
         try:
-            job = self._join(start, predecessor)
-            self._call(job)
-            job._finish()
+            call = self._join(start, predecessor)
+            self._function(call)
+            call.finish()
         except BaseException as error:
             # The following lines may wait for the device. Without an abort, the device may wait for
             # a rank that is dead.
             nccl.aborts.begin()
             harm = harm_of(error, context.device)
-            is_early = job is None or job._objects is None
+            is_early = call is None or not call.steps.is_protected
             is_own = is_early and not client.is_aborted(start.generation)
             # Until the first commit, a survivor needs more memory than a new process.
-            is_too_full = harm is Harm.MEMORY and (job is None or not job._committed)
+            is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_committed)
             may_retry = (is_own or is_too_full) and self._has_entered and self._program is not None
-            self._has_entered |= job is not None and not is_own
-            self._report(start, job, error, harm, reentered=may_retry)
-            self._clean_up(job, error, harm)
+            self._has_entered |= call is not None and not is_own
+            self._report(start, call, error, harm, reentered=may_retry)
+            self._clean_up(call, error, harm)
         else:
             self._has_entered = True
-            self._finished(start, job)
+            self._finished(start, call)
         finally:
             if predecessor is not None:
                 predecessor.close()
         context.injector.reached("waiting", context.step)
 
-    def _join(self, start: wire.Start, predecessor: Page | None) -> Job:
-        """Create the process groups of the generation, and return its `Job`."""
+    def _join(self, start: wire.Start, predecessor: Page | None) -> TrainCall:
+        """Create the process groups of the generation, and return its `TrainCall`."""
         client, context = self._client, self._context
         client.page.act(Activity.JOINING)
         if context.parallel is not None and start.mesh is None:
@@ -618,7 +628,7 @@ class _Worker:
             predecessor,
             start.mesh,
         )
-        return Job(context, generation_context, device)
+        return TrainCall(context, generation_context, device)
 
     def _take_device(self, local_rank: int) -> torch.device:
         """Choose the device, which this process then keeps, and prepare its kind of collectives."""
@@ -685,7 +695,7 @@ class _Worker:
     def _report(
         self,
         start: wire.Start,
-        job: Job | None,
+        call: TrainCall | None,
         error: BaseException,
         harm: Harm,
         *,
@@ -704,11 +714,11 @@ class _Worker:
             self._end_process(start, failure.describe(error, harm), error)
         if harm is Harm.MEMORY:
             failure.clear(error)  # the next line needs some memory
-        state_copies = self._find_state_copies(start, job)
+        state_copies = self._find_state_copies(start, call)
         context.injector.reached("stopping", context.step)
         report: wire.Message
-        if job is not None and isinstance(job._mismatch, Mismatch):
-            info = ErrorInfo("", "", mismatch=job._mismatch)
+        if call is not None and isinstance(call.steps.mismatch, Mismatch):
+            info = ErrorInfo("", "", mismatch=call.steps.mismatch)
             report = wire.Failed(
                 start.generation, context.step, info, False, (), self._persisted_step()
             )
@@ -718,7 +728,7 @@ class _Worker:
             )
         else:
             failure.strip_own_frames(error)
-            has_lost_connection = job is not None and job.has_lost_connection
+            has_lost_connection = call is not None and call.steps.has_lost_connection
             in_collective = harm is Harm.NONE and failure.is_in_collective(
                 error, has_lost_connection
             )
@@ -740,13 +750,15 @@ class _Worker:
         client.send(report)
         client.page.act(Activity.WAITING)
 
-    def _find_state_copies(self, start: wire.Start, job: Job | None) -> tuple[StateCopy, ...]:
+    def _find_state_copies(
+        self, start: wire.Start, call: TrainCall | None
+    ) -> tuple[StateCopy, ...]:
         """Return the copies of the state that this process has after a fault.
 
         This reads the state, so it can meet an error of the device.
         """
         try:
-            is_interrupted = job is not None and job._save_interrupted_step()
+            is_interrupted = call is not None and call.steps.save_interrupted_step()
             self._context.protected.distrust(nccl.unconfirmed)
             nccl.unconfirmed.clear()
             state_copies = self._context.protected.state_copies()
@@ -773,13 +785,13 @@ class _Worker:
         write("".join(traceback.format_exception(error)).rstrip())
         self._exit(f"the device is lost ({info.harm.value})")
 
-    def _clean_up(self, job: Job | None, error: BaseException, harm: Harm) -> None:
+    def _clean_up(self, call: TrainCall | None, error: BaseException, harm: Harm) -> None:
         """Destroy everything that belongs to the generation, and free its memory."""
         # This thread must not block below, even if there was no abort.
         self._client.abort_connections()
-        if job is not None:
-            job._close()
         failure.clear(error)
+        if call is not None:
+            call.close(is_interrupted=True)
         if self._error is None:
             error.__traceback__ = None
         self._leave_groups()
@@ -803,13 +815,13 @@ class _Worker:
             sys.stdout.flush()
         os._exit(DEVICE_LOST_EXIT_CODE)
 
-    def _finished(self, start: wire.Start, job: Job) -> None:
+    def _finished(self, start: wire.Start, call: TrainCall) -> None:
         """Report that the train function has returned."""
         client, context = self._client, self._context
         # Keep the process groups. Another rank may still be in its last collective, and receive
         # data from this process.
         client.leave()
-        job._close()
+        call.close()
         state_copies = context.protected.state_copies()
         persisted = self._persisted_step()
         client.page.act(Activity.FINISHED)

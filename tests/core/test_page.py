@@ -118,8 +118,8 @@ class Stopped(Exception):
 
 
 class TornPage(Page):
-    def _fill(self, data: bytes) -> tuple[int, int, int]:
-        super()._fill(data)
+    def _write(self, area: int, data: bytes) -> tuple[int, int, int]:
+        super()._write(area, data)
         raise Stopped
 
 
@@ -144,7 +144,6 @@ def test_whatever_is_torn_only_that_write_is_lost(page: Page, seed: int) -> None
     try:
         for step in range(1, 60):
             before = contents_of(page)
-            torn._kept, torn._areas = page._kept, list(page._areas)
             with pytest.raises(Stopped):  # the bytes are there, the record is not
                 torn.keep(step, rng.randbytes(rng.randrange(1, 400)))
             assert [page.kept(old) for old, _ in written[-3:]] == [old for _, old in written[-3:]]
@@ -171,7 +170,7 @@ def test_damage_in_an_area_is_noticed(page: Page, offset: int) -> None:
 @pytest.mark.parametrize("bit", [0, 6, 40, 63])
 def test_damage_in_a_record_is_noticed(page: Page, word: int, bit: int) -> None:
     page.keep(5, small_state(5, 0, 8000))
-    index = pages._RECORDS + pages._RECORD_WORDS + word
+    index = pages._RECORDS + word
     flipped = (page._words[index] & (2**64 - 1)) ^ (1 << bit)
     page._words[index] = flipped - 2**64 if flipped >= 2**63 else flipped
     found = page.kept(5)
@@ -179,12 +178,12 @@ def test_damage_in_a_record_is_noticed(page: Page, word: int, bit: int) -> None:
     assert found is None or (word == 0 and found == small_state(5, 0, 8000))
 
 
-def test_the_same_state_is_not_written_again(page: Page) -> None:
-    data = small_state(1, 0, 8000)
-    for step in range(1, 12):
-        page.keep(step, data)
-    assert {record[2] for record in records_of(page)} == {0}
-    assert [page.kept(step) == data for step in range(7, 12)] == [False] + [True] * 4
+def test_many_writes_within_a_step_spare_the_step_before(page: Page) -> None:
+    for data in (b"before the gradients left", b"at the commit"):
+        page.keep(3, data)
+    for number in range(10):
+        page.keep(4, bytes([number]))
+        assert (page.kept(3), page.kept(4)) == (b"at the commit", bytes([number]))
 
 
 def test_the_newest_of_two_states_of_one_step_counts(page: Page) -> None:
@@ -195,8 +194,8 @@ def test_the_newest_of_two_states_of_one_step_counts(page: Page) -> None:
 
 
 def test_a_state_may_be_empty_and_may_be_too_large(page: Page) -> None:
-    assert page.keep(1, b"") and page.kept(1) == b""
-    assert not page.keep(2, bytes(pages.MAX_STATE_BYTES + 1))
+    page.keep(1, b"")
+    page.keep(2, bytes(pages.MAX_STATE_BYTES + 1))
     assert page.kept(2) is None and page.kept(1) == b""
 
 

@@ -139,7 +139,7 @@ def main(job: resilient.Job) -> None:
                 wait_at_most(60, lambda: len(list(ARGS.out.glob("stepped-*"))) == 2)
                 os.kill(os.getpid(), signal.SIGKILL)
             note(f"stepped-{job.rank}", "")
-            wait_at_most(60, lambda: job._context.client._num_rounds > 20)  # of the abort
+            wait_at_most(60, lambda: job._call.context.client._num_rounds > 20)  # of the abort
         if ARGS.odd_section == "fails" or (
             ARGS.odd_section and (job.rank, step) == (1, STRUCK_STEP)
         ):

@@ -117,24 +117,25 @@ def die_once(rank: int, place: object) -> None:
 LOSSES: list[float] = []
 
 
-def counted(loader):
-    """A generator function between the loader and the loop, with a variable of its own."""
-    num_samples = 0
+def counted(loader, stats):
+    """A generator function between the loader and the loop, with a counter of its own."""
     for batch in loader:
-        num_samples += len(batch[0])
-        yield num_samples, batch
+        stats.num_samples += len(batch[0])
+        yield stats.num_samples, batch
 
 
-def train_one_epoch(model, loader, optimizer, scaler, log, progress, device) -> Meter:
-    """The usual helper function, with its own variables."""
-    meter, last, meters = Meter(), torch.zeros(2, device=device), defaultdict(Meter)
-    for i, (num_samples, (x, y, indexes)) in enumerate(counted(loader)):
+def train_one_epoch(model, loader, optimizer, scaler, log, stats, device) -> Meter:
+    """The usual helper function."""
+    stats.num_samples, stats.meter, stats.last = 0, Meter(), torch.zeros(2, device=device)
+    stats.meters.clear()
+    meter, meters, progress = stats.meter, stats.meters, stats.progress
+    for i, (num_samples, (x, y, indexes)) in enumerate(counted(loader, stats), loader.num_done):
         log("batch", i, *indexes.tolist())
         time.sleep(0.01 * len(x) if dist.get_rank() == ARGS.slow_rank else 0)
         loss = functional.cross_entropy(model(x.to(device)), y.to(device)) / ARGS.accumulate
         scaler.scale(loss).backward()
-        last[0] += loss.detach()
-        last[1] = i
+        stats.last[0] += loss.detach()
+        stats.last[1] = i
         assert len(x) <= (ARGS.max_batch_size or len(x))
         if loader.step_due if ARGS.max_batch_size else (i + 1) % ARGS.accumulate == 0:
             scaler.unscale_(optimizer)
@@ -151,7 +152,7 @@ def train_one_epoch(model, loader, optimizer, scaler, log, progress, device) -> 
         LOSSES.append(loss.item())
         log("after", i, num_samples)
     assert meters["loss"].total == meter.total
-    log("loop", meter.count, f"{meter.total:.7g}", *last.tolist(), f"{loss.item():.7g}", x.shape[1])
+    log("loop", meter.count, meter.total, *stats.last.tolist(), loss.item(), x.shape[1])
     log("samples", num_samples, len(LOSSES), f"{sum(LOSSES):.7g}")
     return meter
 
@@ -187,6 +188,7 @@ def main(job: resilient.Job) -> int:
         max_batch_size=ARGS.max_batch_size,
         num_workers=ARGS.num_workers,
     )
+    stats = resilient.State(best=9.0, best_weights=None, num_steps=0, meters=defaultdict(Meter))
     job.protect(
         model=model,
         optimizer=optimizer,
@@ -194,34 +196,34 @@ def main(job: resilient.Job) -> int:
         decay=decay,
         scaler=scaler,
         loader=loader,
+        stats=stats,
+        losses=LOSSES,
     )
     fixed_noise = torch.randn(3)  # equal in each call of this function
     validation = job.loader(torch.utils.data.Subset(DATA, range(7)), 2)  # uneven
-    best, num_steps = 9.0, 0
-    best_weights = None
     for epoch in job.epochs(EPOCHS):
         warm_up.step()  # before the batches, and the other scheduler after them
-        progress = {"train.loss": Meter(), "epochs": [epoch]}
-        meter = train_one_epoch(model, loader, optimizer, scaler, log, progress, job.device)
+        progress = stats.progress = {"train.loss": Meter(), "epochs": [epoch]}
+        meter = train_one_epoch(model, loader, optimizer, scaler, log, stats, job.device)
         assert progress["train.loss"].total == meter.total
-        num_steps += meter.count
+        stats.num_steps += meter.count
         weights = copy.deepcopy(model.module.state_dict())
         with torch.no_grad():  # as if the average of the last steps was evaluated
             for param in model.parameters():
                 param.mul_(0.9)
         loss = evaluate(model, job.device)
         assert count(validation, job.device) == 7
-        if loss < best:
-            best, best_weights = loss, copy.deepcopy(model.module.state_dict())
+        if loss < stats.best:
+            stats.best, stats.best_weights = loss, copy.deepcopy(model.module.state_dict())
         decay.step()
         die_once(rank, epoch)
         if ARGS.die and (job.generation, epoch) == (1, 0):
             time.sleep(60)  # a long evaluation, which the death of another rank must interrupt
         dist.barrier()
         model.module.load_state_dict(weights)
-        log("epoch", num_steps, job.step, f"{best:.7g}", optimizer.param_groups[0]["lr"])
-    log("end", meter.count, num_steps, *fixed_noise.tolist())
-    model.module.load_state_dict(best_weights)
+        log("epoch", stats.num_steps, job.step, stats.best, optimizer.param_groups[0]["lr"])
+    log("end", meter.count, stats.num_steps, *fixed_noise.tolist())
+    model.module.load_state_dict(stats.best_weights)
     state = {"net": model.module.state_dict(), "optimizer": optimizer.state_dict(), "rank": rank}
     torch.save(state, ARGS.out / f"final-{rank}.pt")
     destroy_process_group()

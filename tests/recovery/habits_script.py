@@ -109,7 +109,7 @@ def strike(job: resilient.Job, step: int) -> None:
 def wait_aborted(job: resilient.Job) -> None:
     marker = ARGS.out / f"lingered-{job.step}"
     if not marker.exists():
-        wait_until(lambda: job._context.client.is_aborted(job.generation), "an abort")
+        wait_until(lambda: job._call.context.client.is_aborted(job.generation), "an abort")
         marker.touch()
 
 
@@ -186,7 +186,7 @@ def main(job: resilient.Job) -> None:
         if (has("section") or has("broken-evaluation")) and job.step % 4 == 3:
             with job.section("evaluate"):
                 evaluate()
-        if has("evaluated") and job.step % 4 == 3:
+        if has("evaluated") and job.step % 4 == 0 < job.step:
             if job.rank == 0 and job.step in ARGS.linger:
                 # The other rank goes on and is killed. This one evaluates until it hears of that.
                 wait_aborted(job)

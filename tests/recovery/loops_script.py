@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import argparse
 import copy
-import itertools
 import json
+import math
 import os
 import random
 import signal
-from collections import OrderedDict
+from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -42,8 +43,6 @@ def reached(*place: object) -> None:
 
 
 class Net(nn.Module):
-    num_calls = 0
-
     def __init__(self) -> None:
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout(0.1))
@@ -64,75 +63,76 @@ def step(model: nn.Module, optimizer: torch.optim.Optimizer, x: torch.Tensor) ->
 def code_before_the_batches(job, model, optimizer, loader):
     target = copy.deepcopy(model.module).requires_grad_(False).eval()
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
-    job.protect(model=model, optimizer=optimizer, loader=loader, target=target, decay=scheduler)
-    temperature, num_steps, history = 2.0, 0, []
+    stats, history = resilient.State(temperature=2.0, num_steps=0), []
+    job.protect(
+        model=model, optimizer=optimizer, loader=loader, target=target, decay=scheduler,
+        stats=stats, history=history,
+    )  # fmt: skip
     for epoch in job.epochs(3):
-        temperature *= 0.9
-        model.module.temperature = temperature
+        stats.temperature *= 0.9
+        temperature = model.module.temperature = stats.temperature
         example = next(iter(loader))
-        text = str(example.sum())  # a string keeps the value that the repeated code computes
         if job.rank == 0:
             for x in loader:
                 assert torch.equal(x, example)
                 break
-        first_step, size, is_warm = num_steps, random.randrange(2, 7), job.step > 4
+        first_step, size, is_warm = stats.num_steps, random.randrange(2, 7), job.step > 4
         noise = torch.randperm(24).view(6, 4)
         if epoch:
             scheduler.step()
             target.load_state_dict(model.module.state_dict())
             with torch.no_grad():
                 model.module.layers[0].weight.mul_(0.5)
+        rate = scheduler.get_last_lr()[0]
         with torch.no_grad():
-            before = model.module(DATA).sum().item()  # this also changes the buffers
+            model.module(DATA)  # this changes the buffers
         losses = []
         history.append(losses)
-        for i, x in enumerate(loader):
+        sums = stats.sums = torch.zeros(4)
+        for i, x in enumerate(loader, loader.num_done):
             reached(epoch, i)
             losses.append(step(model, optimizer, (target(x) + noise)[:size]).item())
-            num_steps += 1
+            stats.num_steps += 1
+            sums += x.sum(0)
         reached(epoch, "after")
-        history.append([num_steps - first_step, before, temperature, is_warm, text])
+        history.append([stats.num_steps - first_step, temperature, is_warm, rate])
+        history.append([example.sum().item(), *sums.tolist()])
     return history
 
 
-@dataclass
-class Result:
-    loss: torch.Tensor
-    inputs: torch.Tensor
-
-    def text(self) -> str:
-        return f"{self.loss.item()} {tuple(self.inputs.shape)}"
-
-
-@dataclass
-class Output(OrderedDict):
-    """Has the same form as the outputs of models from transformers."""
-
-    loss: torch.Tensor
-    cache: object
-
-    def __post_init__(self) -> None:
-        self.update(vars(self))
-
-
 def objects_of_the_last_batch(job, model, optimizer, loader):
-    job.protect(model=model, optimizer=optimizer, loader=loader)
+    """No variable of the last batch is protected, and no such object could be."""
     history = []
+    job.protect(model=model, optimizer=optimizer, loader=loader, history=history)
     for epoch in job.epochs(3):
-        stop = False
-        for i, x in enumerate(loader):
+        for i, x in enumerate(loader, loader.num_done):
             reached(epoch, i)
-            result = Result(step(model, optimizer, x), x)
-            output = Output(result.loss, object())
-            normal = torch.distributions.Normal(result.loss, 2.0)
-            top, parts = x.max(1), {"loss": result.loss, "inputs": x}
-            if (epoch, i) == (1, 2):
-                stop = True
-                break
+            loss = step(model, optimizer, x)
+            normal, node = torch.distributions.Normal(loss, 2.0), loss.grad_fn
+        with job.section("log"):
+            history.append([job.step, normal.mean.item(), node.name(), x.sum().item()])
         reached(epoch, "after")
-        history.append([result.text(), output.loss.item(), output["loss"].item()])
-        history.append([normal.mean.item(), top.indices.tolist(), parts["loss"].item()])
-        if stop:
+        history.append(torch.rand(()).item())
+    reached("end")
+    return history, loss.item()
+
+
+def breaks(job, model, optimizer, loader):
+    """Epoch 0 ends before an optimizer step, and epoch 1 after one."""
+    history = []
+    job.protect(model=model, optimizer=optimizer, loader=loader, history=history)
+    for epoch in job.epochs():
+        for i, x in enumerate(loader, loader.num_done):
+            reached(epoch, i)
+            if (epoch, i) == (0, 3):
+                break
+            loss = step(model, optimizer, x)
+            if (epoch, i) == (1, 2):
+                break
+        model.module.layers[0].weight.data.mul_(0.5)
+        history.append([job.step, i, loss.item() if epoch else None])
+        reached(epoch, "after")
+        if epoch == 2:
             break
     return history
 
@@ -140,57 +140,65 @@ def objects_of_the_last_batch(job, model, optimizer, loader):
 def changes_in_place(job, model, optimizer, loader):
     """Writes through `.data` do not change the version of a tensor."""
     target = nn.Linear(4, 4).requires_grad_(False)
-    job.protect(model=model, optimizer=optimizer, loader=loader, target=target)
-    weight, total, sums = model.module.layers[0].weight, None, torch.zeros(4)
+    stats, sums = resilient.State(total=None, average=torch.zeros(600, 600)), torch.zeros(4)
+    job.protect(
+        model=model, optimizer=optimizer, loader=loader, target=target, stats=stats, sums=sums
+    )
+    weight = model.module.layers[0].weight
     for epoch in job.epochs(3):
         if epoch:
             weight.data.mul_(0.5)
             target.weight.data.lerp_(weight.data, 0.5)
-        for i, x in enumerate(loader):
+        for i, x in enumerate(loader, loader.num_done):
             reached(epoch, i)
             step(model, optimizer, target(x))
-            sums = sums + x.sum(0)
+            sums.data.add_(x.sum(0))
+            stats.average.data.add_(weight.data.sum())
         weight.data.add_(0.1)
         model.module.layers[1].running_mean.data.mul_(0.5)
-        total = torch.ones(20) if total is None else total.add_(1)
+        stats.total = torch.ones(20) if stats.total is None else stats.total.add_(1)
         reached(epoch, "after")
-    return total.tolist(), sums.tolist()
+    return stats.total.tolist(), sums.tolist(), stats.average.sum().item()
 
 
 def two_phases(job, model, optimizer, loader):
     """The first phase ends early. The second one reads two loaders of different lengths."""
-    short = job.loader(DATA[:54], 6)
-    job.protect(model=model, optimizer=optimizer, loader=loader, short=short)
-    history = []
+    short, history = job.loader(DATA[:54], 6), []
+    first, norm, _ = model.module.layers
+    optimizer = torch.optim.AdamW(norm.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer, loader=loader, short=short, history=history)
     for epoch in job.epochs(10):
         for x in loader:
             history += [step(model, optimizer, x).item()]
         if epoch == 0:
             break
-    nn.init.eye_(model.module.layers[0].weight)
-    for number, epoch in enumerate(job.epochs(3)):
-        for i, (x, y) in enumerate(zip(loader, short, strict=False)):
+    nn.init.eye_(first.weight)
+    model.zero_grad()
+    optimizer.add_param_group({"params": first.parameters()})
+    for epoch in job.epochs(3):
+        for i, (x, y) in enumerate(zip(loader, short, strict=False), short.num_done):
             reached(epoch, i)
             history.append(step(model, optimizer, x + y).item())
         reached(epoch, "after")
-        history.append([number, *x.shape])
+        history.append([epoch, *x.shape])
     return history
 
 
 def stages(job, model, optimizer, loader):
-    job.protect(model=model, optimizer=optimizer, loader=loader)
+    losses = []
+    job.protect(model=model, optimizer=optimizer, loader=loader, losses=losses)
 
-    def fit(end: int) -> list[float]:
-        losses = []
+    def fit(end: int) -> None:
         for epoch in job.epochs(end):
-            for i, x in enumerate(loader):
+            for i, x in enumerate(loader, loader.num_done):
                 reached(epoch, i)
                 loss = step(model, optimizer, x)
             reached(epoch, "after")
             losses.append(loss.item())
-        return losses
 
-    return [fit(end) for end in (1, 3)]
+    for end in (1, 3):
+        fit(end)
+    return losses
 
 
 def skipped_warm_up(job, model, optimizer, loader):
@@ -200,7 +208,7 @@ def skipped_warm_up(job, model, optimizer, loader):
             for x in loader:
                 step(model, optimizer, x / 2)
     for epoch in job.epochs(3):
-        for i, x in enumerate(loader):
+        for i, x in enumerate(loader, loader.num_done):
             reached(epoch, i)
             step(model, optimizer, x)
         reached(epoch, "after")
@@ -211,35 +219,43 @@ class Meter:
     total: float = 0.0
 
 
-def make_counter():
-    count = 0
+class Noise:
+    """A hand-written loader, which reads its own part of the data on each rank."""
 
-    def advance() -> None:
-        nonlocal count
-        count += 1
+    def __init__(self, rank: int, world_size: int) -> None:
+        self.position, self.stride = rank, world_size
+        self.values = numpy.arange(1 << 20) % 97 / 97
 
-    return advance
+    def read(self) -> float:
+        self.position += self.stride
+        return float(self.values[self.position])
 
 
-def values_that_are_not_restored(job, model, optimizer, loader):
-    job.protect(model=model, optimizer=optimizer, loader=loader)
-    meter, advance, images = Meter(), make_counter(), []
-    average, decay = [torch.zeros(20)], torch.ones(5, 5).t()
-    for epoch in job.epochs(2):
-        model.module.layers[2].p = 0.2 * epoch  # this value is right after a fault
-        score, has_stepped = int(1000 * model.module(DATA).relu().sum()), False
-        teacher, draws = copy.deepcopy(model.module.layers[0]), random.Random(epoch)
-        for x in itertools.islice(loader, 4):
-            reached(job.step)
-            loss = step(model, optimizer, teacher(x) + draws.random())
-            meter.total += loss.item() * has_stepped + score
-            has_stepped = True
+def what_scripts_have(job, model, optimizer, loader):
+    """Plain objects, settings of the model, and a parameter group that is added in epoch 1."""
+    first, norm, dropout = model.module.layers
+    first.requires_grad_(False)
+    optimizer = torch.optim.AdamW(norm.parameters(), lr=0.1)
+    meter, meters, noise = Meter(), defaultdict(Meter), Noise(job.rank, job.world_size)
+    draws, stats = numpy.random.default_rng(job.rank), resilient.State(best=math.inf, is_new=False)
+    job.protect(
+        model=model, optimizer=optimizer, loader=loader, meter=meter, meters=meters, noise=noise,
+        draws=draws, stats=stats,
+    )  # fmt: skip
+    for epoch in job.epochs(3):
+        if epoch == 1:
+            first.requires_grad_(True)
+            optimizer.add_param_group({"params": first.parameters(), "lr": 0.01})
+        for i, x in enumerate(loader, loader.num_done):
+            reached(epoch, i)
+            loss = step(model, optimizer, x * noise.read() + draws.random()).item()
+            meter.total += loss
+            meters[i % 2].total += loss
             model.module.temperature *= 0.9
-            Net.num_calls += 1
-            advance()
-            average[0].data.add_(1)
-        decay.data.mul_(0.5)
-        images.append(torch.rand(8, 8))
+        dropout.p += 0.1
+        stats.best, stats.is_new = min(stats.best, loss), loss < stats.best
+        reached(epoch, "after")
+    return meter.total, [its.total for its in meters.values()], vars(stats), noise.position
 
 
 @resilient.train

@@ -1,7 +1,7 @@
 """A script without a loader, with frequent habits that a second call of its function must survive.
 
 It reads its rank before the train function, divides options and a global number by the number of
-ranks, makes random data in the function, and carries numbers and weights in local variables.
+ranks, makes random data in the function, and carries numbers and weights from step to step.
 """
 
 import argparse
@@ -39,8 +39,8 @@ def main(job):
     data = torch.randn(64, 4)
     model = DDP(torch.nn.Linear(4, 8))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-    job.protect(model=model, optimizer=optimizer)
-    best, total, weights = 9e9, 0.0, None
+    stats = resilient.State(best=9e9, total=0.0, weights=None)
+    job.protect(model=model, optimizer=optimizer, stats=stats, progress=progress)
     for step in range(job.step, 12):
         for _ in range(num_microbatches):
             inputs = data[torch.randint(64, (args.batch_size,))]
@@ -48,16 +48,17 @@ def main(job):
             loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        total += loss.item()
+        stats.total += loss.item()
         progress.total += 1
-        if step % 4 == 2 and loss.item() < best:
-            best, weights = loss.item(), copy.deepcopy(model.module.state_dict())
+        if step % 4 == 2 and loss.item() < stats.best:
+            stats.best, stats.weights = loss.item(), copy.deepcopy(model.module.state_dict())
         job.commit()
     norms = [
-        sum(w.square().sum().item() for w in of.values()) for of in (weights, model.state_dict())
+        sum(w.square().sum().item() for w in of.values())
+        for of in (stats.weights, model.state_dict())
     ]
-    line = (job.rank, is_first, num_microbatches, args.batch_size, total, best, *norms)
-    assert progress.total >= (5 if job.generation and job.rank else 12)
+    line = (job.rank, is_first, num_microbatches, args.batch_size, stats.total, stats.best, *norms)
+    assert progress.total == 12
     sys.stdout.write(f"{line}\n")  # in one piece
 
 

@@ -155,11 +155,11 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
     if kind.endswith("kill"):
         os.kill(os.getpid(), signal.SIGKILL)
     elif kind == "stall":  # until the generation has ended; what comes next finds that out
-        wait_at_most(60, lambda: job._context.client.is_aborted(job.generation))
+        wait_at_most(60, lambda: job._call.context.client.is_aborted(job.generation))
         return
     elif kind == "collective":
         # A peer's collective is broken at its side: a rank that is interrupted goes the same way.
-        job._context.client.abort_connections()
+        job._call.context.client.abort_connections()
         # In a group of its own: what a peer has sent for another collective must not meet it.
         dist.all_reduce(torch.ones(1), group=ASIDE)
     raise OSError(f"struck {at}")
@@ -167,10 +167,10 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
 
 def skip(job: resilient.Job) -> None:
     """Skip the step. A fault can strike between the vote and the commit."""
-    vote = job._votes.wait_for_all
-    job._votes.wait_for_all = lambda *place: (vote(*place), fault(job, "voted"))
+    vote = job._call.steps.votes.wait_for_all
+    job._call.steps.votes.wait_for_all = lambda *place: (vote(*place), fault(job, "voted"))
     job.skip()
-    del job._votes.wait_for_all
+    del job._call.steps.votes.wait_for_all
 
 
 @resilient.train

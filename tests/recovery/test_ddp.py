@@ -169,8 +169,8 @@ def main(job):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     data = torch.arange(12.0).reshape(12, 1)
     a, b = job.loader(data, 2), job.loader(data, 2)
-    job.protect(model=model, optimizer=optimizer, a=a, b=b)
     seen = []
+    job.protect(model=model, optimizer=optimizer, a=a, b=b, seen=seen)
     for epoch in job.epochs(2):
         for x, y in zip(a, b):
             seen += [[*x.flatten().tolist(), *y.flatten().tolist()]]
@@ -205,12 +205,12 @@ def main(job):
     torch.manual_seed(job.rank)
     model = DistributedDataParallel(torch.nn.Linear(4, 8).to(job.device))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-    job.protect(model=model, optimizer=optimizer)
-    inputs = draw_batch()
+    ahead = resilient.State(inputs=draw_batch())
+    job.protect(model=model, optimizer=optimizer, ahead=ahead)
     for step in range(job.step, 12):
         for part in range(2):
-            outputs = model(inputs.to(job.device))
-            inputs = draw_batch()
+            outputs = model(ahead.inputs.to(job.device))
+            ahead.inputs = draw_batch()
             outputs.square().mean().backward()
         assert outputs.shape == (8, 8)
         optimizer.step()
@@ -227,8 +227,7 @@ def test_a_batch_that_was_drawn_one_step_early(launch, tmp_path):
     (tmp_path / "early.py").write_text(EARLY)
     job = {"script": tmp_path / "early.py", "num_ranks": 2}
     unbroken = launch(**job).wait()
-    assert "each rank has its own inputs, set in one step and read" in unbroken.stderr
-    run = launch("--inject=raise:rank=1,step=7", **job).wait()
+    run = launch("--inject=kill:rank=1,step=7", **job).wait()
     assert run.code == 0 and run.generations == 2, run.text()
     assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines())
 
@@ -314,7 +313,7 @@ def test_a_second_call_finds_what_the_first_one_found(launch):
     script = SCRIPT.with_name("plain_script.py")
     unbroken = launch(script=script, num_ranks=2).wait()
     run = launch("--inject=kill:rank=1,step=7", script=script, num_ranks=2).wait()
-    assert "each rank has its own" not in unbroken.stderr
+    assert "without protection" not in unbroken.stderr
     assert run.code == 0 and run.generations == 2, run.text()
     assert sorted(run.stdout.splitlines()) == sorted(unbroken.stdout.splitlines())
     assert run.stderr.count("reads RANK before the train function") <= 1, run.text()
@@ -323,11 +322,20 @@ def test_a_second_call_finds_what_the_first_one_found(launch):
 LOOPS = SCRIPT.with_name("loops_script.py")
 
 
+MORE_FAULTS = {
+    "two_phases": ("0@2.0",),
+    "objects_of_the_last_batch": ("2@2.after", "0@end"),
+    "breaks": ("2@0.after", "2@2.after"),
+}
+
+
 @pytest.mark.parametrize(
     "function",
     [
         "code_before_the_batches",
+        "what_scripts_have",
         slow("objects_of_the_last_batch"),
+        slow("breaks"),
         slow("two_phases"),
         slow("changes_in_place"),
         slow("stages"),
@@ -336,38 +344,20 @@ LOOPS = SCRIPT.with_name("loops_script.py")
 )
 @pytest.mark.cpu_only
 def test_a_loop_computes_the_same_values_after_faults(launch, function):
-    faults = ("1@1.0", "0@1.1", "1@1.2", "0@1.after", "1@1.after")
-    faults += ("0@2.0",) if function == "two_phases" else ()
+    faults = ("1@1.0", "0@1.1", "1@1.2", "0@1.after", "1@1.after", *MORE_FAULTS.get(function, ()))
     unbroken = launch(script=LOOPS, arguments=(function,), num_ranks=3).wait()
+    assert unbroken.code == 0 and "resilient:" not in without_copies(unbroken), unbroken.text()
     run = launch(script=LOOPS, arguments=(function, *faults), num_ranks=3).wait()
     assert run.code == 0 and all((run.out / fault).exists() for fault in faults), run.text()
     assert_same_state(run, unbroken)
-    # At the beginning of an epoch, it is not known whether the script has set an attribute rightly.
-    assert set(named_in(run)) <= {"model.temperature"}, run.text()
-    assert "after a fault" not in run.stderr and "cannot be" not in run.stderr, run.text()
-    # A new process gets the last batch from another rank.
-    of_batch = {"objects_of_the_last_batch": {"parts, result"}, "two_phases": {"x"}}
-    lost = set(re.findall(r"has lost its own values of these variables: (.*?)\. ", run.stderr))
-    assert lost == of_batch.get(function, set()), run.text()
+    assert "these values" not in run.stderr.lower(), run.text()
+    is_model_run = function == "code_before_the_batches"
+    assert ("before the batches of the epoch runs again" in run.stderr) == is_model_run, run.text()
 
 
-def named_in(run: Run) -> list[str]:
-    """Return the variables that the job has named as not restored."""
-    lists = re.findall(r"after the fault: (.*?)\. ", run.stderr)
-    return sorted(name for names in lists for name in names.split(", "))
-
-
-@pytest.mark.cpu_only
-def test_values_that_are_not_restored_are_named(launch):
-    arguments = ("values_that_are_not_restored", "0@6")
-    run = launch(script=LOOPS, arguments=arguments, num_ranks=3).wait()
-    assert named_in(run) == [
-        "Net.num_calls", "average", "count in advance()", "decay", "draws", "has_stepped",
-        "meter.total", "model.temperature", "score", "teacher",
-    ], run.text()  # fmt: skip
-    assert run.stderr.count("runs again, but with the model of step 6") == 1, run.text()
-    assert "rank 0 has lost its own values of these variables: images." in run.stderr, run.text()
-    assert run.stderr.count("islice() starts again after a fault") == 1, run.text()
+def without_copies(run: Run) -> str:
+    """Return the messages of a run, except those that say how much is copied."""
+    return "\n".join(line for line in run.stderr.splitlines() if "is copied" not in line)
 
 
 @pytest.mark.cpu_only
@@ -421,16 +411,17 @@ def main(job):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     loader = job.loader(torch.randn(40, 4), 4)
-    job.protect(model=model, optimizer=optimizer, loader=loader)
+    stats = resilient.State()
+    job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
     for epoch in job.epochs(2):
-        total, count = 0.0, 0
+        stats.total, stats.count = 0.0, 0
         for x in loader:
             loss = model(x.to(job.device)).square().mean()
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
-            total, count = total + loss.item(), count + 1
-        print(f"{job.rank} {epoch} {total} {count}\\n", end="", flush=True)
+            stats.total, stats.count = stats.total + loss.item(), stats.count + 1
+        print(f"{job.rank} {epoch} {stats.total} {stats.count}\\n", end="", flush=True)
 
 main()
 """
@@ -445,9 +436,9 @@ def test_a_sum_that_lacks_a_step_is_named(launch, launcher, step):
     run = launch(fault, script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
     differs = set(run.stdout.splitlines()) != set(unbroken.stdout.splitlines())
-    assert re.findall("lack its values of this step: (.*)", run.stderr) == ["total"] * differs, (
-        run.text()
-    )
+    named = re.findall("lack the end of this step: (.*)", run.stderr)
+    assert named == ["stats.total"] * differs, run.text()
+    assert not differs or step in (2, 5), "the first step and the last one of an epoch are safe"
 
 
 SCHEDULE = """
@@ -461,22 +452,22 @@ def main(job):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters())
     loader = job.loader(torch.randn(40, 4), 4)
-    job.protect(model=model, optimizer=optimizer, loader=loader)
+    stats = resilient.State(total=0.0, count=0)
+    job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
     if job.generation == 1 and "second-fault" in sys.argv:
         torch.distributed.barrier()
         if str(job.rank) in sys.argv:
             os.kill(os.getpid(), 9)
         torch.distributed.barrier()
-    total, count = 0.0, 0
     for epoch in job.epochs(2):
         for x in loader:
-            optimizer.param_groups[0]["lr"] = 0.1 / (1 + count)
+            optimizer.param_groups[0]["lr"] = 0.1 / (1 + stats.count)
             loss = model(x.to(job.device)).square().mean()
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
-            total, count = total + loss.item(), count + 1
-    print(f"{job.rank} {count} {model.module.weight.tolist()}\\n", end="", flush=True)
+            stats.total, stats.count = stats.total + loss.item(), stats.count + 1
+    print(f"{job.rank} {stats.count} {model.module.weight.tolist()}\\n", end="", flush=True)
 
 main()
 """
@@ -494,43 +485,8 @@ def test_a_rank_catches_up_in_a_later_generation(launch, launcher, arguments):
     run = launch(fault, script=script, arguments=tuple(arguments.split()), num_ranks=2).wait()
     assert run.code == 0 and run.generations >= 3, run.text()
     assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines()), run.text()
-    named = re.findall("lack its values of this step: (.*)", run.stderr)
-    assert set(named) == {"total"}, run.text()
-
-
-MICROBATCHES = """
-import torch, resilient
-
-@resilient.train
-def main(job):
-    model = job.data_parallel(torch.nn.Linear(4, 1).to(job.device))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    batches = job.batches(torch.randn(40, 4), global_batch_size=8, epochs=1)
-    job.protect(model=model, optimizer=optimizer, batches=batches)
-    total, losses, scale, loss = torch.zeros((), device=job.device), [], torch.ones(()), 0.0
-    for step, batch in enumerate(batches):
-        for x in batch:
-            loss = scale * model(x.to(job.device)).square().mean()
-            loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        total += loss.detach()
-        losses.append((step, loss.item()))
-    print(total, losses, loss)
-
-main()
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("start", ["", ", job.step"])
-def test_variables_of_a_loop_over_microbatches_are_named(launch, launcher, start):
-    script = launcher.script(MICROBATCHES.replace("(batches)", f"(batches{start})"))
-    run = launch("--inject=kill:rank=1,step=3", script=script, num_ranks=2).wait()
-    assert run.code == 0 and run.generations == 2, run.text()
-    named = re.findall(r"initial values after a fault: (.*?)\.", run.stderr)
-    assert named == ["losses, total"], run.text()
-    assert run.stderr.count("enumerate() counts the batches") == (not start), run.text()
+    named = re.findall("lack the end of this step: (.*)", run.stderr)
+    assert set(named) == {"stats.total"}, run.text()
 
 
 SECTION = """
@@ -541,8 +497,8 @@ def main(job):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     loader = job.loader(torch.randn(40, 4), 4)
-    job.protect(model=model, optimizer=optimizer, loader=loader)
     steps = []
+    job.protect(model=model, optimizer=optimizer, loader=loader, steps=steps)
     for epoch in job.epochs(1):
         for x in loader:
             if (job.generation, job.rank, job.step) == (0, 1, 3):
@@ -562,7 +518,7 @@ main()
 
 @pytest.mark.slow
 def test_a_section_that_only_the_dead_rank_has_ended(launch, launcher):
-    """The changes of the section are removed from the variables of the new process, too."""
+    """The changes of the section are removed from the small state of the new process, too."""
     run = launch(script=launcher.script(SECTION), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
     assert run.stdout.splitlines() == ["[1, 2, 4, 5]"] * 2, run.text()
@@ -574,5 +530,7 @@ def test_sums_are_named_if_the_number_of_ranks_changes(launch, launcher, replace
     options = (f"--replace={replace}", "--inject=kill:rank=1,step=2")
     run = launch(*options, script=launcher.script(SUMS), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    named = re.findall("this sum is wrong in this epoch: (.*)", run.stderr)
-    assert named == ["count, total"] * (replace == "no"), run.text()
+    named = re.findall(
+        r"has changed, and these values differ between the ranks: (.*?)\. ", run.stderr
+    )
+    assert named == ["stats.total"] * (replace == "no"), run.text()

@@ -30,9 +30,9 @@ KILL = "--inject=kill:rank=1,step=8"
 )
 def test_it_goes_on_as_if_nothing_had_happened(launch, habit, exact):
     arguments = ("--habit", habit, *(["--exact"] if exact else []))
-    # Rank 1 reaches step 9 only with rank 0's gradients of step 8. So both ranks have committed the
-    # evaluated step 7, and neither evaluates it again.
-    kill = KILL.replace("step=8", "step=9") if habit == "evaluated" else KILL
+    # Rank 1 reaches step 10 only with rank 0's gradients of step 9. So both ranks have committed
+    # the evaluated step 8, and neither evaluates it again.
+    kill = KILL.replace("step=8", "step=10") if habit == "evaluated" else KILL
     runs = [
         launch(*injections, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
         for injections in ((), (kill,))
@@ -41,7 +41,7 @@ def test_it_goes_on_as_if_nothing_had_happened(launch, habit, exact):
         assert run.code == 0 and run.generations == num_generations, run.text()
         if habit == "evaluated":  # each time all of it, between the ranks
             told = [(run.out / f"evaluated-{r}").read_text().splitlines() for r in range(2)]
-            assert told == [["3 26", "7 26", "11 26"]] * 2
+            assert told == [["4 26", "8 26", "12 26"]] * 2
     assert_same_state(runs[1], runs[0])
 
 
@@ -54,11 +54,11 @@ def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(lau
     arguments = ("--habit", "evaluated")
     unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()
     faults = (
-        "--inject=kill:rank=1,step=4",
-        "--inject=kill:rank=1,step=8",
+        "--inject=kill:rank=1,step=5",
+        "--inject=kill:rank=1,step=9",
         "--memory-checkpoint-every=0",  # rank 1 would wait for rank 0 before it dies
     )
-    lingers = ("--linger=3", "--linger=7")
+    lingers = ("--linger=4", "--linger=8")
     run = launch(*faults, script=SCRIPT, arguments=(*arguments, *lingers), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 3, run.text()
     assert len(list(run.out.glob("lingered-*"))) == 2, run.text()
@@ -176,37 +176,29 @@ import os, signal, numpy, torch, resilient
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-def counted(items, what):  # one generator function around both loops, like a progress bar
-    count = 0
-    for item in items:
-        yield item
-        count += 1
-    print(f"rank {rank}: {count} {what}\\n", end="", flush=True)
-
 @resilient.train
 def main(job):
-    global rank
     rank = job.rank
     model = DDP(torch.nn.Linear(4, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     loader = job.loader(torch.utils.data.TensorDataset(torch.ones(64, 4)), 4)
-    job.protect(model=model, optimizer=optimizer, loader=loader)
-    num_validations, noise = 0, numpy.random.default_rng(0)
-    for epoch in counted(job.epochs(2), "epochs"):
-        for (x,) in counted(loader, "batches"):
+    stats, noise = resilient.State(num_validations=0), numpy.random.default_rng(0)
+    job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats, noise=noise)
+    for epoch in job.epochs(2):
+        for (x,) in loader:
             (model(x).mean() * noise.random()).backward()
             optimizer.step()
             optimizer.zero_grad()
             if (job.step + 1) % 3 == 0:
                 with job.section("validation"):
                     dist.all_reduce(torch.ones(1))
-                    num_validations += 1
-                    if rank == 0 and num_validations == 2 and job.generation == 0:
+                    stats.num_validations += 1
+                    if rank == 0 and stats.num_validations == 2 and job.generation == 0:
                         dist.recv(torch.ones(1))  # rank 1 has ended its section
                         os.kill(os.getpid(), signal.SIGKILL)
-                if rank == 1 and num_validations == 2 and job.generation == 0:
+                if rank == 1 and stats.num_validations == 2 and job.generation == 0:
                     dist.send(torch.ones(1), 0)
-    return num_validations
+    return stats.num_validations
 
 print(f"rank {os.environ['RANK']}: {main()} validations\\n", end="", flush=True)
 """
@@ -219,10 +211,8 @@ def test_a_section_counts_on_all_ranks_or_on_none(launch, tmp_path):
     run = launch(script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
     assert "a fault interrupted the code after step 6, and this code does not" in run.stderr
-    assert "may be different after the fault: noise." in run.stderr, run.text()
     for rank in range(2):
-        for count in ("2 epochs", "8 batches", "4 validations"):  # 5 without a fault
-            assert f"rank {rank}: {count}\n" in run.stdout, run.text()
+        assert f"rank {rank}: 4 validations\n" in run.stdout, run.text()  # 5 without a fault
 
 
 REFUSED = {

@@ -156,7 +156,8 @@ def test_there_is_a_word_a_step_only_where_a_shard_has_no_replica(whole, num_ran
     run = whole("--shards", "2", num_ranks=num_ranks)
     for rank in range(num_ranks):
         made = int((run.out / f"collectives-{rank}").read_text())
-        assert made == 14 * (3 if votes else 1), "a vote has two, and one is the script's own"
+        # A vote has two, and one is the script's own. Four steps are followed by a comparison.
+        assert made == 14 * (3 if votes else 1) + 4
 
 
 @pytest.mark.parametrize("at", [pytest.param("batch", marks=pytest.mark.slow), "after"])

@@ -144,7 +144,7 @@ def _step(objects: dict, protected: Protected, step: int, world_size: int, commi
         param.grad /= world_size
     for buffer in objects["model"].buffers():
         dist.broadcast(buffer, 0)
-    protected.tentative(step)
+    protected.rank_state.keep(step)
     objects["optimizer"].step()
     objects["scheduler"].step()
     if commit:
@@ -259,6 +259,7 @@ def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None
     protected = Protected()
     _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     if rank == 0:
+        protected._settle = lambda resume_point: None  # the other rank will not take part
         _enter(protected, ResumePoint(ResumeKind.MEMORY, 0, (0,)), rank, world_size)
         return
     model = Net()
@@ -330,7 +331,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     for step in (1, 2):
         _step(objects, protected, step, world_size)
     objects["optimizer"].zero_grad()
-    mine = protected._generators.by_step[2]
+    mine = protected.rank_state.by_step[2]
     protected.persist(2, str(target))
     _wait(lambda: rank != 1 or began, "the thread that writes begins")
     protected.state_copies()

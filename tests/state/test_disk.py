@@ -485,7 +485,7 @@ def train(protected, objects, first, last, directory=None, every=0):
     for step in range(first, last + 1):
         objects["optimizer"].zero_grad()
         objects["model"](torch.randn(8, 4)).square().mean().backward()
-        protected.tentative(step)
+        protected.rank_state.keep(step)
         objects["optimizer"].step()
         objects["scheduler"].step()
         protected.commit(step)
@@ -547,6 +547,7 @@ def test_persist_when_asked(tmp_path):
             objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
         )
         protected._rank, protected._world_size = rank, 3
+        protected.rank_state._rank = rank
         train(protected, objects, 1, 3)
         torch.manual_seed(50 + rank)
         protected.commit(3)
@@ -562,8 +563,7 @@ def test_persist_when_asked(tmp_path):
         late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
         objects = begin(late, ResumePoint(ResumeKind.DISK, 3), rank, 2)
         assert bits(objects) == expected
-        assert torch.initial_seed() is not None
-        assert late._generators.by_step[3] == ranks[rank]._generators.by_step[3]
+        assert torch.initial_seed() == 50 + rank
     assert notes == []
     late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
     begin(late, ResumePoint(ResumeKind.DISK, 3), 2, 3)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from resilient.state.fingerprint import Recorder, of_snapshot, of_tensor
-from resilient.state.snapshot import StateSnapshot
+from resilient.state.snapshot import RANK, StateSnapshot
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float64, torch.int64, torch.uint8, torch.bool,
           torch.complex64]  # fmt: skip
@@ -106,9 +106,6 @@ def test_swapped_rows_and_values_count() -> None:
     assert len(seen) == 1 + 2 * 15
 
 
-def test_the_local_variables_of_a_rank_do_not_count() -> None:
-    others = {"job.variables.seen": torch.ones(1), "job.variables.large.best": torch.ones(1)}
-    snapshot = StateSnapshot(
-        1, {"job.variables": {"total": 1}}, {"w": torch.ones(1)}, others=others
-    )
+def test_the_small_state_of_a_rank_does_not_count() -> None:
+    snapshot = StateSnapshot(1, {RANK: [b"record", {}], "stats": None}, {"w": torch.ones(1)})
     assert list(of_snapshot(snapshot)) == ["w"]

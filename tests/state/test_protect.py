@@ -29,7 +29,6 @@ from resilient.state.encoding import decode, encode
 from resilient.state.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected
 from resilient.state.registry import ProtectedObjects
-from resilient.state.rng import RandomState
 from resilient.state.rollback import STEPS_WITH_ROLLBACK, RollbackState
 from resilient.wire import WriteCheckpoint
 from tests.forms import slow
@@ -89,7 +88,7 @@ class Run:
         """Up to, but without, the commit."""
         self.optimizer.zero_grad()
         loss = self.backward()
-        self.protected.tentative(self.step + 1)
+        self.protected.rank_state.keep(self.step + 1)
         self.optimizer.step()
         for name, value in self.objects.items():
             if name.startswith("scheduler"):
@@ -577,10 +576,9 @@ def test_a_group_added_while_training():
         protected.commit(step)
     expected = state_of(run.objects)
     protected.state_copies()
-    with pytest.raises(ConfigError, match="make the same groups"):
-        Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
-    again = Run(protected, lambda: build(True), ResumePoint(ResumeKind.MEMORY, 4, (0,)))
-    assert_same(state_of(again.objects), expected)
+    for make in (build, lambda: build(True)):
+        again = Run(protected, make, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
+        assert_same(state_of(again.objects), expected)
 
 
 def test_extra_state_and_own_format_of_an_optimizer():
@@ -644,53 +642,36 @@ def test_scheduler_that_writes_the_rate_when_loaded():
 
 
 def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
-    """A rank that is new, where others give the state: the disk may have its generators."""
-    checkpoint_writer.write_rng(tmp_path, 7, 0, disk_rng := RandomState().read())
-    (tmp_path / "step-00000007").mkdir()
-    (tmp_path / "step-00000007" / "rng-00000.bin").write_bytes(disk_rng)
-    first = torch.rand(3)
-    protected = Protected(checkpoint_directory=str(tmp_path))
-    protected._generators.restore(7, 0, None, protected._rng_on_disk)
-    assert torch.equal(torch.rand(3), first)
+    """The rank gets the state from elsewhere, but the disk may have its generators."""
     notes = []
-    without = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
-    without._generators.restore(8, 0, None, without._rng_on_disk)
-    assert notes
+    protected = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
+    Run(protected, BUILDS["SGD"]).train(7)
+    (tmp_path / "step-00000007").mkdir()
+    (tmp_path / "step-00000007" / "rng-00000.bin").write_bytes(protected.rank_state.by_step[7])
+    first = torch.rand(3)
+    for is_on_disk in (True, False):
+        protected.rank_state.by_step.clear()
+        Run(protected, BUILDS["SGD"], ResumePoint(ResumeKind.MEMORY, 7, (0,)))
+        assert torch.equal(torch.rand(3), first) == is_on_disk
+        assert any("seeded" in note for note in notes) != is_on_disk
+        protected.checkpoint_directory = None
 
 
-def test_generators_of_a_predecessor():
+def test_the_records_of_a_predecessor():
     page = Page.create()
     protected = Protected(page)
-    run = Run(protected, BUILDS["SGD"]).train(3)
-    run.half_step()  # tentative(4) was kept
-    expected = {step: protected._generators.by_step[step] for step in (3, 4)}
+    Run(protected, BUILDS["SGD"]).train(3).half_step()
+    successor = Protected().rank_state
     for step in (3, 4):
-        assert page.kept(step) == expected[step]
-    state = Run(protected, BUILDS["SGD"]).objects
-    del run
-    for step in (3, 4):
-        torch.manual_seed(99)
-        successor = Protected()
-        successor._generators.restore(step, 0, page)
-        expected_torch = bytearray(torch_part(expected[step]))
-        assert bytearray(torch.get_rng_state().numpy()) == expected_torch
-    assert state
-    notes = []
-    Protected(note=notes.append)._generators.restore(77, 0, page)
-    assert len(notes) == 1 and "seeded" in notes[0]
+        assert successor.find(step, page) == protected.rank_state.by_step[step]
+    assert successor.find(77, page) is None
     page.close()
-
-
-def torch_part(data):
-    from resilient.state.encoding import decode
-
-    return decode(data)[2]
 
 
 @pytest.mark.parametrize(
     ("objects", "words"),
     [
-        (lambda m, o: {"model": m, "cursor": object()}, ["cursor", "lacks state_dict()"]),
+        (lambda m, o: {"model": m, "cursor": object()}, ["cursor", "state_dict()"]),
         (lambda m, o: {"model": m, "lr": 0.1}, ["lr", "float"]),
         (lambda m, o: {"model": nn.LazyLinear(3)}, ["model.weight", "run one batch"]),
         (lambda m, o: {"model": m, "o": Duck(m)}, ["o=", "without torch's step hooks"]),
@@ -932,9 +913,8 @@ def test_small_state_that_turns_bad_later():
     protected = Protected()
     run = Run(protected, lambda: {**BUILDS["SGD"](), "log": holder}).train(1)
     holder.state["fn"] = print
-    run.half_step()
     with pytest.raises(ConfigError, match=r"log\.fn"):
-        protected.commit(2)
+        run.train(1)
 
 
 def test_rewind_before_the_first_batch():
@@ -1028,7 +1008,7 @@ def test_the_last_checkpoint_has_the_weights_with_which_the_function_has_ended(t
     run = Run(protected, build)
     for _ in range(3):
         model(torch.ones(1, 2)).sum().backward()
-        protected.tentative(run.step + 1)
+        protected.rank_state.keep(run.step + 1)
         run.optimizer.step()
         run.step += 1
         protected.commit(run.step)

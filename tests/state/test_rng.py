@@ -1,4 +1,4 @@
-"""Generators come back exactly, in this process and in another; unmoved ones are not read again."""
+"""Generators come back exactly, in this process and in another."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from resilient.errors import CheckpointCorrupt
-from resilient.state.encoding import encode, pack
-from resilient.state.rng import RandomState, drawn_on, seed_all, variables_in
+from resilient.state.encoding import encode
+from resilient.state.rng import Generators, RandomState, seed_all
 from tests.worker.harness import run_alone
 
 
@@ -37,12 +37,6 @@ def test_read_and_write():
     assert draws() == first
     RandomState().write(data)
     assert draws() == first
-
-
-def test_the_same_object_while_nothing_is_drawn():
-    state = RandomState()
-    data = state.read()
-    assert state.read() is data
 
 
 @pytest.mark.parametrize(
@@ -73,12 +67,10 @@ def test_every_draw_is_seen(draw):
     state = RandomState()
     state.read()
     for _ in range(3):
-        before = state.read()
         draw()
         after = state.read()
         fresh = RandomState().read()
         assert after == fresh, "what was read is not what is there"
-        assert (after is before) == (after == before)
 
 
 def test_many_draws_against_reading_anew():
@@ -95,33 +87,13 @@ def test_many_draws_against_reading_anew():
         assert state.read() == RandomState().read()
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 624, 2**63])
-def test_whatever_the_seed_was(seed):
-    """A small seed's bytes stand elsewhere in the generator too."""
-    torch.manual_seed(seed)
-    state = RandomState()
-    for _ in range(5):
-        before = state.read()
-        torch.rand(1)
-        assert state.read() != before
-        state.write(before)
-        assert state.read() == before == RandomState().read()
-
-
-def test_the_quick_comparison_is_in_use():
-    state = RandomState()
-    state.read()
-    assert state._python._view is not None and state._numpy._views is not None
-    assert state._torch._views is not None
-
-
 def test_another_numpy_generator():
     numpy.random.seed(1)
     state = RandomState()
     old = numpy.random.get_bit_generator()
     try:
         state.read()
-        numpy.random.set_bit_generator(numpy.random.MT19937(5))
+        numpy.random.set_bit_generator(numpy.random.PCG64(5))
         first = state.read()
         numpy.random.random()
         assert state.read() != first
@@ -132,11 +104,12 @@ def test_another_numpy_generator():
 def test_in_another_process(warm, tmp_path):
     torch.manual_seed(11)
     data = RandomState().read()
-    (tmp_path / "rng").write_bytes(data)
+    (tmp_path / "rng").write_bytes(encode(data))
     code = (
         "import random, sys, numpy, torch\n"
-        "from resilient.state.rng import RandomState\n"
-        "RandomState().write(open(sys.argv[1], 'rb').read())\n"
+        "from resilient.state import encoding, rng\n"
+        "states = encoding.decode(open(sys.argv[1], 'rb').read())\n"
+        "rng.RandomState().write(rng.Generators(*states))\n"
         "print(random.random(), numpy.random.random(), float(torch.rand(())))\n"
     )
     (tmp_path / "script.py").write_text(code)
@@ -156,34 +129,4 @@ def test_seeding_is_a_function_of_rank_and_step():
 
 def test_damaged_state():
     with pytest.raises(CheckpointCorrupt):
-        RandomState().write(b"\xc1 no state")
-
-
-def test_variables_of_a_rank_that_is_behind_a_step():
-    """A counter that all ranks move together moves on. A sum that was read after the step stays."""
-
-    def state(step: list[int], value: float) -> bytes:
-        node = pack({"values": {"main": {"hits": value}}}, "", lambda path, tensor: path)
-        return RandomState().read(encode([step, node]))
-
-    course = [state([2, 0], 5.0), state([3, 0], 6.0)]
-    for read_after, expected in ((2, 6.0), (3, 5.0)):
-        followed = drawn_on(3, state([read_after, 0], 5.0), course)
-        assert variables_in(followed)["values"]["main"]["hits"] == expected
-
-    # A rank that dies just before it has read them after the code between two steps is behind, too.
-    course = [state([3, 0], 6.0), state([3, 1], 7.0)]
-    followed = drawn_on(3, state([3, 0], 6.0), course)
-    assert variables_in(followed)["values"]["main"]["hits"] == 7.0
-
-
-def test_a_variable_that_only_the_interrupted_rank_changes_is_named():
-    """Only rank 0 sets `best` in the loop. `seed` differs, too, but the loop does not change it."""
-
-    def state(step: int, seed: int, **in_loop: float) -> bytes:
-        found = {"values": {"main": {**in_loop, "seed": seed}}, "in_batches": {"main": [*in_loop]}}
-        return RandomState().read(encode([[step, 0], pack(found, "", lambda path, tensor: path)]))
-
-    course = [state(20, 1, count=20), state(21, 1, count=21)]
-    followed = drawn_on(21, state(20, 0, count=20, best=3.5), course)
-    assert variables_in(followed)["behind"] == {"main": ["best"]}
+        RandomState().write(Generators(b"\xc1 no state"))

@@ -204,8 +204,8 @@ def test_what_cannot_be_resharded_is_refused_at_the_commit_that_sees_it_first(
     for nested, average in run_ranks(tmp_path, 2, keep_what_cannot_be_resharded):
         assert "model.0.weight/factors.0 is a tensor inside of other optimizer state" in nested
         assert (
-            "average.0.weight is a tensor of shape (5, 6) in an object that is not a module"
-            in average
+            "average.0.weight is a tensor of shape (" in average
+            and "in an object that is not a module" in average
         )
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
-import struct
 import subprocess
 import sys
 import warnings
@@ -57,13 +55,6 @@ def test_storage_uses_include_those_of_autograd() -> None:
     assert tensors.num_storage_uses(flat) > before
     del product
     assert tensors.num_storage_uses(flat) == before
-
-
-def test_a_generator_has_its_seed_near_its_address() -> None:
-    generator = torch.Generator()
-    generator.manual_seed(0x1234_5678_9ABC)
-    memory = ctypes.string_at(tensors.generator_address(generator), 256)
-    assert struct.pack("<Q", 0x1234_5678_9ABC) in memory
 
 
 def test_the_bytes_of_a_tensor_in_a_checkpoint(tmp_path: Path) -> None:

@@ -174,7 +174,7 @@ def fault(job: resilient.Job, where: str) -> None:
             continue
         marker.touch()
         if kind in MISTAKES:
-            MISTAKES[kind](job._context.protected)
+            MISTAKES[kind](job._call.context.protected)
             return
         if kind == "hold":  # until the test removes the marker
             wait_for(lambda marker=marker: not marker.exists())
@@ -189,12 +189,12 @@ def fault(job: resilient.Job, where: str) -> None:
             os.kill(os.getpid(), signal.SIGSTOP)
         if kind == "drain":
             os.kill(os.getpid(), signal.SIGTERM)
-            wait_for(lambda: job._context.client.is_aborted(job.generation))
+            wait_for(lambda: job._call.context.client.is_aborted(job.generation))
             return
         if kind == "raise":
             raise OSError(f"struck {where}")
         # A peer's collective breaks, and so does the next one here.
-        job._context.client.abort_connections()
+        job._call.context.client.abort_connections()
         return
 
 
@@ -220,7 +220,7 @@ MISTAKES = {"swap": swap, "forget": forget}
 
 def inject_into_state(job: resilient.Job) -> None:
     """Inject faults while the state is restored, and while the last checkpoint is written."""
-    state = job._context.protected
+    state = job._call.context.protected
     restoring = ("_gather_states", "_share_metadata", "_check_consistency", "_begin_copies")
     for name in ("persist_last", *(restoring if job.generation else ())):
         call = getattr(type(state), name)
@@ -243,7 +243,7 @@ def main(job: resilient.Job) -> None:
     optimizer = torch.optim.AdamW(
         model.parameters(), lr=0.02, foreach=False
     )  # foreach cannot mix in DTensors
-    state: Any = job._context.protected
+    state: Any = job._call.context.protected
     state.restored, state.optimizer = dict(model.named_parameters()), optimizer  # for mistakes
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.8)
     batches = job.batches(

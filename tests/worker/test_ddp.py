@@ -6,6 +6,7 @@ import copy
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ from torch.utils.data import (
 )
 
 import resilient
+from resilient.data.sampling import order_of_epoch
 from resilient.errors import ConfigError
 
 DATA = TensorDataset(torch.randn(64, 4), torch.randint(0, 2, (64,)))
@@ -55,7 +57,7 @@ class Script:
         loader = self.loader(job)
         self.protect(job, model=model, optimizer=optimizer, loader=loader)
         for _ in self.epochs(job):
-            for i, (x, y) in enumerate(loader):
+            for i, (x, y) in enumerate(loader, getattr(loader, "num_done", 0)):
                 functional.cross_entropy(model(x), y).backward()
                 self.after_backward(job, model)
                 if (i + 1) % self.steps_every == 0:
@@ -203,7 +205,9 @@ def test_a_batch_size_may_be_rounded_for_each_number_of_ranks(before, after, con
     @resilient.train
     def main(job):
         def loader(world_size, batch_size):
-            job.world_size = job._context.first_world_size = world_size
+            call = job._call
+            call.generation_context = replace(call.generation_context, world_size=world_size)
+            call.context.first_world_size = world_size
             return job.loader(torch.zeros(999), batch_size)
 
         state, new = loader(*before).state_dict(), loader(*after)
@@ -218,9 +222,9 @@ def test_the_script_without_a_mistake_ends_well(capfd):
     def main(job):
         Script().run(job)
         job.log(loss=torch.tensor(0.25))
-        return job._page.read()
+        return job._call.context.page
 
-    shown = main()
+    shown = main().read()
     assert (shown.step, shown.total_steps, shown.loss) == (16, 16, 0.25)
     assert "resilient:" not in capfd.readouterr().err
 
@@ -328,7 +332,7 @@ def test_each_way_to_read_the_loader_trains_on_every_sample_once():
             optimizer.zero_grad()
             seen[-1] += indexes.tolist()
 
-        for epoch in job.epochs(4):
+        for epoch in job.epochs(5):
             seen.append([])
             if epoch == 0:
                 copy.deepcopy(model)
@@ -349,7 +353,9 @@ def test_each_way_to_read_the_loader_trains_on_every_sample_once():
                     step(x, indexes)
 
     main()
-    assert [len(epoch) for epoch in seen] == [64, 64, 24, 32]
+    assert [len(epoch) for epoch in seen] == [64, 64, 24, 32, 32]
+    for epoch, indexes in enumerate(seen):
+        assert indexes == order_of_epoch(64, 0, epoch)[: len(indexes)].tolist()
     assert all(len(set(epoch)) == len(epoch) for epoch in seen)
 
 
@@ -360,21 +366,3 @@ def test_a_mistake_is_one_line(capfd, script):
     assert ended.value.code == 2
     (line,) = capfd.readouterr().err.splitlines()
     assert line.startswith(f"resilient: {__file__}:") and MISTAKES[script] in line
-
-
-def test_an_object_of_the_last_batch_that_cannot_be_restored_is_named_before_a_fault(capfd):
-    @resilient.train
-    def main(job):
-        model, loader = DDP(nn.Linear(4, 2)), job.loader(DATA, 32)
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        job.protect(model=model, optimizer=optimizer, loader=loader)
-        for _ in job.epochs(2):
-            for x, _ in loader:
-                policy = torch.distributions.Categorical(logits=model(x))
-                node = policy.logits.grad_fn
-                policy.entropy().sum().backward()
-                optimizer.step()
-            print(policy, node)
-
-    main()
-    assert capfd.readouterr().err.count("the code after the batches reads node, which") == 1

@@ -12,8 +12,10 @@ from torch.nn import functional as F
 from torch.utils.data import TensorDataset
 
 from resilient.core.model import ResumeKind, ResumePoint
+from resilient.devices.generation import GenerationContext
 from resilient.state.protect import Protected
-from resilient.training.context import GenerationContext, NoAgent, ProcessContext
+from resilient.training.call import TrainCall
+from resilient.training.context import NoAgent, ProcessContext
 from resilient.training.injector import Injector
 from resilient.training.job import Job
 from tests.forms import slow
@@ -31,9 +33,10 @@ def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
         client, Protected(client.page), Injector(None), first_world_size=NUM_MICROBATCHES
     )
     resume_point = ResumePoint(ResumeKind.INITIAL, 0)
-    job = Job(
+    call = TrainCall(
         context, GenerationContext(0, rank, rank, world_size, resume_point), torch.device("cpu")
     )
+    job = Job(call)
     torch.manual_seed(0)
     model = job.data_parallel(nn.Linear(4, 3).double())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -54,9 +57,9 @@ def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
         scaler.update()
         seen.append(scaler.get_scale())
         optimizer.zero_grad(set_to_none=not accumulates)
-    job._finish()
+    call.finish()
     step = job.step
-    job._close()
+    call.close()
     return step, seen, [p.detach().clone() for p in model.parameters()]
 
 

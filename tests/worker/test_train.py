@@ -162,10 +162,10 @@ def test_an_error_that_ends_the_job_is_raised_out_of_main(tmp_path: Path, warm: 
 
 def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbroken: str) -> None:
     with Agent(tmp_path, warm) as agent:
-        workers = agent.launch(TOY, 5, OUT=str(tmp_path), TOY="swallow wait:0:3:4")
+        workers = agent.launch(TOY, 5, OUT=str(tmp_path), TOY="swallow wait:0:3:5")
         ranks = workers[:4]
         agent.start(0, ranks)
-        agent.wait(lambda: ranks[0].page.read().step >= 4, "step 4")
+        agent.wait(lambda: ranks[0].page.read().step >= 5, "step 5")
         agent.kill(ranks[3])
         agent.wait(lambda: lines(tmp_path, "swallowed"), "an error to be swallowed")
         agent.abort(0)

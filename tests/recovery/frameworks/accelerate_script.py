@@ -65,8 +65,9 @@ def main(job: resilient.Job) -> None:
         model, optimizer, scheduler, loader, DataLoader(make_data(50, 1), 8)
     )
     scaler = {"scaler": accelerator.scaler} if accelerator.scaler else {}
-    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, **scaler)
     accuracies, metric = [], MulticlassAccuracy(2).to(job.device)
+    small = {"accuracies": accuracies, "metric": metric, **scaler}
+    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, **small)
     for epoch in job.epochs(ARGS.epochs):
         for x, y in loader:
             with accelerator.accumulate(model):

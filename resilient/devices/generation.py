@@ -1,0 +1,41 @@
+"""The place of this process in one generation."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from resilient.core.model import ResumePoint
+from resilient.page import Page
+
+
+@dataclass(frozen=True)
+class GenerationContext:
+    """A call of the train function, in one generation.
+
+    Attributes:
+        resume_point: the resume point: the step from which the training continues, and the ranks
+            that have the state of this step.
+        predecessor: the page of the process that had this rank before. It has the rank's own small
+            state.
+        mesh: the sizes of the axes (pp, dp, tp), if the train function needs a mesh.
+    """
+
+    generation: int
+    rank: int
+    local_rank: int
+    world_size: int
+    resume_point: ResumePoint
+    predecessor: Page | None = None
+    mesh: tuple[int, int, int] | None = None
+
+    @property
+    def replica(self) -> tuple[int, int]:
+        """The number of the replica to which this rank belongs, and the number of all replicas.
+
+        The data is divided among the replicas. With tensor or pipeline parallelism, a replica has
+        several ranks, which all get the same data.
+        """
+        if self.mesh is None:
+            return self.rank, self.world_size
+        _, dp, tp = self.mesh
+        return self.rank // tp % dp, dp

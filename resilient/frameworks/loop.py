@@ -1,0 +1,79 @@
+"""The interface through which an adapter uses the job."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+import torch
+
+from resilient.data.loader import FrameworkLoader
+
+
+class OpenSection(Protocol):
+    """Work between two steps that runs now, such as an evaluation."""
+
+    def end(self) -> None:
+        """Add its changes of protected objects to the last step. Call `Loop.wait_for_all` first."""
+
+    def leave(self) -> None:
+        """Abandon it, unless it has ended. Call this in a `finally` block."""
+
+    def rewind_random(self) -> None:
+        """Set the random number generators to what they were before the section."""
+
+
+class Loop(Protocol):
+    """One call of the train function, as a framework with its own training loop sees it.
+
+    An adapter makes a loader, protects the state, and commits each step. After the batches of an
+    epoch, it calls `end_batches`, lets the framework do its work, and calls `end_epoch`. All ranks
+    must make the same calls.
+    """
+
+    device: torch.device
+    world_size: int
+
+    @property
+    def step(self) -> int:
+        """The number of committed steps."""
+
+    @property
+    def num_epochs(self) -> int:
+        """The number of epochs that have ended on every rank."""
+
+    @property
+    def is_step_made(self) -> bool:
+        """Whether an optimizer has stepped since the last commit."""
+
+    @property
+    def is_after_batches(self) -> bool:
+        """Whether `end_batches` was called, and `end_epoch` not yet."""
+
+    def make_loader(
+        self, dataset: Any, batch_size: int, *, accumulate: int, seed: int, options: dict[str, Any]
+    ) -> FrameworkLoader:
+        """Return the loader for the training. `Job.loader` describes the arguments."""
+
+    def protect(self, objects: dict[str, Any]) -> None:
+        """See `Job.protect`. An object is `Replicated`, or has the `Fields` of one rank."""
+
+    def rewind(self) -> None:
+        """Undo what the framework has done to the small state since it was restored."""
+
+    def commit(self) -> None:
+        """See `Job.commit`."""
+
+    def verify(self) -> None:
+        """Compare the ranks if the user has asked for that, because the model may be saved next."""
+
+    def begin_section(self, name: str, *, copies_state: bool = True) -> OpenSection:
+        """Begin work between two steps. Without `copies_state`, it must not change parameters."""
+
+    def wait_for_all(self) -> None:
+        """Wait until every rank has come here with right results of its collectives."""
+
+    def end_batches(self) -> None:
+        """Begin the work after the batches of an epoch. It runs again if a fault interrupts it."""
+
+    def end_epoch(self, loader: FrameworkLoader) -> None:
+        """Wait for all ranks, and add the changes of this work to the last step."""

@@ -1,0 +1,113 @@
+"""Marks, which show cheaply whether an object has changed.
+
+Taking a mark only reads memory. It calls no method that the class of an object could define, so it
+cannot load a lazy mapping, for example. It does not wait for a device.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
+from typing import Any
+
+import numpy
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from resilient.torch_private.tensors import version_of
+
+ATOMS = frozenset({type(None), bool, int, float, str, bytes})
+"""The types of values that contain no other value, and cannot change."""
+
+MAX_COMPARED = 4096
+"""Of a container or an array with more elements, only `NUM_SAMPLED` elements are compared."""
+
+NUM_SAMPLED = 64
+
+NUM_OPENED = 8
+"""Of a container with more than `NUM_SAMPLED` objects, only this many are looked into."""
+
+OPAQUE = (type, ModuleType, FunctionType, MethodType, nn.Module, Optimizer, DataLoader)
+"""Of these objects, only the identity counts."""
+
+
+def mark_of(value: Any, is_open: Callable[[Any], bool] = lambda value: True, depth: int = 4) -> Any:
+    """Return something that compares unequal after the value has changed.
+
+    It can miss a write to a few elements of a large container or array, and a write to a tensor
+    through `.data` unless the tensor is on the CPU.
+
+    Args:
+        is_open: returns whether to look into an object. If not, only its identity counts.
+    """
+    kind = type(value)
+    if kind in ATOMS:
+        return value if value == value else "nan"
+    if not depth or not is_open(value) or issubclass(kind, OPAQUE):
+        return id(value)
+    if issubclass(kind, Tensor):
+        version = 0 if value.is_inference() else version_of(value)
+        is_dense = kind is Tensor and value.layout is torch.strided and value.is_contiguous()
+        if not (is_dense and value.is_cpu):
+            return id(value), version
+        sample = value.detach().view(-1)[:: max(1, value.numel() // NUM_SAMPLED)]
+        return id(value), version, repr(sample.tolist())
+    if issubclass(kind, numpy.ndarray):
+        return id(value), _sample_of(numpy.asarray(value))
+    if kind is numpy.random.Generator:
+        return repr(value.bit_generator.state)
+    if kind is numpy.random.RandomState:
+        return value.get_state()[1].tobytes(), value.get_state()[2:]
+    if kind is random.Random:
+        return value.getstate()
+    if kind is torch.Generator:
+        return value.get_state().numpy().tobytes()
+    items = items_of(value)
+    if not items and not issubclass(kind, (dict, list, tuple, set, deque)):
+        return id(value)
+    length = len(items)
+    some = tuple(items if length <= MAX_COMPARED else items[:: length // NUM_SAMPLED])
+    if ATOMS.issuperset(map(type, some)):
+        return length, some
+    if length <= NUM_SAMPLED:
+        return [mark_of(item, is_open, depth - 1) for item in some]
+    opened = some[:: len(some) // NUM_OPENED]
+    return length, list(map(id, some)), [mark_of(item, is_open, depth - 1) for item in opened]
+
+
+def items_of(value: Any) -> Any:
+    """Return the elements or the attributes of a value as a sequence."""
+    kind = type(value)
+    if kind in (list, tuple):
+        return value
+    if issubclass(kind, dict):
+        return list(dict.values(value))
+    for base in (list, tuple, set, deque):
+        if issubclass(kind, base):
+            return list(base.__iter__(value))
+    return list(attributes_of(value).values())
+
+
+def _sample_of(array: numpy.ndarray) -> bytes:
+    stride = 1 if array.size <= MAX_COMPARED else array.size // NUM_SAMPLED
+    return array.flat[::stride].tobytes()
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Return the attributes of an object in a new dict, including those in `__slots__`."""
+    kind, found = type(value), {}
+    if kind.__dictoffset__:
+        with suppress(AttributeError):
+            found.update(object.__getattribute__(value, "__dict__"))
+    for base in kind.__mro__:
+        if "__slots__" in vars(base):
+            for name, slot in vars(base).items():
+                if isinstance(slot, MemberDescriptorType):
+                    with suppress(AttributeError):  # the slot is empty
+                        found[name] = slot.__get__(value)
+    return found

@@ -1,0 +1,655 @@
+"""The small state of one rank: its random number generators, and the fields of its objects.
+
+No other rank may have this state, so it must outlive the process. At each commit, the rank writes a
+`RankRecord` to the shared memory page that its agent holds. A replacement reads it there. Each
+snapshot of the whole state also contains the record of the rank that has made it. This record is
+the *reference*. After a fault, a rank is in one of three situations:
+
+* It has its own complete record of the step. It continues with this record.
+* It is *behind*: it was interrupted in a step that other ranks have completed. It has the record
+  that it wrote before it sent its last gradients. Where this record equals that of the reference at
+  the same point, the rank would have computed the same. So it takes the value of the reference.
+* Its record is *gone*, or it is a new rank. It takes the values of the reference that are equal on
+  all ranks. Its other values begin again.
+
+**A rank never gets a value that is known to differ between the ranks.** To know these values, the
+ranks compare them from time to time, and after each fault. A value that has differed once counts as
+different from then on. One line names the values that could not be restored completely.
+
+Large fields are not in the record, because writing them at each step would take too long. They are
+a part of the snapshot, and must be equal on all ranks, like parameters.
+"""
+
+from __future__ import annotations
+
+import threading
+import zlib
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+import torch
+import torch.distributed as dist
+from msgspec.structs import replace
+from torch import Tensor, nn
+
+from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.page import Page
+from resilient.state.encoding import (
+    Node,
+    encode,
+    pack,
+    unpack,
+)
+from resilient.state.gather import gather
+from resilient.state.objects import (
+    MAX_SMALL_BYTES,
+    Fields,
+    ModuleSettings,
+    State,
+    StateDict,
+    fields_of,
+)
+from resilient.state.rng import Generators, RandomState, seed_all
+from resilient.state.snapshot import RANK, StateSnapshot, Tensors, checksum, on_device
+from resilient.state.values import Converter, dump, load
+
+MAX_NAMED = 10
+"""The largest number of values or ranks that one line lists."""
+
+MAX_EARLIER = 8
+"""The number of records within a step with which a rank that is behind is compared."""
+
+COMPARE_EVERY = 1024
+"""The ranks compare their values after 1, 2, 4, ... steps, and later at this interval."""
+
+Values = dict[str, bytes]
+"""Encoded fields, with keys such as "stats.total". b"" stands for a field whose value is not in the
+record, because it is large or begins again."""
+
+
+class EpochStart(msgspec.Struct, frozen=True, array_like=True):
+    """The small state with which the current epoch began.
+
+    Attributes:
+        step: the number of committed steps at that time.
+        generators: only those from which the code before the batches has drawn numbers.
+        schedules: see `ProtectedObjects.read_schedules`, with the tensors.
+        peeks: the places at which this code has read a batch without training on it.
+    """
+
+    step: int
+    generators: Generators
+    values: Values
+    schedules: bytes
+    peeks: tuple[str, ...] = ()
+
+
+class RankRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The small state of one rank, after or within a step.
+
+    Attributes:
+        layout: the sizes of the mesh, or else the number of ranks.
+        differing: the keys of the values that have differed between the ranks.
+        is_complete: False: the rank was still in the step.
+        earlier: for each value or generator that has changed after the rank sent its gradients, the
+            checksums that it had before. An incomplete record has those of the step before.
+        num_sections: the number of sections that the rank has ended after the step.
+        epoch_start: None outside of the batches of `job.epochs`.
+    """
+
+    generators: Generators = Generators()
+    values: Values = {}
+    layout: tuple[int, ...] = ()
+    differing: frozenset[str] = frozenset()
+    is_complete: bool = True
+    earlier: dict[str, list[int]] = {}
+    num_sections: int = 0
+    epoch_start: EpochStart | None = None
+
+
+class _Summary(msgspec.Struct, frozen=True, array_like=True):
+    """What a rank tells all other ranks about its values.
+
+    Attributes:
+        checksums: of each value. None: the rank has no complete record.
+        differing: see `RankRecord`.
+        late: the values that may have changed after the record of this rank. None: it is gone.
+    """
+
+    checksums: dict[str, int] | None
+    differing: frozenset[str]
+    late: frozenset[str] | None = frozenset()
+
+
+class _Restored(NamedTuple):
+    """The records from which `RankState.restore` has chosen the values of a step.
+
+    Attributes:
+        own: None: it is gone.
+    """
+
+    step: int
+    own: RankRecord | None
+    reference: RankRecord
+
+
+_encoder, _decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(RankRecord)
+
+
+def record_of(data: bytes) -> RankRecord:
+    """Return the record with these bytes.
+
+    Raises:
+        CheckpointCorrupt: they are not a record.
+    """
+    try:
+        return _decoder.decode(data)
+    except msgspec.MsgspecError as error:
+        raise CheckpointCorrupt(f"the state of a rank cannot be read: {error}") from None
+
+
+def num_sections_in(tree: Mapping[str, Node]) -> int:
+    """Return the number of sections after the step that the tree of a snapshot includes."""
+    return record_of(tree[RANK][0]).num_sections
+
+
+class RankState:
+    """Keeps the small state of this rank, for the life of the process.
+
+    Attributes:
+        by_step: the newest encoded record of each of the last two steps.
+        epoch_start: goes into the next records.
+
+    Args:
+        page: keeps the records if this process dies. None: nothing keeps them.
+        note: is called with each line that the user should read.
+        has_derived_random: the random numbers are a function of the seed, the step and the
+            microbatch, so the generators need not be kept.
+    """
+
+    def __init__(
+        self, page: Page | None, note: Callable[[str], None], *, has_derived_random: bool = False
+    ) -> None:
+        self.by_step: dict[int, bytes] = {}
+        self.epoch_start: EpochStart | None = None
+        self._page, self._note = page, note
+        self._random = None if has_derived_random else RandomState()
+        self._committed = RankRecord()  # the newest complete record
+        self._within_step: list[RankRecord] = []  # the records since then
+        self._differing: frozenset[str] = frozenset()
+        self._named: frozenset[str] = frozenset()  # large values that a line has named
+        self._rank = 0
+        self._layout: tuple[int, ...] = ()
+        self._objects: dict[str, Fields] = {}
+        self._converter = Converter()
+        self._first: Values = {}  # before the objects were restored
+        self._restored: _Restored  # set by `restore`
+
+    # ------------------------------------------------------------ the objects of a generation
+
+    def attach(
+        self, objects: Mapping[str, Any], others: Iterable[Any], rank: int, layout: tuple[int, ...]
+    ) -> None:
+        """Begin to watch the modules and the objects that may differ between the ranks.
+
+        Args:
+            others: the protected objects that are restored in another way, and their parts.
+
+        Raises:
+            ConfigError: one of the objects cannot be kept.
+        """
+        self._rank, self._layout = rank, layout
+        others = list(others)
+        ids, storages = set(map(id, others)), {_storage_of(its) for its in others} - {0}
+
+        def is_foreign(value: Any) -> bool:
+            is_own = type(value).__module__.startswith("resilient.") and type(value) is not State
+            return is_own or id(value) in ids or _storage_of(value) in storages
+
+        self._objects = {
+            name: ModuleSettings(its)
+            if isinstance(its, nn.Module)
+            else fields_of(name, its, is_foreign)
+            for name, its in objects.items()
+        }
+        self._converter = Converter(is_foreign)
+        self.set_anchor("protect")
+        self._first, _ = self._read()
+        self._converter.learns = False
+
+    def set_anchor(self, anchor: str) -> None:
+        """Note the objects at a point of the script at which a restore may happen."""
+        found = [
+            (f"{name}.{field}" if field else name, value)
+            for name, fields in self._objects.items()
+            for field, value in fields.objects().items()
+        ]
+        self._converter.set_anchor(anchor, found)
+
+    def detach(self, *, resets: bool) -> None:
+        """Release the objects.
+
+        Args:
+            resets: return them to the values with which they were attached. An object may outlive
+                the call of the train function, and must not keep values of an interrupted step.
+        """
+        if resets:
+            self._objects = {
+                name: its for name, its in self._objects.items() if not isinstance(its, StateDict)
+            }
+            with suppress(ConfigError):  # a value that cannot be kept has ended the function
+                self._write(self._first)
+        self._objects, self._converter = {}, Converter()
+
+    def _read(self, *, with_settings: bool = True) -> tuple[Values, dict[str, Any]]:
+        """Return all fields, and the large ones as results of `Converter.to_plain`."""
+        values: Values = {}
+        large = {}
+        for name, fields in self._objects.items():
+            if not with_settings and isinstance(fields, ModuleSettings):
+                prefix = f"{name}."
+                values.update(i for i in self._committed.values.items() if i[0].startswith(prefix))
+                continue
+            for field, value in fields.read().items():
+                key = f"{name}.{field}" if field else name
+                plain = self._converter.to_plain(value, key)
+                values[key] = dump(plain, key, MAX_SMALL_BYTES)
+                if not values[key]:
+                    large[key] = plain
+        return values, large
+
+    def _write(self, values: Values, snapshot: StateSnapshot | None = None) -> None:
+        """Write the fields into the objects. Objects that have these values already stay untouched.
+
+        Args:
+            snapshot: has the large fields. None: they keep their values.
+        """
+        now, _ = self._read()
+        nodes: dict[str, Node] = {} if snapshot is None else snapshot.tree[RANK][1]
+        others = {} if snapshot is None else snapshot.others
+        for name, fields in self._objects.items():
+            own, own_nodes = _fields_in(values, name), _fields_in(nodes, name)
+            current = _fields_in(now, name)
+            is_same = all(not data or data == current.get(field) for field, data in own.items())
+            if is_same and current.keys() <= own.keys() and not own_nodes:
+                continue
+            new = {field: its for field, its in fields.read().items() if own.get(field) == b""}
+            plains = {field: load(data) for field, data in own.items() if data}
+            for field, node in own_nodes.items():
+                plains[field] = unpack(node, lambda key, kind: on_device(others[key].clone(), kind))
+            for field, plain in plains.items():
+                new[field] = self._converter.from_plain(plain, f"{name}.{field}" if field else name)
+            fields.write(new)
+
+    # ------------------------------------------------------------ in each step
+
+    def keep(self, step: int, *, is_complete: bool = False) -> None:
+        """Write a record for a step that other ranks may commit from now on.
+
+        Args:
+            is_complete: the script has run all code of the step.
+        """
+        values, _ = self._read(with_settings=is_complete)
+        record = self._record(values, is_complete)
+        if not is_complete:
+            self._within_step = [*self._within_step[1 - MAX_EARLIER :], record]
+        self._store(step, record)
+
+    def commit(self, step: int, *, ends_section: bool = False) -> tuple[Node, Tensors]:
+        """Write the complete record of a step.
+
+        Args:
+            ends_section: the step was committed before, and a section has changed it.
+
+        Returns:
+            The node for a snapshot, and the tensors of the large fields by reference.
+        """
+        values, large = self._read()
+        record = self._record(values, True)
+        if ends_section:
+            record = replace(record, num_sections=self._committed.num_sections + 1)
+        self._committed, self._within_step = record, []
+        self._store(step, record)
+        self._forget_other_steps(step)
+        self._warn_of_large(large)
+        return self._for_snapshot(self.by_step[step], large)
+
+    def read_restored(self) -> tuple[Node, Tensors]:
+        """Return the same as `commit`, for the values that `begin` or `restore` has chosen.
+
+        The small fields are not read again. Some objects show a loaded state only after their next
+        use, for example a stream of `datasets`.
+        """
+        return self._for_snapshot(_encoder.encode(self._committed), self._read()[1])
+
+    def _forget_other_steps(self, step: int) -> None:
+        self.by_step = {its: data for its, data in self.by_step.items() if step - 1 <= its <= step}
+
+    def _for_snapshot(self, record: bytes, large: dict[str, Any]) -> tuple[Node, Tensors]:
+        tensors: Tensors = {}
+
+        def put(key: str, tensor: Tensor) -> str:
+            while key in tensors:
+                key += "'"  # {"a": {"b": x}, "a.b": y}
+            # A large tensor is copied again only if it seems to have changed. A new tensor object
+            # always does, so the result of `state_dict()` is copied at each commit.
+            tensors[key] = tensor.detach() if is_state_dict else tensor
+            return key
+
+        nodes = {}
+        for name, value in large.items():
+            is_state_dict = isinstance(self._objects.get(name), StateDict)
+            nodes[name] = pack(value, name, put)
+        return [record, nodes], tensors
+
+    def _record(self, values: Values, is_complete: bool) -> RankRecord:
+        generators, earlier = self._read_generators(), self._committed.earlier
+        if is_complete:
+            now, earlier = _all_values(generators, values), {}
+            before = [_all_values(its.generators, its.values) for its in self._within_step]
+            for key in {
+                key for its in before if its != now for key, _ in its.items() ^ now.items()
+            }:
+                earlier[key] = [zlib.crc32(its.get(key, b"")) for its in before]
+        return RankRecord(
+            generators, values, self._layout, self._differing, is_complete, earlier, 0,
+            self.epoch_start,
+        )  # fmt: skip
+
+    def _read_generators(self) -> Generators:
+        return Generators() if self._random is None else self._random.read()
+
+    def _store(self, step: int, record: RankRecord) -> None:
+        data = self.by_step[step] = _encoder.encode(record)
+        if self._page is not None:
+            self._page.keep(step, data)
+
+    def pin(self, step: int, others: Collection[int]) -> None:
+        """Keep the records of `step` and `others` for longer, for their memory checkpoints."""
+        if self._page is not None and step in self.by_step:
+            self._page.pin(step, self.by_step[step], others)
+
+    def compare(self, group: Any) -> None:
+        """Find out which values differ between the ranks. Collective."""
+        values, large = self._read()
+        checksums = {key: zlib.crc32(data) for key, data in values.items()}
+        for key, value in large.items():
+            node = pack(value, key, lambda path, tensor: str(checksum(tensor)))
+            checksums[key] = zlib.crc32(encode(node))
+        self._exchange(_Summary(checksums, self._differing) if checksums else None, group)
+        self._warn_of_large(large)
+
+    def _warn_of_large(self, large: Collection[str]) -> None:
+        if (
+            large
+            and self._rank == 0
+            and (names := self._differing.intersection(large) - self._named)
+        ):
+            self._named |= names
+            self._note(
+                f"these protected values differ between the ranks: {_listed(names)}. They are "
+                f"larger than {MAX_SMALL_BYTES >> 20} MiB, so a rank that is replaced would get "
+                "those of another rank. Make them equal on all ranks, or smaller"
+            )
+
+    def _exchange(self, own: _Summary | None, group: Any) -> list[_Summary]:
+        """Return the summaries of all ranks, and add the values that differ to `_differing`.
+
+        Args:
+            own: None: this rank has no values. If no rank has any, this needs one small collective.
+        """
+        empty = _Summary({}, frozenset())
+        if group is None or not dist.is_initialized():
+            return [own or empty]
+        found = gather(b"" if own is None else _encoder.encode(own), group)
+        distinct = {
+            data: msgspec.msgpack.decode(data, type=_Summary) if data else empty
+            for data in set(found)
+        }
+        complete = [its.checksums for its in distinct.values() if its.checksums is not None]
+        self._differing = self._differing.union(
+            *(its.differing for its in distinct.values()),
+            (key for its in complete for key, _ in its.items() ^ complete[0].items()),
+        )
+        return [distinct[data] for data in found]
+
+    # ------------------------------------------------------------ at the beginning of a generation
+
+    def begin(self) -> None:
+        """Take the current values as those of step 0."""
+        self._differing, self.epoch_start, self._within_step = frozenset(), None, []
+        self._committed = self._record(self._first, True)
+        self._store(0, self._committed)
+        self._forget_other_steps(0)
+
+    def find(self, step: int, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
+        """Return this rank's newest record of a step, from this process or from its predecessor.
+
+        Args:
+            num_sections: ignore records with more sections, because these sections were dropped.
+        """
+
+        def is_dropped(data: bytes) -> bool:
+            return 0 <= num_sections < record_of(data).num_sections
+
+        if step in self.by_step and not is_dropped(self.by_step[step]):
+            return self.by_step[step]
+        pages = [page for page in (self._page, predecessor) if page is not None]
+        return next(filter(None, (page.kept(step, is_dropped) for page in pages)), None)
+
+    def restore(
+        self,
+        snapshot: StateSnapshot,
+        data: bytes | None,
+        generators_of: tuple[int, bytes | None] | None = None,
+    ) -> None:
+        """Give the generators and the objects their values at the step of the snapshot.
+
+        Args:
+            data: this rank's own record of this step. None: it is gone.
+            generators_of: another rank and its record, whose generators this rank must share.
+        """
+        step, reference = snapshot.step, record_of(snapshot.tree[RANK][0])
+        own = record_of(data) if data else None
+        if own is None and step == 0:  # as in a run without faults
+            own = RankRecord(self._read_generators(), self._first, self._layout)
+        self._restored = _Restored(step, own, reference)
+        self._differing = reference.differing
+        if own is not None:
+            self._differing |= own.differing | _diverged(own, reference).difference(_GENERATOR_KEYS)
+        record = self._choose()
+        rank, generators = self._rank, record.generators
+        if generators_of is not None:
+            rank, data = generators_of
+            generators = record_of(data).generators if data else Generators()
+        self._restore_generators(generators, rank, step)
+        self._take(record, snapshot)
+
+    def settle(self, group: Any) -> bytes:
+        """Compare the restored values, and name those that do not continue as they would have
+        without the fault. Collective.
+
+        Only now is the restored record kept as this rank's own. Before, it may have values of the
+        reference that turn out to differ between the ranks.
+
+        Returns:
+            This record.
+        """
+        (step, own, reference), known = self._restored, self._differing
+        if own is None:
+            summary = _Summary(None, known, None)
+        elif own.is_complete:
+            summary = _Summary({key: zlib.crc32(its) for key, its in own.values.items()}, known)
+        else:  # a value that changed late in the step before may have done so on this rank alone
+            summary = _Summary(None, known, frozenset({*reference.earlier, *own.earlier}))
+        summaries = self._exchange(summary if self._committed.values or known else None, group)
+        if self._differing != known and summary.checksums is None:
+            record = self._choose()
+            first = {key: self._first.get(key, b"") for key in self._differing - known}
+            self._take(replace(record, values=record.values | first) if own is None else record)
+        self._store(step, self._committed)
+        self._forget_other_steps(step)
+        if self._rank == 0 and step:
+            self._name_the_others(step, summaries, reference.layout != self._layout)
+        return self.by_step[step]
+
+    def _choose(self) -> RankRecord:
+        """Return the record with which this rank continues."""
+        _, own, reference = self._restored
+        if own is not None:
+            return own if own.is_complete else _caught_up(own, reference, self._differing)
+        left_out = dict.fromkeys(self._differing, b"")
+        start = reference.epoch_start
+        if start is not None:
+            start = replace(start, generators=Generators(), values=start.values | left_out)
+        values = reference.values | left_out
+        return replace(reference, generators=Generators(), values=values, epoch_start=start)
+
+    def _take(self, record: RankRecord, snapshot: StateSnapshot | None = None) -> None:
+        self._write(record.values, snapshot)
+        self.epoch_start, self._within_step = record.epoch_start, []
+        self._committed = replace(
+            record,
+            generators=self._read_generators(),
+            layout=self._layout,
+            differing=self._differing,
+        )
+
+    def _restore_generators(self, generators: Generators, rank: int, step: int) -> None:
+        if self._random is not None and any(generators):
+            self._random.write(generators)
+        elif self._random is not None and step:
+            seed_all(rank, step)
+            self._note(
+                f"rank {rank}: nobody holds its random number generators at step {step}; "
+                "they are seeded from rank and step"
+            )
+
+    def _name_the_others(self, step: int, summaries: list[_Summary], is_resized: bool) -> None:
+        """Name the values that do not continue as they would have without the fault."""
+        gone = [rank for rank, its in enumerate(summaries) if its.late is None]
+        if is_resized and self._differing:
+            self._note(
+                "the number of ranks has changed, and these values differ between the ranks: "
+                f"{_listed(self._differing)}. Each remaining rank continues with its own values, "
+                "and a new rank begins again. So a sum over all ranks may be wrong"
+            )
+        elif gone and self._differing:
+            self._note(
+                f"the state of rank {_listed(gone)} is gone. These values differ between the "
+                f"ranks, so they begin again there: {_listed(self._differing)}"
+            )
+        lacking = [self._differing.intersection(its.late or ()) for its in summaries]
+        if behind := {rank: names for rank, names in enumerate(lacking) if names}:
+            self._note(
+                f"rank {_listed(behind)} was interrupted in step {step - 1}, which other ranks "
+                "have completed. The model is correct, but these values of this rank may lack the "
+                f"end of this step: {_listed(frozenset().union(*behind.values()))}"
+            )
+
+    # ------------------------------------------------------------ code that runs again
+
+    def rewind_generators(self) -> None:
+        """Set the generators to the committed step."""
+        if self._random is not None:
+            self._random.write(self._committed.generators)
+
+    def rewind_settings(self) -> None:
+        """Give the modules the settings of the committed step, such as their train mode."""
+        for name, fields in self._objects.items():
+            if isinstance(fields, ModuleSettings):
+                own = _fields_in(self._committed.values, name)
+                fields.write({field: load(data) for field, data in own.items()})
+
+    def rewind_values(self, snapshot: StateSnapshot) -> None:
+        """Set the objects to the committed step, which is that of the snapshot."""
+        self._write(self._committed.values, snapshot)
+
+    def read_epoch_start(self, step: int, schedules: Any) -> EpochStart:
+        """Return the current state as the beginning of an epoch."""
+        values, _ = self._read()
+        return EpochStart(step, self._read_generators(), values, dump(schedules, "schedules"))
+
+    def repeat_epoch(self, start: EpochStart) -> Any:
+        """Set the generators and the objects to the beginning of an epoch. Return its schedules."""
+        if self._random is not None:
+            self._random.write(start.generators)
+        self._write(start.values)
+        return load(start.schedules)
+
+    # ------------------------------------------------------------ the disk
+
+    def leave(self, disk: Any, directory: str) -> None:
+        """Write the records to disk, because another rank may need them to write a checkpoint."""
+        self._leave(disk, directory, self.by_step)
+
+    def leave_in_background(self, disk: Any, directory: str, step: int) -> None:
+        """Write the record of one step to disk. The training does not wait for the storage."""
+        arguments = (disk, directory, {step: self.by_step[step]})
+        threading.Thread(target=self._leave, args=arguments, daemon=True).start()
+
+    def _leave(self, disk: Any, directory: str, by_step: dict[int, bytes]) -> None:
+        rank = self._rank
+        for step, data in by_step.items():
+            try:
+                disk.write_rng(directory, step, rank, data)
+            except OSError as error:
+                if not disk.is_superseded(directory, step):
+                    self._note(f"rank {rank} cannot write to the checkpoint directory: {error}")
+                return
+
+
+def is_comparison_due(step: int) -> bool:
+    """Return whether the ranks compare their values after this number of steps."""
+    return step & (step - 1) == 0 or step % COMPARE_EVERY == 0
+
+
+def _diverged(record: RankRecord, reference: RankRecord) -> set[str]:
+    """Return the values that the reference has changed late in the step, and that a rank that is
+    behind did not have in common with it before."""
+    own = _all_values(record.generators, record.values)
+    earlier = {} if record.is_complete else reference.earlier
+    return {key for key, its in earlier.items() if zlib.crc32(own.get(key, b"")) not in its}
+
+
+def _caught_up(record: RankRecord, reference: RankRecord, differing: frozenset[str]) -> RankRecord:
+    """Return the record of a rank that is behind, with what it would have computed in the rest of
+    the step, as far as this is known."""
+    own = _all_values(record.generators, record.values)
+    theirs = _all_values(reference.generators, reference.values)
+    for key in reference.earlier.keys() - differing - _diverged(record, reference):
+        own.pop(key, None)
+        own.update({key: theirs[key]} if key in theirs else {})
+    generators = Generators(*map(own.pop, _GENERATOR_KEYS))
+    return replace(reference, generators=generators, values=own, epoch_start=record.epoch_start)
+
+
+_GENERATOR_KEYS = tuple(f".{name}" for name in Generators._fields)
+
+
+def _all_values(generators: Generators, values: Values) -> Values:
+    return dict(zip(_GENERATOR_KEYS, generators, strict=True), **values)
+
+
+def _fields_in(by_key: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Return the items that belong to one object, by field."""
+    prefix = f"{name}."
+    return {
+        key[len(prefix) :]: value
+        for key, value in by_key.items()
+        if key == name or key.startswith(prefix)
+    }
+
+
+def _storage_of(value: Any) -> int:
+    """Return the address of the memory of a plain tensor, or 0."""
+    is_dense = type(value) in (Tensor, nn.Parameter) and value.layout is torch.strided
+    return int(value.untyped_storage().data_ptr()) if is_dense else 0
+
+
+def _listed(items: Iterable[Any]) -> str:
+    names = list(map(str, sorted(items)))
+    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+    return ", ".join(names[:MAX_NAMED]) + more

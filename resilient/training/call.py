@@ -1,0 +1,406 @@
+"""One call of the train function: creates its parts, connects them, and releases them again.
+
+The script sees a `TrainCall` through its `Job`. The worker calls `finish` when the function has
+returned, and `close` in any case.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from resilient.data.indexed import Batches
+from resilient.data.loader import FrameworkLoader, JobLoader
+from resilient.data.stream import Stream
+from resilient.devices.generation import GenerationContext
+from resilient.errors import ConfigError
+from resilient.frameworks import accelerate
+from resilient.page import Activity
+from resilient.state.gather import make_own_group
+from resilient.state.protect import WHOLE, Shard
+from resilient.state.sharded import ShardedState
+from resilient.torch_private import ddp
+from resilient.torch_private.process_groups import backend_of, split_axis
+from resilient.torch_private.tensors import mark_as_stepped
+from resilient.training import epochs, sections
+from resilient.training.batch_hooks import BatchHooks
+from resilient.training.build import name_of
+from resilient.training.checks import ScriptChecks
+from resilient.training.context import ProcessContext
+from resilient.training.monitors import Monitors
+from resilient.training.steps import Steps
+
+Loader = TypeVar("Loader", bound=JobLoader)
+
+
+class TrainCall:
+    """Everything that belongs to one call of the train function, in one generation.
+
+    The methods that `Job` also has are described there.
+
+    Attributes:
+        before_protect: is called at the beginning of `protect`.
+    """
+
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
+    ) -> None:
+        self.context, self.generation_context, self.device = context, generation_context, device
+        self.steps = Steps(context, generation_context, device)
+        self.epochs = epochs.Epochs(context, generation_context, self.steps)
+        self.monitors = Monitors(context, generation_context, self.steps)
+        self.before_protect: Callable[[], None] = lambda: None
+        self._checks: ScriptChecks | None = None
+        self._mesh: DeviceMesh | None = None
+        self._data_mesh: DeviceMesh | None = None
+        self._shard = WHOLE
+        self._batch_hooks: list[BatchHooks] = []
+        self._has_requested_batch = False
+        context.builds.begin_generation()
+        if generation_context.mesh is None:  # with a mesh, the script decides which are replicas
+            ddp.replace_reducer(generation_context.world_size, self.average_gradients)
+        accelerate.begin_generation(device)
+
+    @property
+    def step(self) -> int:
+        repeated = self.epochs.repeated_step
+        return self.steps.step if repeated is None else repeated
+
+    def _begin_building(self) -> None:
+        self.steps.check()
+        self.steps.reached("building")
+
+    # ------------------------------------------------------------ the model
+
+    def mesh(self) -> DeviceMesh:
+        self.steps.check()
+        if self._mesh is None:
+            sizes = self.generation_context.mesh
+            names = ("dp",) if sizes is None else ("pp", "dp", "tp")
+            shape = sizes or (self.generation_context.world_size,)
+            self._mesh = init_device_mesh(self.device.type, shape, mesh_dim_names=names)
+        return self._mesh
+
+    def data_mesh(self) -> DeviceMesh:
+        sizes, parallel = self.generation_context.mesh, self.context.parallel
+        axis = self.mesh() if sizes is None else self.mesh()["dp"]
+        if sizes is None or parallel is None or isinstance(parallel.shard_data, bool):
+            return axis
+        if self._data_mesh is None:
+            shards = parallel.shards_of(*sizes)
+            names = "dp_replicate", "dp_shard"
+            self._data_mesh = split_axis(axis, (sizes[1] // shards, shards), names)
+        return self._data_mesh
+
+    def build(self, factory: Callable[[], nn.Module]) -> nn.Module:
+        self._begin_building()
+        if self.generation_context.mesh is not None:
+            return factory().to(self.device)
+        module = self.context.builds.build(factory, self.device)
+        if ddp.unwrap(module) is not module:
+            raise ConfigError(
+                "the factory of job.build() returns a DistributedDataParallel module, which "
+                "belongs to one generation: write DDP(job.build(make)), with a factory that makes "
+                "the plain module"
+            )
+        return module
+
+    def average_gradients(self, module: nn.Module) -> None:
+        """See `Job.data_parallel`."""
+        self._begin_building()
+        mesh = None if self.generation_context.mesh is None else self.mesh()
+        self.steps.gradients.add(module, mesh, self.steps.others_may_commit)
+
+    def set_shard(self, index: int, num_shards: int) -> None:
+        """See `Job.shard`."""
+        self.steps.check()
+        if self.generation_context.mesh is not None:
+            raise ConfigError("job.shard() does not support parallel=: remove the call")
+        if self.steps.is_protected:
+            raise ConfigError("job.shard() comes before job.protect()")
+        if not 0 <= index < num_shards:
+            raise ConfigError(f"job.shard({index}, {num_shards}): the index is 0 to num_shards - 1")
+        if num_shards > 1 and not dist.is_initialized():
+            raise ConfigError("call init_process_group() before job.shard()")
+        if num_shards > 1 and self.context.protected.verify_every:
+            raise ConfigError("--verify-every does not support job.shard(): remove the option")
+        self._shard = Shard(index, num_shards)
+
+    # ------------------------------------------------------------ the data
+
+    def _new_hooks(self) -> BatchHooks:
+        self._begin_building()
+        hooks = BatchHooks(
+            self.steps, self.epochs, self.context.page, self._at_request, self.monitors.verify
+        )
+        hooks.trains = not any(other.protected for other in self._batch_hooks)
+        return hooks
+
+    def _connect(self, hooks: BatchHooks, batches: Any) -> Any:
+        hooks.batches = batches
+        self._batch_hooks.append(hooks)
+        return batches
+
+    def loader(self, kind: type[Loader], *arguments: Any, **options: Any) -> Loader:
+        """Create a loader of this class, and connect it with the steps."""
+        context, generation_context = self.context, self.generation_context
+        hooks = self._new_hooks()
+        if context.exact or generation_context.mesh is not None:
+            what = "exact=True" if context.exact else "parallel="
+            raise ConfigError(f"job.loader() does not support {what}: use job.batches()")
+        checkpoints = context.checkpoints if generation_context.resume_point.step else None
+        loader = kind(
+            *arguments,
+            epochs=self.epochs,
+            first_world_size=context.first_world_size,
+            checkpoint_directory=checkpoints.directory if checkpoints else None,
+            job_hooks=hooks,
+            rank=generation_context.rank,
+            world_size=generation_context.world_size,
+            loaders=context.loaders,
+            **options,
+        )
+        self._connect(hooks, loader)
+        return loader
+
+    def batches(self, dataset: Any, **options: Any) -> Batches:
+        context, hooks = self.context, self._new_hooks()
+        rank, num_replicas = self.generation_context.replica
+        batches = Batches(
+            dataset,
+            job_hooks=hooks,
+            rank=rank,
+            world_size=num_replicas,
+            even=context.parallel is not None and bool(context.parallel.shard_data),
+            default_num_microbatches=context.first_world_size,
+            loaders=context.loaders,
+            exact=context.exact,
+            **options,
+        )
+        self._connect(hooks, batches)
+        return batches
+
+    def stream(self, make: Callable[[int, int, int], Iterable[Any]], **options: Any) -> Stream:
+        context, generation_context = self.context, self.generation_context
+        hooks = self._new_hooks()
+        if generation_context.world_size > 1 and not dist.is_initialized():
+            raise ConfigError("call init_process_group() before job.stream()")
+        if generation_context.mesh is not None:
+            raise ConfigError(
+                "job.stream() is for data parallel training, without parallel=: use job.batches()"
+            )
+        stream = Stream(
+            make,
+            job_hooks=hooks,
+            rank=generation_context.rank,
+            world_size=generation_context.world_size,
+            default_num_microbatches=context.first_world_size,
+            claim=functools.partial(context.streams.claim, (name_of(make), len(self._batch_hooks))),
+            random_state=context.random_state,
+            exact=context.exact,
+            **options,
+        )
+        self._connect(hooks, stream)
+        return stream
+
+    def epoch_numbers(self, num_epochs: Any, line: int) -> Iterator[int]:
+        """See `Job.epochs`. `line` is the line of the call in the script."""
+        self.steps.check()
+        try:
+            num_epochs = None if num_epochs is None else operator.index(num_epochs)
+        except TypeError:
+            raise ConfigError(
+                f"job.epochs({num_epochs!r}): the number of epochs must be a whole number"
+            ) from None
+        return self.epochs.numbers(num_epochs, line)
+
+    def _at_request(self) -> None:
+        """Handle the first request for a protected batch.
+
+        Raises:
+            ConfigError: the script has changed parameters since `protect`.
+        """
+        if self._has_requested_batch:
+            return
+        self._has_requested_batch = True
+        context = self.context
+        for hooks in self._batch_hooks:
+            if hooks.protected and isinstance(hooks.batches, Batches):
+                context.page.set_total_steps(hooks.batches.schedule.num_steps)
+        is_first_call = self.generation_context.generation == 0 and not self.epochs.are_restored
+        if is_first_call and not context.protected.is_untouched():
+            raise ConfigError(
+                "parameters were changed between job.protect() and the first batch. After a "
+                "fault, this code would overwrite trained parameters. Initialise or load the "
+                "parameters before job.protect()"
+            )
+        if not self.epochs.loaders:  # else `Epochs` does this
+            context.protected.rewind_rng()
+
+    # ------------------------------------------------------------ the state
+
+    def add_task(self, task: sections.Task) -> None:
+        """See `Job.every`."""
+        self.steps.check()
+        if self.steps.is_protected:
+            raise ConfigError("job.every() comes before job.protect()")
+        self.steps.sections.recurring.add(task)
+
+    def protect(self, objects: dict[str, Any], *, has_unnamed: bool = False) -> None:
+        steps, context = self.steps, self.context
+        self._begin_building()
+        self._check_protectable(objects, has_unnamed)
+        self.before_protect()
+        objects = self._with_own_objects(objects)
+        steps.watch([value for value in objects.values() if isinstance(value, Optimizer)])
+        context.builds.begin_protect()
+        context.page.act(Activity.RESTORING)
+        steps.reached("restoring")
+        has_peers = self.generation_context.world_size > 1 and dist.is_initialized()
+        if self.device.type != "cpu" and has_peers:
+            make_own_group()
+        steps.votes.confirm()  # the set-up may have used collectives
+        steps.sections.agree()
+        generators = context.random_state.read()
+        step = self._restore(objects)
+        if self.epochs.are_restored:
+            # The code between `protect` and `job.epochs` runs again, and may draw a fixed random
+            # tensor. `job.epochs` then sets the generators to those of the restored step.
+            context.random_state.write(generators)
+            context.protected.begin_section()  # for `rewind_modules`
+            context.protected.drop_added_groups()
+        for optimizer in steps.optimizers if step else ():
+            mark_as_stepped(optimizer)
+        self._checks = ScriptChecks(objects, self.generation_context, context.protected, steps)
+        trained = [hooks.batches for hooks in self._batch_hooks if hooks.trains]
+        self.monitors.attach([loader for loader in trained if isinstance(loader, JobLoader)])
+        steps.begin(step)
+        steps.check()
+
+    def _check_protectable(self, objects: dict[str, Any], has_unnamed: bool) -> None:
+        if self.steps.is_protected:
+            raise ConfigError("call job.protect() only once, with all objects")
+        if has_unnamed:
+            raise ConfigError(
+                "job.protect() needs a name for each object: write job.protect(model=model, "
+                "optimizer=optimizer, loader=loader)"
+            )
+        if dist.is_initialized() and backend_of(dist.group.WORLD, "cpu") is None:
+            raise ConfigError(
+                "the default process group has no backend for the CPU, which a recovery needs: "
+                'call init_process_group("cpu:gloo,cuda:nccl")'
+            )
+        for name, value in objects.items():
+            if isinstance(value, DataLoader) and not hasattr(value, "state_dict"):
+                raise ConfigError(
+                    f"job.protect({name}=...) is a DataLoader: replace DataLoader(...) by "
+                    "job.loader(...), which takes the same arguments except batch_sampler"
+                )
+
+    def _with_own_objects(self, objects: dict[str, Any]) -> dict[str, Any]:
+        """Return the objects without their wrappers, and with those that the runtime needs."""
+        for hooks in self._batch_hooks:
+            hooks.protected = any(value is hooks.batches for value in objects.values())
+        protected = [hooks.batches for hooks in self._batch_hooks if hooks.protected]
+        for hooks in self._batch_hooks:
+            hooks.trains = hooks.protected or not protected
+        loaders = [loader for loader in protected if isinstance(loader, JobLoader)]
+        # A framework has its own loop over the epochs.
+        self.epochs.loaders = [its for its in loaders if not isinstance(its, FrameworkLoader)]
+        num_ranks = self.context.first_world_size
+        for loader in self.epochs.loaders:
+            loader.end_epoch(0)  # the script may have read batches from it
+            num_ranks = loader.first_world_size
+        objects = {
+            name: accelerate.unwrap(ddp.unwrap(value), num_ranks) for name, value in objects.items()
+        }
+        self.steps.gradients.check_covers(objects)
+        if self.steps.sections.recurring.tasks:
+            objects[sections.NAME] = self.steps.sections.recurring
+        if loaders:
+            objects[epochs.NAME] = self.epochs
+        return objects
+
+    def _restore(self, objects: dict[str, Any]) -> int:
+        """Restore the state of the objects, and return the number of committed steps."""
+        generation_context, protected = self.generation_context, self.context.protected
+        if generation_context.mesh is not None:
+            assert isinstance(protected, ShardedState)
+            parallel = self.context.parallel
+            copy_every = None if parallel is None else parallel.copy_every
+            protected.enter(generation_context.mesh, copy_every)
+        return protected.protect(
+            objects,
+            resume_point=generation_context.resume_point,
+            rank=generation_context.rank,
+            world_size=generation_context.world_size,
+            generation=generation_context.generation,
+            group=dist.group.WORLD if dist.is_initialized() else None,
+            predecessor=generation_context.predecessor,
+            shard=self._shard,
+        )
+
+    # ------------------------------------------------------------ in the loop
+
+    def commit(self) -> None:
+        self.steps.end_step(always=self.steps.is_protected and not self.steps.optimizers)
+        self.steps.run_between_steps()
+
+    def skip(self) -> None:
+        self.steps.begin_call()
+        if not self.steps.is_protected:
+            raise ConfigError("job.skip() comes after job.protect()")
+        if self.context.protected.stepped:
+            raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
+        self.steps.end_step(always=True)
+        if not any(hooks.protected for hooks in self._batch_hooks):  # `commit` may not follow
+            self.steps.run_between_steps()
+
+    def log(self, values: dict[str, Any]) -> None:
+        self.steps.check()
+        generation, rank = self.generation_context.generation, self.generation_context.rank
+        numbers = self.context.metrics.log(self.step, generation, rank, values)
+        if "loss" in numbers:
+            self.context.page.set_loss(numbers["loss"])
+
+    # ------------------------------------------------------------ the end
+
+    def finish(self) -> None:
+        """Commit the last step after the train function has returned, and wait for the device."""
+        self.epochs.finish()
+        self.steps.end_step()
+        self.steps.votes.confirm()  # the last checkpoint has the changes after the last step
+        if self.device.type != "cpu":
+            torch.accelerator.synchronize(self.device)
+        self.monitors.finish()
+        if self.steps.has_committed or not self.epochs.has_returned:  # else the code ran twice
+            self.context.protected.end_function()
+        self.steps.check()
+
+    def close(self, *, is_interrupted: bool = False) -> None:
+        """Release everything that belongs to the generation, because the script may still have its
+        `Job`.
+
+        Args:
+            is_interrupted: the train function will be called again.
+        """
+        ddp.restore_reducer()
+        self.steps.close()
+        self.epochs.close()
+        self.monitors.close()
+        if self._checks is not None:
+            self._checks.close()
+        self._batch_hooks, self.epochs.loaders = [], []
+        self._mesh = self._data_mesh = self._checks = None
+        self.context.protected.release()
+        self.context.protected.rank_state.detach(resets=is_interrupted)
+        self.context.loaders.reclaim()

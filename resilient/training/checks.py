@@ -1,0 +1,186 @@
+"""Finds mistakes in a script in the first steps of a job, before a fault can do harm.
+
+The checks only read. A mistake that would certainly change the training ends the job. Variables
+that may or may not matter get one message; see carried.py.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.swa_utils import AveragedModel
+from torch.utils.data import DataLoader
+
+from resilient.devices.generation import GenerationContext
+from resilient.errors import ConfigError
+from resilient.state.gather import gather_words
+from resilient.state.objects import Fields, Replicated, State
+from resilient.state.protect import Protected
+from resilient.state.snapshot import checksum
+from resilient.stderr import say
+from resilient.torch_private.tensors import scale_of
+from resilient.training.carried import CarriedVariables
+from resilient.training.steps import Steps
+
+MAX_ROUNDING = 1e-6
+"""Largest difference of a parameter between the ranks, relative to its largest element. Ranks with
+different devices round differently."""
+
+_WITHOUT_OPTIMIZERS = (
+    nn.Module, Optimizer, LRScheduler, torch.amp.GradScaler, Replicated, Fields, State, list, dict,
+)  # fmt: skip
+"""Types of protected objects that contain no optimizer. An object of another type may have one."""
+
+_TRAINED_ALONG = (LRScheduler, torch.amp.GradScaler, AveragedModel)
+"""Objects that change together with an optimizer, so they must be protected together with it."""
+
+
+class ScriptChecks:
+    """The checks of one call of the train function, from `job.protect` on.
+
+    Args:
+        objects: the protected objects by name.
+    """
+
+    def __init__(
+        self,
+        objects: Mapping[str, Any],
+        generation_context: GenerationContext,
+        protected: Protected,
+        steps: Steps,
+    ) -> None:
+        self._objects, self._protected, self._steps = objects, protected, steps
+        self._generation_context = generation_context
+        self._known_optimizers = list(steps.optimizers)  # optimizers that may step
+        self._has_checked_first_step = False
+        self._carried: CarriedVariables | None = None
+        if generation_context.rank == generation_context.generation == 0:
+            self._carried = CarriedVariables(objects.values())
+        self._hook = None
+        if all(isinstance(value, _WITHOUT_OPTIMIZERS) for value in objects.values()):
+            self._hook = register_optimizer_step_pre_hook(self._check_optimizer)
+        steps.between_steps.append(self._between_steps)
+        steps.after_batches.append(self._between_steps)
+
+    def close(self) -> None:
+        """Stop to watch the optimizers of the process."""
+        if self._hook is not None:
+            self._hook.remove()
+
+    def _between_steps(self) -> None:
+        if self._steps.step == 1 and not self._has_checked_first_step:
+            self._has_checked_first_step = True
+            self._check_ranks_agree()
+            self._check_forgotten()
+        if self._carried is not None:
+            message = self._carried.look(sys._getframe(), self._steps.step)
+            if message is not None:
+                self._carried = None
+            if message:
+                say(message)
+
+    def _check_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
+        """Check an optimizer that is about to step.
+
+        Raises:
+            ConfigError: the optimizer is not protected, but trains protected parameters.
+        """
+        if any(optimizer is known for known in self._known_optimizers):
+            return
+        modules = [value for value in self._objects.values() if isinstance(value, nn.Module)]
+        protected = {id(param) for module in modules for param in module.parameters()}
+        params = [param for group in optimizer.param_groups for param in group["params"]]
+        if any(id(param) in protected for param in params):
+            raise ConfigError(
+                f"{type(optimizer).__name__} trains protected parameters, but is not "
+                "protected itself. Pass it to job.protect(), too (optimizer=optimizer)"
+            )
+        self._known_optimizers.append(optimizer)
+
+    def _check_ranks_agree(self) -> None:
+        """Compare the parameters of all ranks after the first step.
+
+        Raises:
+            ConfigError: they differ by more than rounding errors.
+        """
+        generation_context = self._generation_context
+        is_replicated = generation_context.mesh is None and not self._protected.shard_name
+        if not is_replicated or generation_context.world_size == 1 or not dist.is_initialized():
+            return
+        parameters = self._protected.parameters()
+        sums = [checksum(param) for param in parameters.values()]
+        sums_by_rank = gather_words(sums, dist.group.WORLD)
+        sums_by_name = zip(*sums_by_rank, strict=True)
+        for name, sums_of_param in zip(parameters, sums_by_name, strict=True):
+            if len(set(sums_of_param)) == 1:
+                continue
+            param = parameters[name].detach()
+            first = param.clone()
+            dist.broadcast(first, 0)  # the parameter of rank 0
+            difference = (param - first).abs().max() / first.abs().max().clamp(min=1e-30)
+            dist.all_reduce(difference, dist.ReduceOp.MAX)
+            if not difference.item() < MAX_ROUNDING:
+                raise ConfigError(
+                    f"{name} differs between the ranks after the first step. Wrap every trained "
+                    "module in DistributedDataParallel, and use the same optimizer settings on all "
+                    "ranks"
+                )
+
+    def _check_forgotten(self) -> None:
+        """Check that all schedulers, gradient scalers and averages of the training are protected.
+
+        Raises:
+            ConfigError: one of them is not protected. A fault would reset it to its initial state.
+        """
+        if forgotten := self._find_forgotten():
+            gc.collect()  # the script may have dropped this object
+            forgotten = self._find_forgotten()
+        if forgotten:
+            raise ConfigError(
+                f"a fault would reset the {forgotten[0]}, because it is not protected: pass it to "
+                "job.protect(), too"
+            )
+
+    def _find_forgotten(self) -> list[str]:
+        """Return the class names of the objects that should be protected, but are not."""
+        known = list(self._objects.values())
+        inside = known
+        for _ in range(3):  # the schedulers of Accelerate and SequentialLR contain other schedulers
+            inside = [part for value in inside for part in _parts_of(value)]
+            known += inside
+        protected = set(map(id, known))
+        optimizers = set(map(id, self._steps.optimizers))
+        found = []
+        for value in gc.get_objects():
+            kind = type(value)
+            if not issubclass(kind, _TRAINED_ALONG) or id(value) in protected:
+                continue
+            if isinstance(value, LRScheduler):
+                is_used = id(getattr(value, "optimizer", None)) in optimizers
+            elif isinstance(value, AveragedModel):
+                is_used = bool(value.n_averaged)
+            else:
+                is_used = scale_of(value) is not None
+            if is_used:
+                found.append(kind.__name__)
+        return found
+
+
+def _parts_of(value: Any) -> list[Any]:
+    """Return the elements of a container, or the attributes of a simple object."""
+    if isinstance(value, dict):
+        return list(value.values())
+    if isinstance(value, (list, tuple)):
+        return list(value)
+    if isinstance(value, (nn.Module, Optimizer, DataLoader, type)):
+        return []
+    return list(getattr(value, "__dict__", {}).values())

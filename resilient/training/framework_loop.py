@@ -1,0 +1,80 @@
+"""Gives the adapters of frameworks their view of a call of the train function."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from resilient import frameworks
+from resilient.data.loader import FrameworkLoader
+from resilient.errors import ConfigError
+from resilient.training.call import TrainCall
+from resilient.training.sections import Section
+from resilient.training.steps import EPOCH_TIMEOUT_S
+
+
+def adapt(call: TrainCall, trainer: Any) -> None:
+    """See `Job.adapt`."""
+    call.steps.check()
+    if call.context.exact or call.generation_context.mesh is not None:
+        what = "exact=True" if call.context.exact else "parallel="
+        raise ConfigError(f"job.adapt() does not support {what}")
+    frameworks.adapt(FrameworkLoop(call), trainer)
+
+
+class FrameworkLoop:
+    """Implements `frameworks.loop.Loop`, which describes the methods."""
+
+    def __init__(self, call: TrainCall) -> None:
+        self.device, self.world_size = call.device, call.generation_context.world_size
+        self._call, self._steps = call, call.steps
+
+    @property
+    def step(self) -> int:
+        return self._steps.step
+
+    @property
+    def num_epochs(self) -> int:
+        return self._call.epochs.num_ended
+
+    @property
+    def is_step_made(self) -> bool:
+        return self._steps.is_made
+
+    @property
+    def is_after_batches(self) -> bool:
+        return self._steps.is_after_batches
+
+    def make_loader(self, dataset: Any, batch_size: int, **options: Any) -> FrameworkLoader:
+        return self._call.loader(
+            FrameworkLoader, dataset, batch_size, False, max_batch_size=None, **options
+        )
+
+    def protect(self, objects: dict[str, Any]) -> None:
+        self._call.protect(objects)
+
+    def rewind(self) -> None:
+        self._call.context.protected.rewind_small_state()
+
+    def commit(self) -> None:
+        self._call.commit()
+
+    def verify(self) -> None:
+        self._call.monitors.verify()
+
+    def begin_section(self, name: str, *, copies_state: bool = True) -> Section:
+        return self._steps.sections.begin(name, EPOCH_TIMEOUT_S, copies_state=copies_state)
+
+    def wait_for_all(self) -> None:
+        self._steps.votes.wait_for_all()
+
+    def end_batches(self) -> None:
+        self._steps.end_batches()
+
+    def end_epoch(self, loader: FrameworkLoader) -> None:
+        epochs = self._call.epochs
+
+        def advance() -> None:
+            epochs.num_ended += 1
+            loader.end_epoch(epochs.num_ended)
+
+        self._steps.end_epoch(advance, keeps_random=False)

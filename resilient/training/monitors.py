@@ -1,0 +1,166 @@
+"""What the runtime does with the committed steps: checkpoints, comparisons and rebalancing.
+
+`Monitors.attach` shows in one place which of these run after a commit, and which collectives run
+between two steps.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+
+import torch.distributed as dist
+
+from resilient.data.loader import JobLoader
+from resilient.devices.generation import GenerationContext
+from resilient.devices.step_clock import NUM_STEPS
+from resilient.state.gather import gather_words
+from resilient.state.rank_state import is_comparison_due
+from resilient.stderr import say
+from resilient.training.context import ProcessContext
+from resilient.training.steps import StepPhase, Steps
+from resilient.training.verifier import Verifier
+
+
+class Monitors:
+    """The monitors of one call of the train function."""
+
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
+    ) -> None:
+        self._context, self._generation_context, self._steps = context, generation_context, steps
+        self._protected = context.protected
+        self._verifier: Verifier | None = None
+        self._loaders: Sequence[JobLoader] = ()
+        self._compared_step = max(1, generation_context.resume_point.step)
+        self._rebalance_due = generation_context.resume_point.step + NUM_STEPS + 1
+
+    def attach(self, loaders: Sequence[JobLoader]) -> None:
+        """Add the monitors to the steps, after the state was restored.
+
+        Args:
+            loaders: those on which the script may train.
+        """
+        steps, self._loaders = self._steps, loaders
+        steps.after_commit.append(self._record_fingerprints)
+        steps.between_steps += [self._run_tasks, self._compare_small_state]
+        if every := self._protected.verify_every:
+            self._verifier = Verifier(every, self._generation_context.resume_point)
+            steps.between_steps.append(self._verify_if_due)
+        else:
+            steps.after_commit.append(self._checkpoint_on_disk)
+            steps.between_steps.append(self._protected.checkpoint_in_memory)
+        if self._protected.rebalances:
+            steps.between_steps.append(self._rebalance)
+        steps.between_steps.append(functools.partial(steps.reached, "batch"))
+        steps.after_batches += [self.verify, self._run_tasks]
+
+    def _record_fingerprints(self) -> None:
+        context, generation_context = self._context, self._generation_context
+        if context.recorder is None or not context.recorder.is_due(context.step):
+            return
+        snapshot = self._protected.snapshot()
+        if snapshot is not None:
+            context.recorder.record(
+                snapshot,
+                rank=generation_context.rank,
+                world_size=generation_context.world_size,
+                generation=generation_context.generation,
+                prefix=self._protected.shard_name,
+            )
+
+    def _checkpoint_on_disk(self) -> None:
+        """Begin to write a step to disk if it is time, unless it was only restored."""
+        context, step = self._context, self._context.step
+        checkpoints = context.checkpoints
+        if checkpoints is None or not checkpoints.every or step % checkpoints.every:
+            return
+        if self._steps.has_committed and context.client.may_persist:
+            self._protected.persist(
+                step,
+                checkpoints.directory,
+                keep=checkpoints.keep,
+                keep_every=checkpoints.keep_every,
+                compress=bool(checkpoints.compress),
+            )
+
+    def _run_tasks(self) -> None:
+        """Run the due tasks of `job.every`. They may save the model, so verify the state first."""
+        sections, step = self._steps.sections, self._steps.step
+        if any(sections.recurring.due(step)):
+            if self._verifier is not None:
+                self._compare_tensors(self._verifier)
+            sections.do_due(step)
+            self._steps.check()
+
+    def _compare_small_state(self) -> None:
+        step = self._context.step
+        if step > self._compared_step and is_comparison_due(step):
+            self._compared_step = step
+            self._protected.compare_ranks()
+
+    def _verify_if_due(self) -> None:
+        if self._verifier is not None and self._verifier.is_due(self._context.step):
+            self.verify()
+
+    def verify(self) -> None:
+        """Compare the state of all ranks. If they agree, make the checkpoints of this step.
+
+        All ranks also call this method before code that may save the model. It does nothing without
+        `--verify-every`, or if this step is already verified.
+        """
+        verifier, step = self._verifier, self._steps.step
+        if verifier is None or verifier.last_due_step == step:
+            return
+        if self._steps.phase is StepPhase.HELD:  # only a committed step can be copied
+            if verifier.compared_step != step:
+                self._compare_tensors(verifier)
+            return
+        self._compare_tensors(verifier)
+        is_first, verifier.last_due_step = verifier.last_due_step is None, step
+        self._checkpoint_on_disk()
+        if is_first or step % verifier.every == 0:  # the first call only reserves the memory
+            self._protected.checkpoint_in_memory()
+
+    def _compare_tensors(self, verifier: Verifier) -> None:
+        """Raise Interrupted if the states of the ranks differ."""
+        mismatch = verifier.compare(self._steps.step, self._protected.live_tensors())
+        self._steps.mismatch = mismatch and (verifier.script_error(mismatch) or mismatch)
+        self._steps.check()
+
+    def finish(self) -> None:
+        """Tell the user if the final state is not verified."""
+        if self._verifier is not None and self._generation_context.rank == 0:
+            self._verifier.warn_if_unverified(self._context.step)
+
+    def _rebalance(self) -> None:
+        """Give slow ranks fewer samples, and fast ranks more, if it is time.
+
+        If a device had too little memory once, the samples stay evenly divided, because the device
+        may have too little memory for more of them.
+        """
+        step = self._context.step
+        if step < self._rebalance_due:
+            return
+        self._rebalance_due = step + NUM_STEPS
+        if self._generation_context.world_size == 1 or not dist.is_initialized():
+            return
+        work_ns = sorted(self._steps.clock.work_ns)
+        usual_ns = work_ns[len(work_ns) // 2] if work_ns else 0
+        if self._context.ran_out_of_memory:
+            usual_ns = 0
+        times_s = [time_ns / 1e9 for (time_ns,) in gather_words([usual_ns], dist.group.WORLD)]
+        if not all(times_s):  # a rank has measured nothing, or had too little memory
+            return
+        for loader in self._loaders:
+            shares = loader.rebalance(times_s)
+            if shares and self._generation_context.rank == 0:
+                least, most = shares.index(min(shares)), shares.index(max(shares))
+                say(
+                    f"step {step}: faster ranks get more samples now: rank {most} gets "
+                    f"{shares[most]}, and rank {least} gets {shares[least]}"
+                )
+
+    def close(self) -> None:
+        """Release the loaders."""
+        self._loaders = ()

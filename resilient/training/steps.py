@@ -1,0 +1,590 @@
+"""The commit protocol: when the work of a step becomes a part of the state that survives a fault.
+
+Theory of operation
+-------------------
+
+A *step* is everything that the script does with one global batch. A step is *made* when a protected
+optimizer has stepped, or when a gradient scaler or the script has skipped it. It is *committed* at
+the next call of the runtime, usually the request for the next batch. So the code between
+`optimizer.step()` and the next batch belongs to the step. After a fault, all ranks continue from
+the newest step that some rank has committed.
+
+A usual commit needs no message to other ranks. This is safe, because a rank can make a step only
+with the gradients of all ranks. So the ranks are at most one step apart, and a rank that is behind
+gets the state from one that is ahead. Only its own small state is missing there. Each rank
+therefore records this state before it lets the others go on; see `others_may_commit`.
+
+**The last step of an epoch includes the code after the batches.** This step is *held*, and is
+committed when every rank has come to the end of the epoch. So a fault in an evaluation returns to
+the step before. The last batch is repeated, which sets variables such as `loss` again, and changes
+to protected objects take effect exactly once. The loader announces the last batch, and the rank
+copies its state then. A `break` comes without notice. So after a `break`, the ranks usually have no
+copy, and a fault returns to the newest checkpoint.
+
+An epoch can also end when its last step is committed already: the script leaves the loop before
+`optimizer.step()`, or a framework runs the loop. The code after the batches is a *section* then,
+which changes the committed step afterwards; see sections.py.
+
+If the generation is aborted, a call first commits the step that is made, and then raises
+`Interrupted`. Only three kinds of commits wait for the other ranks, and can fail: that of the job's
+first step, that of a held step, and one after a collective on GPUs (see votes.py). The ranks have a
+copy of the step before in these cases, except after a `break`.
+
+`TRANSITIONS` lists all changes of the phase. Nothing outside of this file sets the phase.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from resilient import imports, wire
+from resilient.core.model import Mismatch
+from resilient.devices.device import is_capturing
+from resilient.devices.generation import GenerationContext
+from resilient.devices.step_clock import StepClock
+from resilient.errors import ConfigError, Interrupted, StaleGeneration
+from resilient.gradients.averaging import Gradients
+from resilient.page import Activity
+from resilient.torch_private.gloo import ConnectionWatch
+from resilient.training.context import ProcessContext
+from resilient.training.sections import AFTER_BATCHES, Section, Sections
+from resilient.training.votes import Votes
+
+MAX_UNCOMMITTED = 300
+"""Number of optimizer steps that are allowed before the first commit, or after the batches of an
+epoch. In reinforcement learning, many optimizer steps can belong to one commit."""
+
+EPOCH_TIMEOUT_S = 1800.0
+"""Seconds after which a rank counts as hanging in the code after the batches of an epoch. This is a
+long time, because the progress of an evaluation cannot be measured."""
+
+_ABORT_WAIT_S = 10.0
+"""How long to wait for an abort after a connection was lost. It usually comes within
+milliseconds."""
+
+
+class StepPhase(enum.Enum):
+    """Where the train function is.
+
+    Attributes:
+        BUILDING: before `job.protect`.
+        STEPPING: in a step, or between two steps.
+        BEFORE_BATCHES: between `for epoch` and the loop over the batches.
+        LAST_STEP: the loop has the last batch of an epoch.
+        HELD: after the batches of an epoch. The last step is made, but not committed.
+        AMENDING: after the batches of an epoch. The last step is committed.
+        ENDED: the call of the train function is over.
+    """
+
+    BUILDING = enum.auto()
+    STEPPING = enum.auto()
+    BEFORE_BATCHES = enum.auto()
+    LAST_STEP = enum.auto()
+    HELD = enum.auto()
+    AMENDING = enum.auto()
+    ENDED = enum.auto()
+
+
+TRANSITIONS: dict[StepPhase, dict[StepPhase, str]] = {
+    StepPhase.BUILDING: {
+        StepPhase.STEPPING: "the state is restored, or the script trains without job.protect",
+    },
+    StepPhase.STEPPING: {
+        StepPhase.BEFORE_BATCHES: "an epoch begins, or the script has only looked at a batch",
+        StepPhase.LAST_STEP: "the loop gets the last batch of the epoch",
+        StepPhase.HELD: "the script leaves the loop after an optimizer step",
+        StepPhase.AMENDING: "the loop ends without a step in progress",
+    },
+    StepPhase.BEFORE_BATCHES: {
+        StepPhase.STEPPING: "the script requests a batch",
+        StepPhase.HELD: "the epoch has an optimizer step, but no batch",
+        StepPhase.AMENDING: "the epoch has no step",
+    },
+    StepPhase.LAST_STEP: {
+        StepPhase.STEPPING: "the script gives the batch back",
+        StepPhase.HELD: "the step is made",
+        StepPhase.AMENDING: "the script leaves the loop before the optimizer step",
+    },
+    StepPhase.HELD: {StepPhase.STEPPING: "the epoch ends, and the step is committed"},
+    StepPhase.AMENDING: {StepPhase.STEPPING: "the epoch ends, and the section changes the step"},
+    StepPhase.ENDED: {},
+}
+"""For each phase, the phases that can follow, and why. ENDED can follow every phase."""
+
+
+class Steps:
+    """The steps of one call of the train function.
+
+    Attributes:
+        has_committed: a step was committed in this call.
+        pending: the sources of the protected batches that the loop has received in this step.
+        mismatch: the ranks have found that their states differ. `check` raises an exception then.
+        optimizers: the protected optimizers.
+        after_commit: functions without collectives, which are called after each commit.
+        between_steps: functions that all ranks call in this order between two steps.
+        after_batches: functions that all ranks call in this order when the last step of an epoch is
+            held, because the code after it may save the model.
+    """
+
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
+    ) -> None:
+        self.phase = StepPhase.BUILDING
+        self.has_committed = False
+        self.pending: set[object] = set()
+        self.mismatch: Mismatch | ConfigError | None = None
+        self.optimizers: Sequence[Optimizer] = ()
+        self.after_commit: list[Callable[[], None]] = []
+        self.between_steps: list[Callable[[], None]] = []
+        self.after_batches: list[Callable[[], None]] = []
+        self.clock = StepClock(context.page, device)
+        self.gradients = Gradients(
+            generation_context,
+            device,
+            exact=context.exact,
+            parallel=context.parallel,
+            clock=self.clock,
+        )
+        check = functools.partial(context.check, generation_context.generation)
+        self.votes = Votes(device, generation_context.world_size, check, self._keep_rank_state)
+        self.sections = Sections(context, generation_context, self.votes)
+        self._context, self._generation_context = context, generation_context
+        self._device, self._protected = device, context.protected
+        self._is_protected = False
+        self._num_uncommitted = 0  # see MAX_UNCOMMITTED
+        self._after_batches: Section | None = None  # in the phases HELD and AMENDING
+        self._connections = ConnectionWatch()
+        self._hooks: list[RemovableHandle] = []
+
+    def _move(self, phase: StepPhase) -> None:
+        assert phase in TRANSITIONS[self.phase], f"{self.phase.name} cannot become {phase.name}"
+        self.phase = phase
+
+    # ------------------------------------------------------------ questions
+
+    @property
+    def step(self) -> int:
+        """The number of steps that are committed or held."""
+        is_early = not self._is_protected and self.phase is not StepPhase.ENDED
+        if is_early or self.phase is StepPhase.BUILDING:
+            return self._generation_context.resume_point.step
+        return self._context.step + (self.phase is StepPhase.HELD)
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether the script has called `job.protect`."""
+        return self._is_protected
+
+    @property
+    def is_made(self) -> bool:
+        """Whether the step in progress is made, and neither committed nor held yet."""
+        if not self._is_protected or self.phase is StepPhase.HELD:
+            return False
+        return self._protected.stepped if self.optimizers else bool(self.pending)
+
+    @property
+    def is_after_batches(self) -> bool:
+        """Whether the script runs the code after the batches of an epoch."""
+        return self._after_batches is not None
+
+    @property
+    def has_lost_connection(self) -> bool:
+        """Whether a connection to another rank has ended in this generation."""
+        return not self._connections.are_open()
+
+    def check(self) -> None:
+        """Check that the generation still runs.
+
+        Raises:
+            Interrupted: it was aborted.
+            StaleGeneration: it has ended, and the script still uses its `Job`.
+            ConfigError: the verifier has found that the script makes the ranks differ.
+        """
+        generation = self._generation_context.generation
+        if self.phase is StepPhase.ENDED:
+            raise StaleGeneration(
+                f"this Job belongs to generation {generation}, which has ended: use the one that "
+                "the train function is given",
+                generation=generation,
+                rank=self._generation_context.rank,
+            )
+        if isinstance(self.mismatch, ConfigError):
+            raise self.mismatch
+        if self.mismatch is not None:
+            raise Interrupted(f"generation {generation} has ended")
+        self._context.check(generation)
+
+    def check_in_evaluation(self) -> None:
+        """Raise Interrupted like `check`, unless that would lose the last step.
+
+        An evaluation may run between `optimizer.step()` and the request for the next training
+        batch, which commits the step. Other ranks may have committed the step already. If this rank
+        has no copy of the state before the step, it completes the evaluation, and is interrupted
+        after the commit.
+        """
+        if self.phase is StepPhase.STEPPING and self._is_protected and self._protected.stepped:
+            self._protected.copy_each_step("an evaluation")
+            is_aborted = self._context.client.is_aborted(self._generation_context.generation)
+            if is_aborted and not self._protected.has_step(self._context.step):
+                return
+        self.check()
+
+    def reached(self, point: str) -> None:
+        """Cause the faults that are to be injected at this point."""
+        self._context.injector.reached(point, self.step, self._protected)
+
+    # ------------------------------------------------------------ the beginning and the end
+
+    def watch(self, optimizers: Sequence[Optimizer]) -> None:
+        """Follow the steps of the optimizers. Call this before the state is restored.
+
+        These hooks must run before those of `Protected`, which mark the state as changed. If one of
+        these hooks is interrupted, the state is still that of the last commit.
+        """
+        self._is_protected, self.optimizers = True, optimizers
+        self._hooks += [its.register_step_pre_hook(self._before_optimizer) for its in optimizers]
+
+    def begin(self, step: int) -> None:
+        """Begin to train, because the state of this step is restored."""
+        self._context.step = step
+        self._context.page.set_step(step)
+        self.votes.in_each_step |= self._protected.votes
+        self.votes.watch_scalers(self.optimizers)
+        if not self.gradients.are_exchanged and self._generation_context.world_size > 1:
+            self._hook_foreign_exchange()
+        points = self._context.injector.points
+        for optimizer in self.optimizers:
+            if "optimizer" in points:
+                hook = optimizer.register_step_pre_hook(lambda *_: self.reached("optimizer"))
+                self._hooks.append(hook)
+            if "after-step" in points:
+                hook = optimizer.register_step_post_hook(lambda *_: self.reached("after-step"))
+                self._hooks.append(hook)
+        for call in self.after_commit:
+            call()
+        self._report_restored()
+
+    def begin_call(self) -> None:
+        """Refuse a call after the end. The first call reports to the agent that the rank trains."""
+        if self.phase is StepPhase.ENDED:
+            self.check()
+        if self.phase is StepPhase.BUILDING:
+            self._report_restored()
+
+    def _report_restored(self) -> None:
+        if self.phase is StepPhase.BUILDING:  # else the script has read a batch before `protect`
+            self._move(StepPhase.STEPPING)
+        self._context.page.act(Activity.TRAINING)
+        self._context.client.send(wire.Restored(self._generation_context.generation))
+
+    def save_interrupted_step(self) -> bool:
+        """Commit the step in progress after a fault, if this process would have no state otherwise.
+
+        A fault can interrupt the code between `optimizer.step()` and the next batch, such as a
+        validation. If this process has a copy of the state before the step, the step is repeated.
+        But there may be no copy yet when such code runs for the first time. Then the state after
+        the optimizer step is better than none, unless it may have values of an aborted collective.
+
+        Returns:
+            Whether the step was committed.
+        """
+        context = self._context
+        if self.phase is not StepPhase.STEPPING or not self.is_made:
+            return False
+        if not self.votes.is_step_confirmed or self._protected.has_step(context.step):
+            return False
+        self._protected.rank_state.rewind_settings()  # the validation may have called `eval()`
+        self._protected.commit(context.step + 1)
+        context.interrupted_section_step = context.step + 1
+        return True
+
+    def close(self) -> None:
+        """Remove all hooks, because the call of the train function is over."""
+        self.phase = StepPhase.ENDED
+        if self._after_batches is not None:
+            self._after_batches.leave()
+        self.gradients.detach()
+        self.votes.close()
+        for hook in self._hooks:
+            hook.remove()
+        self._is_protected, self.optimizers, self._hooks = False, (), []
+        self.after_commit, self.between_steps, self.after_batches = [], [], []
+        self.sections.recurring.tasks.clear()
+        self.pending.clear()
+
+    # ------------------------------------------------------------ in a step
+
+    def begin_step(self, source: object, *, ends_epoch: bool) -> None:
+        """Note that the loop receives a protected batch now."""
+        self.pending.add(source)
+        if ends_epoch and self.phase is StepPhase.STEPPING:
+            self._move(StepPhase.LAST_STEP)
+            self._protected.begin_section()  # the copy to which a fault in the held step returns
+
+    def take_back(self, source: object) -> None:
+        """Note that the script has only looked at its batch, and does not train on it."""
+        self.pending.discard(source)
+        if self.phase is StepPhase.LAST_STEP:
+            self._move(StepPhase.STEPPING)
+
+    def others_may_commit(self) -> None:
+        """Record the small state of this rank, because it lets other ranks commit the step now.
+
+        The other ranks have the gradients of this rank, or get the last of them now. If the ranks
+        vote, they cannot go on before the vote, which records the state instead. There, reading it
+        does not make the backward pass wait for the device.
+        """
+        if not self.votes.in_each_step:
+            self._keep_rank_state()
+
+    def _keep_rank_state(self) -> None:
+        if self._is_protected and self.phase is not StepPhase.HELD:
+            self._protected.rank_state.keep(self._context.step + 1)
+
+    def _hook_foreign_exchange(self) -> None:
+        """Call `others_may_commit` early enough if DDP or FSDP exchanges the gradients.
+
+        Then it is not known when the other ranks have all gradients of a step and may commit it.
+        But they cannot have them before this rank has computed its first gradients. So the state is
+        recorded in each backward pass. It is recorded again after each optimizer step, because an
+        optimizer may draw random numbers, too.
+        """
+
+        def keep(*_: Any) -> None:
+            # The random number generator cannot be read while a CUDA graph is captured.
+            if not is_capturing(self._device):
+                self.others_may_commit()
+
+        for optimizer in self.optimizers:
+            self._hooks.append(optimizer.register_step_post_hook(keep))
+            params = [param for group in optimizer.param_groups for param in group["params"]]
+            trained = [param for param in params if param.requires_grad and param.is_leaf]
+            if trained:
+                self._hooks.append(trained[-1].register_post_accumulate_grad_hook(keep))
+
+    def _before_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        """Prepare the step of a protected optimizer. This is a pre-hook of `optimizer.step()`.
+
+        A closure runs the backward pass. It is called here, because the gradients must be complete
+        on all ranks before any optimizer changes a parameter.
+
+        Returns:
+            New arguments for `optimizer.step()`; None to keep them.
+        """
+        closure = kwargs.get("closure") or next(iter(args[1:]), None)
+        if closure is None or isinstance(optimizer, torch.optim.LBFGS):
+            self._prepare_step(optimizer)
+            return None
+        with torch.enable_grad():
+            result = ClosureResult(closure(), type(optimizer).__name__)
+        self._prepare_step(optimizer)
+        return args[:1], {"closure": result}
+
+    def _prepare_step(self, optimizer: Optimizer) -> None:
+        """Make sure that all gradients of the step are complete and averaged."""
+        if is_capturing(self._device):
+            raise ConfigError(
+                "a CUDA graph would replay optimizer.step() without the job: capture only the "
+                "forward and the backward pass, for example with torch.cuda.make_graphed_callables"
+            )
+        if self._context.step == 0 or self.is_after_batches:
+            self._count_uncommitted()
+        if self.gradients.are_exchanged:
+            self.gradients.flush(optimizer)
+        else:
+            # DDP or FSDP has exchanged the gradients. If this exchange was interrupted, only the
+            # abort of the generation shows it.
+            self.check()
+            self.others_may_commit()
+        self.votes.before_optimizer()
+        self.clock.end_wait()
+
+    def _count_uncommitted(self) -> None:
+        self._num_uncommitted += 1
+        if self._num_uncommitted <= MAX_UNCOMMITTED:
+            return
+        if self.is_after_batches:
+            raise ConfigError(
+                f"the optimizers made more than {MAX_UNCOMMITTED} steps after the batches of an "
+                "epoch, where no step is committed. Train in the loop over the protected loader"
+            )
+        raise ConfigError(
+            f"the optimizers made more than {MAX_UNCOMMITTED} steps before the first commit. Read "
+            "the training data from a protected job.loader() instead of a DataLoader, or call "
+            "job.commit() after each step"
+        )
+
+    # ------------------------------------------------------------ the end of a step
+
+    def end_step(self, *, always: bool = False) -> None:
+        """Commit the step in progress if it is made, or hold it if it is the last one of an epoch.
+
+        Args:
+            always: the step counts as made, even if no optimizer has stepped.
+
+        Raises:
+            Interrupted: the generation was aborted.
+        """
+        self.begin_call()
+        if (always or self.is_made) and not self.is_after_batches:
+            if self.phase is StepPhase.LAST_STEP:
+                self._hold()
+            else:
+                self._close_step()
+                self._commit()
+        self.check()
+
+    def refuse_missing_step(self) -> None:
+        """Raise an exception, because the script wants a batch without a step for the last one.
+
+        Raises:
+            ConfigError: the loop is wrong.
+            Interrupted: the generation was aborted.
+        """
+        if self.has_lost_connection:
+            # The loop may be right: the train function may have caught the error of a collective,
+            # and left out the optimizer step.
+            self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
+            self.check()
+        raise ConfigError(
+            f"the next batch was requested after step {self.step} without an optimizer step: call "
+            "optimizer.step() once for each batch, and protect the optimizer (and the GradScaler, "
+            "if there is one). To accumulate gradients over several batches, pass accumulate= to "
+            "job.loader(). To leave a batch out, call job.skip()"
+        )
+
+    def run_between_steps(self) -> None:
+        """Do what all ranks do together between two steps, or after the batches of an epoch."""
+        if self.phase is StepPhase.AMENDING:
+            return
+        for call in self.after_batches if self.phase is StepPhase.HELD else self.between_steps:
+            call()
+
+    @contextmanager
+    def section(self, name: str, timeout_s: float | None) -> Iterator[None]:
+        """Run the body of `with job.section(...)`."""
+        self.end_step()
+        # The code before and after the batches runs again after a fault, with its sections.
+        with self.sections.once(name, timeout_s, is_repeated=self.phase is not StepPhase.STEPPING):
+            yield
+
+    def _close_step(self) -> None:
+        """End the work on the batch."""
+        self.gradients.settle()
+        self._protected.end_step()
+        self.pending.clear()
+        # The agent replaces slow ranks. It must not replace one with the only copy of its shard.
+        if self._generation_context.mesh is not None or not self._protected.shard_name:
+            self.clock.commit(self._context.step + 1)
+
+    def _commit(self) -> None:
+        context, step = self._context, self._context.step + 1
+        is_held = self.phase is StepPhase.HELD
+        if step == 1 and not is_held:
+            # The ranks do not know yet which of their values differ, so no rank may stay behind.
+            self.votes.before_optimizer()
+            self._protected.rank_state.keep(step, is_complete=True)
+            self._protected.compare_ranks()
+        with self.votes.committing():
+            self._protected.commit(step, is_wary=is_held)
+        if is_held:
+            self._move(StepPhase.STEPPING)
+        # If an error has interrupted a section, the script has handled it.
+        context.step, context.interrupted_section_step = step, -1
+        context.page.commit(step)
+        self._num_uncommitted = 0
+        self._connections.update()
+        if not self.has_committed:
+            self.has_committed = True
+            context.client.send(wire.Stepped(self._generation_context.generation, step))
+            if self._generation_context.local_rank == 0:
+                context.client.send(wire.Imported(*imports.report()))
+        for call in self.after_commit:
+            call()
+
+    # ------------------------------------------------------------ epochs
+
+    def begin_epoch(self) -> None:
+        """Handle the beginning of the code before the batches of an epoch."""
+        self._move(StepPhase.BEFORE_BATCHES)
+
+    def begin_batches(self) -> None:
+        """Handle the end of the code before the batches."""
+        self._move(StepPhase.STEPPING)
+
+    def end_batches(self) -> None:
+        """Handle the beginning of the code after the batches. A second call does nothing."""
+        if self.is_after_batches:
+            return
+        if self.is_made:
+            self._hold()
+            return
+        self._move(StepPhase.AMENDING)
+        self.pending.clear()
+        self._after_batches = self.sections.begin(AFTER_BATCHES, EPOCH_TIMEOUT_S)
+
+    def _hold(self) -> None:
+        """Keep the step that is made from being committed before the end of the epoch."""
+        try:
+            self.votes.before_optimizer()  # if no optimizer has stepped
+            self._close_step()
+        finally:
+            self._move(StepPhase.HELD)  # even after an error, the step must not be committed now
+            self._after_batches = self.sections.begin(
+                AFTER_BATCHES, EPOCH_TIMEOUT_S, copies_state=False
+            )
+        self._protected.hold_step()
+
+    def end_epoch(self, advance: Callable[[], None], *, keeps_random: bool = True) -> None:
+        """Wait until every rank has run the code after the batches, and commit its changes.
+
+        Args:
+            advance: moves the protected position in the data to the next epoch.
+            keeps_random: False: the random numbers of this code do not affect the training.
+        """
+        self.end_batches()
+        section, self._context.client.is_interruptible = self._after_batches, False
+        assert section is not None
+        self.check()
+        is_held = self.phase is StepPhase.HELD
+        if is_held:  # other ranks commit the step as soon as this rank has voted
+            self._protected.rank_state.keep(self.step, is_complete=True)
+        self.votes.wait_for_all()
+        self._protected.compare_ranks()
+        self.pending.clear()  # `zip` may have taken a further batch of a longer loader
+        advance()
+        self._after_batches = None
+        if is_held:
+            section.leave()
+            self._commit()
+        else:
+            section.end(keeps_random=keeps_random)
+            self._move(StepPhase.STEPPING)
+
+
+class ClosureResult:
+    """Replaces a closure that has already run, and returns its loss. It is falsy, so that later
+    hooks do not treat it as a closure."""
+
+    def __init__(self, loss: Any, optimizer: str) -> None:
+        self._loss, self._optimizer, self._was_called = loss, optimizer, False
+
+    def __call__(self) -> Any:
+        if self._was_called:
+            raise ConfigError(
+                f"{self._optimizer} calls its closure several times in a step, which is not "
+                "supported in a train function: use another optimizer"
+            )
+        self._was_called = True
+        return self._loss
+
+    def __bool__(self) -> bool:
+        return False

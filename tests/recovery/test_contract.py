@@ -1,0 +1,157 @@
+"""The loop of the README computes what one process computes with plain torch, whatever happens."""
+
+from __future__ import annotations
+
+import json
+import signal
+
+import pytest
+import torch
+
+from tests.forms import slow
+from tests.recovery.harness import Run
+
+pytestmark = pytest.mark.any_device
+
+SCRIPT = """
+import json, math, os, pathlib, signal, sys, time, torch, resilient
+
+class Stream:
+    \"\"\"Has another position on each rank, as a stream of `datasets` has.\"\"\"
+    def __init__(self, step):
+        self.position, self.step = 0, step
+    def state_dict(self):
+        return {"position": self.position}
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+def reached(job, place):
+    marker = pathlib.Path(sys.argv[1], place)
+    if job.rank == 1 and place in sys.argv and not marker.exists():
+        marker.touch()
+        time.sleep(600) if "stop" in sys.argv else os.kill(os.getpid(), signal.SIGKILL)
+
+@resilient.train
+def main(job):
+    torch.manual_seed(0)
+    data = torch.randn(40, 4, dtype=torch.float64)
+    layer = torch.nn.Linear(4, 1, dtype=torch.float64)
+    model = torch.nn.parallel.DistributedDataParallel(layer.to(job.device))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+    loader = job.loader(data, 4)
+    stats = resilient.State(total=torch.zeros((), dtype=torch.float64, device=job.device))
+    log, stream = [], Stream(1 + job.rank)
+    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader,
+                stats=stats, log=log, stream=stream)
+    for epoch in job.epochs(3):
+        stats.total.zero_()
+        for x in loader:
+            reached(job, f"step{job.step}")
+            stream.position += stream.step
+            loss = model(x.to(job.device)).square().mean()
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            stats.total += loss.detach()
+        scheduler.step()
+        log += [stats.total.item(), loss.item(), stream.position]
+        reached(job, f"epoch{epoch}")
+    reached(job, "end")
+    print(json.dumps([job.rank, log]) + "\\n", end="", flush=True)
+
+main()
+"""
+
+
+def with_plain_torch() -> list[list[float]]:
+    """Return the log of each of two ranks."""
+    torch.manual_seed(0)
+    data = torch.randn(40, 4, dtype=torch.float64)
+    model = torch.nn.Linear(4, 1, dtype=torch.float64)
+    logs: list[list[float]] = [[], []]
+    for epoch in range(3):
+        optimizer, totals = torch.optim.SGD(model.parameters(), lr=0.1 * 0.5**epoch), 0.0
+        for batch in data.view(5, 2, 4, 4):
+            losses = model(batch).square().mean((1, 2))
+            optimizer.zero_grad()
+            losses.mean().backward()
+            optimizer.step()
+            totals = totals + losses.detach()
+        for rank, log in enumerate(logs):
+            log += [totals[rank].item(), losses[rank].item(), 5 * (epoch + 1) * (rank + 1)]
+    return logs
+
+
+def assert_right(run: Run) -> None:
+    assert run.code == 0 and "resilient:" not in run.stderr, run.text()
+    logs = dict(map(json.loads, run.stdout.splitlines()))
+    for rank, expected in enumerate(with_plain_torch()):
+        assert logs[rank] == pytest.approx(expected, rel=1e-12), run.text()
+
+
+def test_kills_within_and_after_the_batches(launch, launcher, tmp_path):
+    places = ("step3", "epoch0", "step5", "step14", "end")
+    script = launcher.script(SCRIPT)
+    run = launch(script=script, arguments=(tmp_path, *places), num_ranks=2).wait()
+    assert run.generations == 1 + len(places), run.text()
+    assert_right(run)
+
+
+@pytest.mark.parametrize("place", [slow("epoch1"), slow("end")])
+def test_a_stop_after_the_batches_and_a_start_from_disk(launch, launcher, tmp_path, place):
+    job = {
+        "script": launcher.script(SCRIPT),
+        "arguments": (tmp_path, place, "stop"),
+        "num_ranks": 2,
+    }
+    directory = f"--checkpoint-dir={tmp_path / 'checkpoints'}"
+    first = launch(directory, **job)
+    first.wait_until((tmp_path / place).exists, "the code after the batches")
+    first.signal(signal.SIGTERM)
+    assert first.wait().code != 0
+    assert_right(launch(directory, **job).wait())
+    assert_right(launch(directory, **job).wait())  # a finished job trains no further
+
+
+LATE = """
+import os, sys, torch, resilient
+from resilient.state.protect import Protected
+
+def die_once(*_):
+    Protected.persist_last = persist_last
+    if not os.path.exists(marker := os.path.join(sys.argv[1], "died")):
+        open(marker, "w").close()
+        os.kill(os.getpid(), 9)
+    persist_last(*_)
+
+persist_last, Protected.persist_last = Protected.persist_last, die_once
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = job.loader(torch.randn(16, 4), 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs():
+        for x in loader:
+            model(x.to(job.device)).sum().backward()
+            optimizer.step()
+        if epoch == 1:
+            break
+    print(f"{job.step}\\n", end="", flush=True)
+    return job.step if "result" in sys.argv else len(x) and None
+
+print(f"returned {main()}\\n", end="", flush=True)
+"""
+
+
+@pytest.mark.parametrize("result", [slow(""), slow("result")])
+def test_a_rank_that_is_lost_after_all_have_returned(launch, launcher, tmp_path, result):
+    """The job trains no further. The code after the loop runs again only for a return value."""
+    directory = f"--checkpoint-dir={tmp_path / 'checkpoints'}"
+    script = launcher.script(LATE)
+    run = launch(directory, script=script, arguments=(tmp_path, result), num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    expected = ["4"] * 4 + ["returned 4"] * 2 if result else ["4"] * 2 + ["returned None"] * 2
+    assert sorted(run.stdout.splitlines()) == expected, run.text()

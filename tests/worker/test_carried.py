@@ -1,0 +1,200 @@
+"""One message names the variables that a loop carries from step to step without protection."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+import sys
+import time
+import weakref
+from collections import OrderedDict
+from pathlib import Path
+
+import numpy
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+import resilient
+from resilient.training import carried
+
+LOSSES: list[float] = []
+
+
+class Meter:
+    total = 0.0
+
+    def add_value(self, value: float) -> None:
+        self.total += value
+
+
+class Lazy(OrderedDict):
+    """Stands for a mapping that imports a module for each value that is read."""
+
+    def _refuse(self, *_):
+        raise AssertionError("a method of this object was called")
+
+    values = items = keys = __iter__ = __getitem__ = __len__ = __eq__ = __getattr__ = _refuse
+
+
+LAZY = Lazy(first=1)
+
+
+def said_by(capfd, loop) -> str:
+    @resilient.train
+    def main(job):
+        model = DDP(nn.Linear(4, 1))
+        groups = [{"params": model.parameters()}]
+        optimizer = torch.optim.SGD(groups, lr=0.1)
+
+        def step(x):
+            loss = model(x).square().mean()
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            return loss.item()
+
+        loader = job.loader(torch.randn(16, 4), 4)
+
+        def protect(**more):
+            job.protect(model=model, optimizer=optimizer, loader=loader, **more)
+
+        loop(job, loader, protect, step, model, groups)
+
+    main()
+    return capfd.readouterr().err
+
+
+def careless(job, loader, protect, step, model, groups):
+    total, best, has_improved = 0.0, math.inf, False
+    meter, history, draws, values = Meter(), [], numpy.random.default_rng(0), iter(range(99))
+    average = nn.Linear(4, 1).requires_grad_(False)
+    protect()
+    for _ in job.epochs(2):
+        for x in loader:
+            loss = step(x * draws.random() * next(values) * has_improved)
+            total += loss
+            meter.add_value(loss)
+            LOSSES.append(loss)
+            average.weight.lerp_(model.module.weight.detach(), 0.5)
+        has_improved, best = total < best, min(best, total)
+        history.append(best)
+
+
+def test_each_kind_of_carried_variable_is_named_once(capfd):
+    (line,) = said_by(capfd, careless).splitlines()
+    assert line.startswith(f"resilient: {__file__}:{careless.__code__.co_firstlineno + 5}: ")
+    names = re.search(r"carries (.*?) from step to step", line)[1].split(", ")
+    expected = "total best has_improved meter history draws values average LOSSES"
+    assert sorted(names) == sorted(expected.split())
+    assert "stats = resilient.State(best=math.inf, has_improved=False, total=0.0)" in line
+    assert re.search(r"job.protect\(\.\.\., stats=stats, .*meter=meter", line)
+
+
+def careful(job, loader, protect, step, model, groups):
+    stats, meter = resilient.State(total=0.0, losses=[]), Meter()
+    losses, loss, began_s = stats.losses, None, time.time()
+    protect(stats=stats, meter=meter)
+    for epoch in job.epochs(2):
+        rate, stats.total = 0.1 / (1 + epoch), 0.0
+        for i, x in enumerate(loader, loader.num_done):
+            for group in groups:
+                group["lr"] = rate / (1 + i)
+            parts = []
+            parts.append(loss := step(x))
+            stats.total += sum(part for part in parts)
+            losses.append(loss)
+            meter.add_value(LAZY is None)
+            if job.rank == 0:
+                text = f"{time.time() - began_s}"
+            began_s = time.time()
+            if job.rank == 0:
+                assert text
+        assert loss is not None
+
+
+def test_a_loop_with_declared_state_gets_no_message(capfd):
+    assert said_by(capfd, careful) == ""
+
+
+def with_helpers(job, loader, protect, step, model, groups):
+    def counted():
+        num_samples = 0
+        for x in loader:
+            num_samples += len(x)
+            yield num_samples, x
+
+    def train_one_epoch():
+        total = 0.0
+        for _, x in counted():
+            total += step(x)
+        return total
+
+    protect()
+    for _ in job.epochs(2):
+        train_one_epoch()
+
+
+def test_helper_functions_and_generators_count(capfd):
+    assert "resilient.State(total=0.0, num_samples=0)" in said_by(capfd, with_helpers)
+
+
+def enumerated(job, loader, protect, step, model, groups):
+    protect()
+    for _ in job.epochs(1):
+        for i, x in enumerate(loader):
+            step(x * i)
+
+
+def sliced(job, loader, protect, step, model, groups):
+    protect()
+    for _ in job.epochs(1):
+        for x in itertools.islice(loader, 3):
+            step(x)
+
+
+@pytest.mark.parametrize("loop", [enumerated, sliced])
+def test_a_count_of_the_batches_is_named(capfd, loop):
+    (line,) = said_by(capfd, loop).splitlines()
+    assert "counts from 0 again" in line and "enumerate(loader, loader.num_done)" in line
+
+
+def test_a_loop_without_a_loader(capfd):
+    @resilient.train
+    def main(job):
+        model = DDP(nn.Linear(4, 1))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        job.protect(model=model, optimizer=optimizer)
+        inputs = torch.randn(4, 4)
+        while job.step < 3:
+            model(inputs).sum().backward()
+            inputs = torch.randn(4, 4)
+            optimizer.step()
+            job.commit()
+
+    main()
+    assert "resilient.State(inputs=torch.randn(4, 4))" in capfd.readouterr().err
+
+
+def test_the_check_keeps_no_batch_alive(capfd):
+    def loop(job, loader, protect, step, model, groups):
+        protect(batches=resilient.State())
+        seen = weakref.WeakSet()
+        for _ in job.epochs(1):
+            for x in loader:
+                seen.add(x)
+                step(x)
+        assert len(seen) == 1
+
+    said_by(capfd, loop)
+
+
+def test_a_script_that_is_installed_like_a_library(capfd, monkeypatch):
+    monkeypatch.setattr(sys.modules[__name__], "__file__", "/usr/lib/site-packages/train.py")
+    assert "carries" in said_by(capfd, careless)
+
+
+def test_the_check_stays_small():
+    assert len(Path(carried.__file__).read_text().splitlines()) <= 300
