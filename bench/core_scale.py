@@ -233,7 +233,7 @@ def layouts(num_nodes: int) -> bool:
     fewer = {name: alive[name] for index, name in enumerate(names) if index % 20}
     one_less = {**alive, names[num_nodes // 2]: range(1, NUM_SLOTS)}
     whole = Parallel()
-    large = Parallel(tensor=(4, 2), pipeline=(16, 8), num_microbatches=num_nodes // 4)
+    large = Parallel(tensor=(4, 2), pipeline=(16, 8), max_replicas=num_nodes // 4)
     best: dict[str, float] = {}
     for _ in range(NUM_REPEATS):
         slowest: dict[str, float] = {}

@@ -60,7 +60,7 @@ PARALLEL = resilient.Parallel(
     shard_data=ARGS.shard_data,
     num_heads=ARGS.heads,
     num_layers=ARGS.layers,
-    num_microbatches=ARGS.microbatches,
+    max_replicas=ARGS.microbatches,
 )
 
 

@@ -5,19 +5,19 @@ mesh. So a job that gets its nodes back also gets its mesh back. The last mesh o
 slot gets which place, so that little state has to be moved. The function to call is `choose`.
 
 **The mesh** is the allowed one with the highest expected throughput. The unit of the throughput is
-what one slot does that has the whole model. m is `pipeline_microbatches`, and for each (pp, tp)
-only the best dp is considered:
+what one slot does that has the whole model. For each (pp, tp), only the best dp is considered:
 
-    throughput   = pp * tp * effective_dp * TENSOR_EFFICIENCY ** log2(tp) * m / (m + pp - 1)
-    effective_dp = num_microbatches / ceil(num_microbatches / dp), or dp if num_microbatches is not
-    known
+    throughput = stages * tp * TENSOR_EFFICIENCY ** log2(tp) * total / (ceil(total / dp) + pp - 1)
+    total      = pipeline_microbatches * (max_replicas, or dp if there is no such limit)
+    stages     = num_layers / ceil(num_layers / pp), or pp if num_layers is not known
 
-The last factor of the throughput is what the bubble of the pipeline leaves, because the bubble
-takes (pp-1)/(m+pp-1) of the time. Each doubling of the tensor-parallel degree costs a tenth of the
-speed inside a node. Across nodes it costs more than it brings, so it is not allowed: a *group*,
-which is the tp slots with the same (p, d), is always on one node. The slowest replica has
-ceil(num_microbatches / dp) microbatches, and all others wait for it. The cost of data parallelism
-is left out, because its communication overlaps with the backward pass, and all candidates have it.
+A global batch has `total` microbatches. The slowest replica has ceil(total / dp) of them, and all
+others wait for it. Its pipeline needs the time of pp - 1 further microbatches to fill and to drain.
+All stages wait for the stage with the most layers. Each doubling of the tensor-parallel degree
+costs a tenth of the speed inside a node. Across nodes it costs more than it brings, so it is not
+allowed: a *group*, which is the tp slots with the same (p, d), is always on one node. The cost of
+data parallelism is left out, because all candidates have it.
+
 These estimates only rank the meshes, and do not predict times. Measured step times (`step_s`)
 replace the estimates. They are converted to the same unit by the median of their ratio to the
 estimates.
@@ -176,10 +176,11 @@ def fastest(parallel: Parallel, num_slots: Mapping[str, int]) -> tuple[float, Me
 def expected_throughput(parallel: Parallel, mesh: tuple[int, int, int]) -> float:
     """Return the estimated throughput of a mesh, in slots that have the whole model."""
     pp, dp, tp = mesh
-    microbatches, micro = parallel.num_microbatches, parallel.pipeline_microbatches
-    effective_dp = dp if microbatches is None else microbatches / -(-microbatches // dp)
+    total = parallel.pipeline_microbatches * (parallel.max_replicas or dp)
+    layers = parallel.num_layers or pp
+    stages = layers / -(-layers // pp)
     tensor = math.pow(TENSOR_EFFICIENCY, math.log2(tp))
-    return pp * tp * effective_dp * tensor * micro / (micro + pp - 1)
+    return stages * total / (-(-total // dp) + pp - 1) * tp * tensor
 
 
 # -------------------------------------------------------------------------------- the mesh
@@ -217,11 +218,7 @@ def _least_replicas(parallel: Parallel, pp: int, tp: int) -> int | None:
         if not parallel.shard_data:
             return None
         least = max(least, needed)
-    return (
-        None
-        if parallel.num_microbatches is not None and least > parallel.num_microbatches
-        else least
-    )
+    return None if parallel.max_replicas is not None and least > parallel.max_replicas else least
 
 
 def _fastest(parallel: Parallel, sizes: Mapping[int, int]) -> tuple[float, Mesh] | None:
@@ -236,8 +233,8 @@ def _fastest(parallel: Parallel, sizes: Mapping[int, int]) -> tuple[float, Mesh]
     candidates: list[Mesh] = []
     for pp, tp in _pairs(parallel):
         least, most = _least_replicas(parallel, pp, tp), _num_groups(sizes, tp) // pp
-        if parallel.num_microbatches is not None:
-            most = min(most, parallel.num_microbatches)
+        if parallel.max_replicas is not None:
+            most = min(most, parallel.max_replicas)
         if least is None or most < least:
             continue
         candidates += [

@@ -33,9 +33,10 @@ class Parallel:
         state_bytes: size of all parameters and optimizer state of the model. Give it together with
             `slot_bytes`.
         slot_bytes: how many bytes of this state fit into the memory of one rank.
-        pipeline_microbatches: number of microbatches that are in a pipeline at once.
-        num_microbatches: number of microbatches in a global batch. More replicas than this have
-            nothing to do. None: not known.
+        pipeline_microbatches: number of microbatches into which `job.pipeline` cuts a local batch.
+        max_replicas: largest number of replicas. The microbatches of a pipeline then keep the size
+            that they have with this number of replicas, so fewer replicas get more of them. None:
+            there is no limit, and fewer replicas get larger microbatches.
         step_s: measured times of a step, as rows `(pp, dp, tp, seconds)`. `resilient report` prints
             them. With at least two rows, they replace the estimates.
         copy_every: number of steps between two copies of the shards that only one rank has. The
@@ -56,7 +57,7 @@ class Parallel:
     state_bytes: int | None = None
     slot_bytes: int | None = None
     pipeline_microbatches: int = 4
-    num_microbatches: int | None = None
+    max_replicas: int | None = None
     step_s: tuple[tuple[int, int, int, float], ...] = ()
     copy_every: int | None = None
 
@@ -65,7 +66,7 @@ class Parallel:
             object.__setattr__(self, name, _degrees(name, getattr(self, name)))
         for name in ("min_world_size", "pipeline_microbatches"):
             _check_count(name, getattr(self, name))
-        for name in ("num_heads", "num_layers", "state_bytes", "slot_bytes", "num_microbatches"):
+        for name in ("num_heads", "num_layers", "state_bytes", "slot_bytes", "max_replicas"):
             if getattr(self, name) is not None:
                 _check_count(name, getattr(self, name))
         if not isinstance(self.shard_data, bool):
@@ -139,7 +140,7 @@ class Parallel:
         """Raise ConfigError if no number of slots could satisfy the options. It is enough to check
         the largest mesh."""
         tp, pp = max(self.tensor), max(self.pipeline)
-        shards, most = pp * tp, self.num_microbatches
+        shards, most = pp * tp, self.max_replicas
         if (self.state_bytes is None) is not (self.slot_bytes is None):
             raise ConfigError("state_bytes and slot_bytes: give both, or neither")
         mesh = f"tensor={tp} x pipeline={pp}"
@@ -148,10 +149,10 @@ class Parallel:
             if self.shard_data:
                 each, name = (
                     shards * (most or self.state_bytes),
-                    f"{mesh} x num_microbatches={most}",
+                    f"{mesh} x max_replicas={most}",
                 )
             if self.state_bytes > each * self.slot_bytes:
-                remedy = "raise num_microbatches" if self.shard_data else "set shard_data=True"
+                remedy = "raise max_replicas" if self.shard_data else "set shard_data=True"
                 raise ConfigError(
                     f"state_bytes={self.state_bytes} never fit: {name} slots hold "
                     f"{each * self.slot_bytes} bytes: allow larger degrees or {remedy}"
@@ -159,8 +160,8 @@ class Parallel:
         if most is not None and self.min_world_size > shards * most:
             raise ConfigError(
                 f"min_world_size={self.min_world_size} is never reached: {mesh} x "
-                f"num_microbatches={most} is {shards * most} ranks: use {shards * most} or fewer, "
-                f"or raise num_microbatches"
+                f"max_replicas={most} is {shards * most} ranks: use {shards * most} or fewer, "
+                f"or raise max_replicas"
             )
 
 

@@ -187,8 +187,8 @@ class Settings:
 
 MESHES = (
     Parallel(shard_data=True),
-    Parallel(tensor=(2, 1), pipeline=(2, 1), shard_data=2, num_microbatches=4),
-    Parallel(tensor=(2, 1), pipeline=(2, 1), num_microbatches=2),
+    Parallel(tensor=(2, 1), pipeline=(2, 1), shard_data=2, max_replicas=4),
+    Parallel(tensor=(2, 1), pipeline=(2, 1), max_replicas=2),
 )
 """The first job has no replicas. The other two change their axes, and leave slots idle."""
 

@@ -68,8 +68,8 @@ def test_tp2_dp2_that_loses_a_rank():
 
 
 def test_pp2_dp2_tp2_on_eight_then_six_four_two_one_and_eight_again():
-    """A batch of two parts: what is left over beyond two replicas goes into each of them."""
-    parallel = Parallel(tensor=(2, 1), pipeline=(2, 1), num_microbatches=2)
+    """At most two replicas: what is left over beyond two replicas goes into each of them."""
+    parallel = Parallel(tensor=(2, 1), pipeline=(2, 1), max_replicas=2)
     eight = chosen(parallel, {"a": node(4), "b": node(4)})
     assert (eight.mesh, eight.throughput) == ((2, 2, 2), pytest.approx(8 * 0.9 * 4 / 5))
     assert names(eight.slots) == "a0 a1 b0 b1 a2 a3 b2 b3"
@@ -116,18 +116,49 @@ def test_a_pipeline_is_faster_with_more_micro_batches():
     """Three slots of which two may be replicas: a pipeline leaves 1/(m+1) of the time unused, two
     slots for a tensor a tenth."""
     slots = {"a": node(2)}
-    few = Parallel(tensor=(2, 1), pipeline=(2, 1), num_microbatches=1)
+    few = Parallel(tensor=(2, 1), pipeline=(2, 1), max_replicas=1)
     assert chosen(few, slots).mesh == (1, 1, 2)
-    many = Parallel(tensor=(2, 1), pipeline=(2, 1), num_microbatches=1, pipeline_microbatches=16)
+    many = Parallel(tensor=(2, 1), pipeline=(2, 1), max_replicas=1, pipeline_microbatches=16)
     assert chosen(many, slots).mesh == (2, 1, 1)
 
 
-def test_more_replicas_than_microbatches_are_idle_and_uneven_ones_wait():
-    parallel = Parallel(num_microbatches=4)
+def test_slots_beyond_the_most_replicas_are_idle_and_fewer_replicas_share_the_batch():
+    parallel = Parallel(max_replicas=4)
     layout = chosen(parallel, {"a": node(6)})
     assert (layout.mesh, layout.throughput, names(layout.idle)) == ((1, 4, 1), 4, "a4 a5")
-    assert chosen(parallel, {"a": node(3)}).throughput == 2  # one rank has two parts of the four
-    assert chosen(parallel, {"a": node(3)}).mesh == (1, 3, 1)
+    layout = chosen(parallel, {"a": node(3)})
+    assert (layout.mesh, layout.throughput) == ((1, 3, 1), 16 / 6)  # one has 6 of 16 microbatches
+
+
+@pytest.mark.parametrize(
+    ("mesh", "microbatches", "num_lost", "same_depth", "any_depth"),
+    [
+        ((2, 2, 2), 8, 1, 53, 75),
+        ((4, 2, 8), 16, 1, 54, 88),
+        ((4, 4, 4), 16, 1, 76, 91),
+        ((4, 4, 4), 16, 8, 76, 88),
+        ((2, 16, 2), 8, 1, 90, 90),
+        ((8, 16, 8), 32, 1, 93, 98),
+        ((8, 16, 8), 32, 8, 93, 98),
+    ],
+)
+def test_the_speed_that_is_left_after_a_loss(mesh, microbatches, num_lost, same_depth, any_depth):
+    """The percentages come from trying all divisions of the microbatches, on nodes of 8 slots."""
+    pp, dp, tp = mesh
+    healthy = {f"{number:03}": node(8) for number in range(pp * dp * tp // 8)}
+    for depths, percent in (((pp,), same_depth), (tuple(range(pp, 2 * pp + 1)), any_depth)):
+        parallel = Parallel(
+            tensor=(tp,), pipeline=depths, pipeline_microbatches=microbatches, max_replicas=dp
+        )
+        before = chosen(parallel, healthy)
+        after = chosen(parallel, {**healthy, "000": node(8 - num_lost)}, before)
+        assert before.mesh == mesh
+        assert 100 * after.throughput / before.throughput == pytest.approx(percent, abs=0.51)
+
+
+def test_a_deeper_pipeline_is_no_faster_if_a_stage_keeps_its_layers():
+    assert chosen(Parallel(pipeline=(2, 3), num_layers=6), {"a": node(3)}).mesh == (3, 1, 1)
+    assert chosen(Parallel(pipeline=(2, 3), num_layers=4), {"a": node(3)}).mesh == (2, 1, 1)
 
 
 def test_what_was_measured_counts():
@@ -161,7 +192,7 @@ def test_ranks_are_in_row_major_order():
 
 def test_a_dead_node_leaves_a_replica_of_each_shard():
     """Though a replica would fit on one node twice."""
-    parallel = Parallel(pipeline=(2,), num_microbatches=2)
+    parallel = Parallel(pipeline=(2,), max_replicas=2)
     layout = chosen(parallel, {"a": node(4), "b": node(2)})
     assert (layout.mesh, names(layout.slots)) == ((2, 2, 1), "a0 b0 a1 b1")
     assert names(layout.idle) == "a2 a3"
@@ -191,7 +222,7 @@ def test_the_tensor_group_that_lost_the_fewest_stays():
 
 
 def test_replicas_part_by_an_idle_slot_and_whoever_came_makes_room():
-    parallel = Parallel(pipeline=(2,), num_microbatches=2)
+    parallel = Parallel(pipeline=(2,), max_replicas=2)
     last = MeshLayout(2, 2, 1, (Slot("c", 0), Slot("a", 0), Slot("b", 0), Slot("a", 1)))
     after = chosen(parallel, {"a": node(3), "b": node(2)}, last)
     assert (names(after.slots), names(after.idle)) == ("b1 a0 b0 a1", "a2")
@@ -300,7 +331,7 @@ def test_a_refusal_says_what_would_fit(parallel: Parallel, alive: Alive, reason:
         ({"tensor": (2, 1, 2)}, r"tensor=\(2, 1, 2\) names a degree twice: use tensor=\(2, 1\)"),
         ({"min_world_size": 0}, "min_world_size must be a whole number of at least 1, not 0"),
         ({"pipeline_microbatches": True}, "pipeline_microbatches must be a whole number"),
-        ({"num_microbatches": 0}, "num_microbatches must be a whole number of at least 1, not 0"),
+        ({"max_replicas": 0}, "max_replicas must be a whole number of at least 1, not 0"),
         (
             {"tensor": (4, 2), "num_heads": 6},
             "tensor=4 does not divide num_heads=6: use 1, 2, 3 or 6",
@@ -313,9 +344,9 @@ def test_a_refusal_says_what_would_fit(parallel: Parallel, alive: Alive, reason:
             "allow larger degrees or set shard_data=True",
         ),
         (
-            {"shard_data": True, "num_microbatches": 2, "state_bytes": 9, "slot_bytes": 4},
-            "tensor=1 x pipeline=1 x num_microbatches=2 slots hold 8 bytes: "
-            "allow larger degrees or raise num_microbatches",
+            {"shard_data": True, "max_replicas": 2, "state_bytes": 9, "slot_bytes": 4},
+            "tensor=1 x pipeline=1 x max_replicas=2 slots hold 8 bytes: "
+            "allow larger degrees or raise max_replicas",
         ),
         ({"step_s": 3.0}, r"step_s=3\.0 is no list of rows: use step_s=\(\(pp, dp, tp, seconds\)"),
         ({"step_s": ((1, 2, 0.5),)}, "is no list of rows"),
@@ -325,9 +356,9 @@ def test_a_refusal_says_what_would_fit(parallel: Parallel, alive: Alive, reason:
         ({"step_s": ((1, 2, 2, 2.0),)}, "step_s has the mesh pp 1, tp 2, which .* do not allow"),
         ({"step_s": ((1, 2, 1, 2.0), (1, 2, 1, 3.0))}, "step_s names a mesh twice"),
         (
-            {"tensor": (2,), "num_microbatches": 2, "min_world_size": 5},
-            "min_world_size=5 is never reached: tensor=2 x pipeline=1 x num_microbatches=2 is 4 "
-            "ranks: use 4 or fewer, or raise num_microbatches",
+            {"tensor": (2,), "max_replicas": 2, "min_world_size": 5},
+            "min_world_size=5 is never reached: tensor=2 x pipeline=1 x max_replicas=2 is 4 "
+            "ranks: use 4 or fewer, or raise max_replicas",
         ),
     ],
 )
@@ -365,7 +396,7 @@ def parallels(draw: st.DrawFn) -> Parallel:
             state_bytes=memory[0] if memory else None,
             slot_bytes=memory[1] if memory else None,
             pipeline_microbatches=draw(st.integers(1, 8)),
-            num_microbatches=draw(st.none() | st.integers(1, 12)),
+            max_replicas=draw(st.none() | st.integers(1, 12)),
             step_s=draw(measured(tensor, pipeline)),
         )
     except ConfigError:
@@ -396,7 +427,7 @@ def admitted(parallel: Parallel, alive: Alive) -> set[tuple[int, int, int]]:
         share = pp * tp * parallel.shards_of(pp, dp, tp)
         if pp * dp > groups or pp * dp * tp < parallel.min_world_size:
             continue
-        if parallel.num_microbatches is not None and dp > parallel.num_microbatches:
+        if parallel.max_replicas is not None and dp > parallel.max_replicas:
             continue
         if parallel.state_bytes and parallel.state_bytes / share > parallel.slot_bytes:
             continue
@@ -407,12 +438,9 @@ def admitted(parallel: Parallel, alive: Alive) -> set[tuple[int, int, int]]:
 def modelled(parallel: Parallel, mesh: tuple[int, int, int]) -> float:
     """What the docstring of the module says."""
     pp, dp, tp = mesh
-    m = parallel.pipeline_microbatches
-    microbatches = parallel.num_microbatches or dp
-    per_microbatch = math.ceil(microbatches / dp) / (
-        pp * tp * 0.9 ** math.log2(tp) * (1 - (pp - 1) / (m + pp - 1))
-    )
-    return microbatches / per_microbatch
+    total = parallel.pipeline_microbatches * (parallel.max_replicas or dp)
+    microbatch_s = 1 / (pp * tp * 0.9 ** math.log2(tp))  # on one stage
+    return total / ((math.ceil(total / dp) + pp - 1) * microbatch_s)
 
 
 def lonely(mesh: tuple[int, int, int], nodes: tuple[str, ...]) -> int:

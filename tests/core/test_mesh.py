@@ -34,7 +34,7 @@ from resilient.rendezvous import codec
 from tests.core.scenario import Scenario, show_effect, show_slot
 
 SHARDING_ID = 7
-FREE = Parallel(tensor=(2, 1), pipeline=(2, 1), shard_data=True, num_microbatches=2)
+FREE = Parallel(tensor=(2, 1), pipeline=(2, 1), shard_data=True, max_replicas=2)
 NO_SPARES = Config(num_spares=0, replace=False)
 
 
@@ -243,7 +243,7 @@ def test_a_spare_keeps_the_mesh_and_the_places() -> None:
 
 def test_an_idle_slot_takes_over_where_nobody_has_to_be_waited_for() -> None:
     """And the dead one's slot is the idle one then, its process is started again."""
-    world = World(2, Parallel(num_microbatches=3), Config(num_spares=0))
+    world = World(2, Parallel(max_replicas=3), Config(num_spares=0))
     assert (world.slots, world.idle) == ("a/0 a/1 b/0", "b/1")
     world.begin(1)
     world.dies = {Slot("b", 0)}
@@ -261,7 +261,7 @@ def test_an_idle_slot_takes_over_where_nobody_has_to_be_waited_for() -> None:
 
 
 def test_an_idle_process_that_dies_is_replaced_in_its_slot() -> None:
-    world = World(2, Parallel(num_microbatches=3), Config(num_spares=0))
+    world = World(2, Parallel(max_replicas=3), Config(num_spares=0))
     world.begin(1)
     world.die("b/1")
     assert world.state.phase is Phase.RUNNING
@@ -317,7 +317,7 @@ def test_the_least_world_size_of_the_command_line_counts_too() -> None:
     world.out(1)
     assert world.state.phase is Phase.COLLECTING and world.state.min_nodes_deadline_s is not None
     assert "2 groups of 2 slots" in world.reason and "(min_world_size=3)" in world.reason
-    world = World(1, Parallel(num_microbatches=1), Config(num_spares=0, min_world_size=2))
+    world = World(1, Parallel(max_replicas=1), Config(num_spares=0, min_world_size=2))
     assert world.state.outcome is Outcome.MISCONFIGURED
     assert "min_world_size=2 is never reached" in world.state.outcome_reason
 
@@ -330,7 +330,7 @@ def test_a_copy_counts_as_what_it_is_a_copy_of() -> None:
     world = World(2, Parallel(tensor=(2,), pipeline=(2, 1)), NO_SPARES)
     world.begin(1)
     assert show(world.plan) == "pp 1 x dp 2 x tp 2"
-    world = World(2, Parallel(tensor=(2,), pipeline=(2, 1), num_microbatches=1), NO_SPARES)
+    world = World(2, Parallel(tensor=(2,), pipeline=(2, 1), max_replicas=1), NO_SPARES)
     world.begin(1)
     assert world.slots == "a/0 a/1 b/0 b/1" and show(world.plan) == "pp 2 x dp 1 x tp 2"
     world.lose("b")
@@ -341,7 +341,7 @@ def test_a_copy_counts_as_what_it_is_a_copy_of() -> None:
 
 @pytest.mark.parametrize("may_grow", [False, True])
 def test_a_shard_that_is_lost_is_named_by_where_it_was(may_grow: bool) -> None:
-    parallel = Parallel(tensor=(2,), pipeline=(2, 1), num_microbatches=1)
+    parallel = Parallel(tensor=(2,), pipeline=(2, 1), max_replicas=1)
     world = World(2, parallel, replace(NO_SPARES, max_nodes=3 if may_grow else 2))
     world.begin(1)
     world.lose("b")
@@ -356,7 +356,7 @@ def test_a_shard_that_is_lost_is_named_by_where_it_was(may_grow: bool) -> None:
 def stages_on_four_nodes() -> World:
     """Stage 0 on a and b, stage 1 on c and d; then a and b lose a slot each: without a group of
     two left there, c and d have all places. What stage 0 holds is in the two that have none."""
-    parallel = Parallel(tensor=(2,), pipeline=(2, 1), num_microbatches=2)
+    parallel = Parallel(tensor=(2,), pipeline=(2, 1), max_replicas=2)
     world = World(4, parallel, NO_SPARES)
     assert world.slots == "a/0 a/1 c/0 c/1 b/0 b/1 d/0 d/1"
     world.begin(1)
@@ -406,9 +406,9 @@ def fill_memories(world: World, step: int) -> None:
 
 
 def test_an_equally_fast_mesh_does_not_drop_a_node_below_the_minimum() -> None:
-    world = World(3, Parallel(num_microbatches=6), replace(NO_SPARES, min_nodes=3))
+    world = World(3, Parallel(max_replicas=6), replace(NO_SPARES, min_nodes=3))
     world.begin(5)
-    world.state = replace(world.state, parallel=Parallel(num_microbatches=4))
+    world.state = replace(world.state, parallel=Parallel(max_replicas=4))
     world.dies = {Slot("c", 0), Slot("c", 1)}
     world.die("c/0", "c/1")
     world.out(5)
@@ -417,7 +417,7 @@ def test_an_equally_fast_mesh_does_not_drop_a_node_below_the_minimum() -> None:
 
 @pytest.mark.parametrize("source", ["live", "memory"])
 def test_a_node_with_only_an_idle_worker_keeps_its_state(source: str) -> None:
-    world = World(1, Parallel(num_microbatches=1), replace(NO_SPARES, max_nodes=2))
+    world = World(1, Parallel(max_replicas=1), replace(NO_SPARES, max_nodes=2))
     world.begin(5)
     held = (replace(world.own(0, 5)[0], source=source),)
     idle = WorkerReport(world.at("a/1"), Status.READY, Slot("a", 1))
@@ -589,7 +589,7 @@ def test_whatever_happens_every_place_is_filled_and_nothing_is_lost_without_need
         tensor=rng.choice([(1,), (2,), (2, 1)]),
         pipeline=rng.choice([(1,), (2, 1), (3, 2, 1)]),
         shard_data=rng.random() < 0.5,
-        num_microbatches=rng.choice([None, 2, 3]),
+        max_replicas=rng.choice([None, 2, 3]),
     )
     config = Config(num_spares=rng.choice([0, 1]), replace=rng.random() < 0.6, max_nodes=6)
     world = World(rng.randint(2, 4), parallel, config)

@@ -81,7 +81,7 @@ class Job:
         numbers = {worker.pid: number for number, worker in enumerate(self.agent.workers)}
         slots = {"": [numbers[worker.pid] for worker in alive]}
         chosen = choose(
-            Parallel(tensor=(tp,), pipeline=(pp,), num_microbatches=dp), slots, self.layout
+            Parallel(tensor=(tp,), pipeline=(pp,), max_replicas=dp), slots, self.layout
         )
         assert isinstance(chosen, MeshLayout) and chosen.mesh == mesh, chosen
         self.layout = chosen
