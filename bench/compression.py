@@ -52,7 +52,7 @@ def main(base: Path) -> None:
     command = [sys.executable, "-m", "resilient_run", "--standalone", f"--log-dir={base}"]
     command += [f"--checkpoint-dir={trained}", "--checkpoint-every=10", "--checkpoint-keep=20"]
     command += [str(SCRIPT), f"--steps={NUM_STEPS}", "--width=256", "--layers=2", "--batch=2"]
-    subprocess.run([*command, "--microbatches=1"], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run([*command, "--max-replicas=1"], check=True, stdout=subprocess.DEVNULL)
     snapshot, _ = checkpoint_reader.load(trained, NUM_STEPS, 0)
 
     def written_size(name: str, compress: bool) -> int:

@@ -19,7 +19,7 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.distributed.tensor.parallel import (
     ColwiseParallel,
     RowwiseParallel,
@@ -41,9 +41,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--shard-data", action="store_true", help="FSDP over the data axis")
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--batch", type=int, default=32, help="sequences of a step, of all ranks")
-    parser.add_argument(
-        "--microbatches", type=int, default=4, help="of a batch: as many replicas at most"
-    )
+    parser.add_argument("--max-replicas", type=int, default=4)
     parser.add_argument("--context", type=int, default=64)
     parser.add_argument("--width", type=int, default=64)
     parser.add_argument("--heads", type=int, default=4)
@@ -60,7 +58,7 @@ PARALLEL = resilient.Parallel(
     shard_data=ARGS.shard_data,
     num_heads=ARGS.heads,
     num_layers=ARGS.layers,
-    max_replicas=ARGS.microbatches,
+    max_replicas=ARGS.max_replicas,
 )
 
 
@@ -132,7 +130,7 @@ def build(job: resilient.Job) -> nn.Module:
     """Build this rank's part of the model."""
     stages, stage = job.mesh["pp"].size(), job.mesh.get_local_rank("pp")
     first, stop = (ARGS.layers * number // stages for number in (stage, stage + 1))
-    model = GPT(first, stop, ARGS.layers)
+    model = GPT(first, stop, ARGS.layers).to(job.device)
     if job.mesh["tp"].size() > 1:
         for block in model.blocks.values():
             parallelize_module(block, job.mesh["tp"], Block.tensor_parallel)
@@ -143,58 +141,42 @@ def build(job: resilient.Job) -> nn.Module:
     return model
 
 
-def loss_of(logits: Tensor, chars: Tensor) -> Tensor:
-    return F.cross_entropy(logits.flatten(0, 1), chars[:, 1:].flatten().long())
+def loss_of(logits: Tensor, next_chars: Tensor) -> Tensor:
+    return F.cross_entropy(logits.flatten(0, 1), next_chars.flatten())
 
 
 @resilient.train(parallel=PARALLEL)
 def main(job: resilient.Job) -> None:
     mesh = job.mesh
-    stages, is_first = mesh["pp"].size(), mesh.get_local_rank("pp") == 0
-    is_last = mesh.get_local_rank("pp") == stages - 1
-    model = job.data_parallel(job.build(lambda: build(job)))
+    stages, replicas, _ = mesh.shape
+    model = build(job)
     # The default on a GPU, foreach=True, cannot mix plain tensors with tensor-parallel ones.
     optimizer = torch.optim.AdamW(model.parameters(), lr=ARGS.rate, foreach=False)
     scheduler = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: min(1, (step + 1) / 20) * math.cos(1.5 * step / ARGS.steps)
     )
-    batches = job.batches(
-        read_text(),
-        ARGS.batch,
-        num_microbatches=ARGS.microbatches,
-        epochs=None,
-        max_steps=ARGS.steps,
+    loader = job.loader(read_text(), ARGS.batch // replicas, shuffle=True, drop_last=True)
+    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
+    stage = PipelineStage(
+        model, mesh.get_local_rank("pp"), stages, job.device, group=mesh.get_group("pp")
     )
-    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, batches=batches)
-    schedule = None
-    if stages > 1:
-        stage = PipelineStage(
-            model, mesh.get_local_rank("pp"), stages, job.device, group=mesh.get_group("pp")
-        )
-        schedule = ScheduleGPipe(  # each pipeline microbatch counts half of the loss
-            stage, 2, loss_fn=lambda y, x: loss_of(y, x) / 2, scale_grads=False
-        )
-    for batch in batches:
-        mean = torch.zeros(())  # over the samples of the batch
-        for microbatch in batch:
-            chars = microbatch.to(job.device)
-            if schedule is None:
-                losses = [loss_of(model(chars[:, :-1].long()), chars)]
-                losses[0].backward()
-            else:
-                losses = []
-                inputs = (chars[:, :-1].long(),) if is_first else ()
-                schedule.step(*inputs, target=chars if is_last else None, losses=losses)
-            mean += sum(loss.detach().cpu() for loss in losses) * len(microbatch) / ARGS.batch
-        if mesh["dp"].size() > 1:
-            dist.all_reduce(mean, group=mesh.get_group("dp"))
-        if is_last and mesh.get_local_rank("dp") == 0 and mesh.get_local_rank("tp") == 0:
-            job.log(loss=mean)
-            if batch.step % 20 == 0:
-                print(f"step {batch.step}: loss {mean:.4f}, mesh {tuple(mesh.shape)}", flush=True)
-        optimizer.step()
-        scheduler.step()
-        optimizer.zero_grad()
+    pipeline = job.pipeline(Schedule1F1B, stage, loss_of, loader)
+    for _ in job.epochs():
+        for rows in loader:
+            if job.step == ARGS.steps:
+                return
+            chars = rows.to(job.device).long()
+            loss = pipeline.step(chars[:, :-1], target=chars[:, 1:])
+            sums = torch.tensor([loss.item() * len(chars), len(chars)])
+            dist.all_reduce(sums, group=mesh.get_group("dp"))
+            if job.rank == job.world_size - 1:  # this rank is in the last stage
+                mean = sums[0] / sums[1]
+                job.log(loss=mean)
+                if job.step % 20 == 0:
+                    print(f"step {job.step}: loss {mean:.4f}, mesh {mesh.shape}", flush=True)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
 
 
 if __name__ == "__main__":

@@ -23,23 +23,19 @@ train_set = TensorDataset(inputs, inputs[:, :10].argmax(1))
 
 @resilient.train(parallel=resilient.Parallel(shard_data=True))
 def main(job: resilient.Job) -> None:
-    def make_net() -> nn.Module:
-        torch.manual_seed(0)
-        net = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 10))
-        return fully_shard(net, mesh=job.data_mesh)
-
-    model = job.data_parallel(job.build(make_net))
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 10))
+    model = fully_shard(net, mesh=job.data_mesh)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    batches = job.batches(train_set, global_batch_size=64, epochs=2)
-    job.protect(model=model, optimizer=optimizer, batches=batches)
-    loss = torch.zeros(())
-    for batch in batches:
-        for x, y in batch:
+    loader = job.loader(train_set, batch_size=16, shuffle=True)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(2):
+        for x, y in loader:
             loss = F.cross_entropy(model(x.to(job.device)), y.to(job.device))
             loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    print(f"rank {job.rank}: last loss {loss.item():.4f}", flush=True)
+            optimizer.step()
+            optimizer.zero_grad()
+        print(f"epoch {epoch}, rank {job.rank}: last loss {loss.item():.4f}", flush=True)
 
 
 main()

@@ -26,7 +26,7 @@ import torch
 
 HERE = Path(__file__).parent
 SCRIPT = [
-    str(HERE / "char_gpt.py"), "--tensor", "2,1", "--pipeline", "2,1", "--microbatches", "2",
+    str(HERE / "char_gpt.py"), "--tensor", "2,1", "--pipeline", "2,1", "--max-replicas", "2",
     "--width", "32", "--heads", "2", "--layers", "2", "--context", "32", "--batch", "16",
 ]  # fmt: skip
 NODES = 4

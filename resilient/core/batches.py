@@ -75,10 +75,6 @@ class BatchSchedule:
         epochs: number of passes over the data set; None: until max_steps.
         max_steps: number of global batches after which the data ends; None: only the epochs count.
         drop_last: leave out the shorter batch at the end of an epoch.
-        even: give every rank the same number of microbatches, even if `num_microbatches` is not a
-            multiple of the number of ranks. Then the size of a microbatch depends on the world
-            size. This is needed if each backward pass of a rank takes part in a collective with all
-            other ranks.
         per_rank: if not 0, each rank gets this number of microbatches of every batch, or
             more because of `max_microbatch`. The samples are divided as evenly as possible, and
             `num_microbatches` is not used.
@@ -97,7 +93,6 @@ class BatchSchedule:
     epochs: int | None = 1
     max_steps: int | None = None
     drop_last: bool = True
-    even: bool = False
     per_rank: int = 0
     min_microbatch: int = 1
     max_microbatch: int | None = None
@@ -168,14 +163,11 @@ class BatchSchedule:
         """Return the microbatches of this rank, in order. There may be none.
 
         Invariant: for every world size, each position of the batch is in exactly one microbatch of
-        one rank, and the microbatches are the same. This does not hold with `per_rank`, and their
-        positions depend on the world size with `even`.
+        one rank, and the microbatches are the same. This does not hold with `per_rank`.
         """
         if self.per_rank:
             return self._microbatches_per_rank(span, rank, world_size)
         size, num_microbatches = self.microbatch_size, self.num_microbatches_of(span)
-        if self.even and (num_microbatches % world_size or span.num_samples % size):
-            return self._even_microbatches(span, rank, world_size)
         return tuple(
             Microbatch(
                 index, span.start + index * size, min(span.start + (index + 1) * size, span.stop)
@@ -189,6 +181,15 @@ class BatchSchedule:
             return self.per_rank
         largest_share = -(-self.global_batch_size // world_size)
         return max(self.per_rank, -(-largest_share // self.max_microbatch))
+
+    def largest_microbatch(self, world_size: int) -> int:
+        """Return the number of samples in the largest microbatch that any rank gets."""
+        return max(
+            microbatch.stop - microbatch.start
+            for step in (0, self.steps_per_epoch - 1)
+            for rank in range(world_size)
+            for microbatch in self.microbatches(self.batch(step), rank, world_size)
+        )
 
     def _microbatches_per_rank(
         self, span: Span, rank: int, world_size: int
@@ -245,28 +246,6 @@ class BatchSchedule:
         new = _divide(self.global_batch_size, speeds, smallest, largest)
         expected_s = max(share / speed for share, speed in zip(new, speeds, strict=True))
         return replace(self, shares=new) if expected_s < (1 - MIN_GAIN) * max(times_s) else self
-
-    def _even_microbatches(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
-        """Return the microbatches of a rank if `even` needs microbatches of another size.
-
-        Raises:
-            ConfigError: there are fewer samples than microbatches.
-        """
-        each = -(-self.num_microbatches_of(span) // world_size)
-        num_cuts = each * world_size
-        if span.num_samples < num_cuts:
-            raise ConfigError(
-                f"a batch of {span.num_samples} samples cannot give each of {world_size} ranks "
-                f"{each} microbatches: raise global_batch_size, or pass drop_last=True"
-            )
-        return tuple(
-            Microbatch(
-                index,
-                span.start + run_of(index, num_cuts, span.num_samples)[0],
-                span.start + run_of(index, num_cuts, span.num_samples)[1],
-            )
-            for index in range(rank * each, (rank + 1) * each)
-        )
 
 
 def run_of(rank: int, world_size: int, num_microbatches: int) -> tuple[int, int]:

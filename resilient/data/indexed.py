@@ -191,7 +191,6 @@ class Batches(MicrobatchSource):
         check_interrupted: Callable[[], object] | None = None,
         loaders: LoaderCache | None = None,
         exact: bool = False,
-        even: bool = False,
         per_rank: int = 0,
         min_microbatch: int = 1,
         max_microbatch: int | None = None,
@@ -210,8 +209,8 @@ class Batches(MicrobatchSource):
             loaders: keeps the data workers between generations. The default is the cache of the
                 process.
             exact: whether random numbers depend only on the seed, the step and the microbatch.
-            even, per_rank, min_microbatch, max_microbatch: how samples are divided among the ranks,
-                see `BatchSchedule`.
+            per_rank, min_microbatch, max_microbatch: how samples are divided among the ranks, see
+                `BatchSchedule`.
             worker_options: further arguments of the DataLoader that starts the data workers.
             sampler: determines the order of the samples. None: `shuffle` determines it.
 
@@ -241,7 +240,7 @@ class Batches(MicrobatchSource):
                 world_size if default_num_microbatches is None else default_num_microbatches
             )
         self.schedule = BatchSchedule(
-            num_samples, global_batch_size, num_microbatches, epochs, max_steps, drop_last, even,
+            num_samples, global_batch_size, num_microbatches, epochs, max_steps, drop_last,
             per_rank, min_microbatch, max_microbatch,
         )  # fmt: skip
         # The default number of microbatches is checked at the first batch, because a state with

@@ -6,7 +6,8 @@ changes. The remaining ranks share its samples as evenly as possible, and their 
 weighted by the number of samples.
 
 Here, a *local batch* is what the loop receives on one rank, for one backward pass. An optimizer
-step can have several local batches.
+step can have several local batches. On a mesh, the samples are divided among the replicas, and all
+ranks of a replica get the same local batches.
 """
 
 from __future__ import annotations
@@ -284,6 +285,16 @@ class JobLoader(DataLoader, Replicated):
             The number of samples of each rank, or () if the division has not changed.
         """
         return self._batches.rebalance(times_s)
+
+    def largest_batch(self, num_replicas: int | None = None) -> int:
+        """Return the number of samples in the largest local batch that any replica gets.
+
+        Args:
+            num_replicas: the number of replicas that share a global batch. None: the current one.
+        """
+        return self._batches.schedule.largest_microbatch(
+            num_replicas or self._batches._sampling.world_size
+        )
 
     def steps_until(self, num_epochs: int) -> int:
         """Return the number of optimizer steps until `num_epochs` epochs are complete."""

@@ -79,42 +79,30 @@ def poison_meshes() -> int:
     return num_poisoned
 
 
-def check_who_averages(module: nn.Module, data_axis: DeviceMesh, *, shard_data: bool) -> None:
-    """Check that the gradients of each parameter are averaged exactly once over the data axis.
-
-    If FSDP shards a parameter over this axis, it also averages the gradients. Otherwise the
-    gradient exchange does so. If `shard_data` did not fit the module, both would average the
-    gradients, or none of them, without an error.
-
-    Args:
-        data_axis: the axis "dp" of the mesh.
-        shard_data: `Parallel.shard_data`.
+def is_averaged_by_fsdp(module: nn.Module, data_axis: DeviceMesh) -> bool:
+    """Return whether FSDP averages the gradients of a module over the axis "dp" of the mesh.
 
     Raises:
-        ConfigError: a trained parameter does not fit `shard_data`.
+        ConfigError: FSDP averages only some of the gradients, or over only some of the replicas.
+            The replicas would then train different models, without an error.
     """
+    from torch.distributed.fsdp import FSDPModule
+
+    if not any(isinstance(part, FSDPModule) for part in module.modules()):
+        return False
     replicas = set(data_axis.mesh.flatten().tolist())
-    if len(replicas) == 1:
-        return
-    is_sharded: dict[int, bool] = {}  # id of a mesh -> it shards over the data axis
+    complete: set[int] = set()  # the ids of the meshes that contain all replicas
     for name, param in module.named_parameters():
-        if not param.requires_grad:
-            continue
         mesh: Any = getattr(param, "device_mesh", None)
-        if id(mesh) not in is_sharded:
-            ranks = [] if mesh is None else mesh.mesh.flatten().tolist()
-            is_sharded[id(mesh)] = len(replicas.intersection(ranks)) > 1
-        if is_sharded[id(mesh)] and not shard_data:
+        if not param.requires_grad or len(replicas) == 1 or id(mesh) in complete:
+            continue
+        if mesh is None or not replicas.issubset(mesh.mesh.flatten().tolist()):
             raise ConfigError(
-                f"{name} is sharded over the data axis, but Parallel does not say so: pass "
-                "shard_data=True to resilient.Parallel, or do not call fully_shard"
+                f"nobody averages the gradients of {name} over all replicas: call "
+                "fully_shard(module, mesh=job.data_mesh) for the whole module, after its blocks"
             )
-        if shard_data and not is_sharded[id(mesh)]:
-            raise ConfigError(
-                f"nobody averages the gradients of {name}: with shard_data, call "
-                "fully_shard(module, mesh=job.data_mesh) for the whole module, too, after its "
-                "blocks; or remove shard_data"
-            )
+        complete.add(id(mesh))
+    return True
 
 
 def _refuse() -> NoReturn:

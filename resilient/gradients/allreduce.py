@@ -117,6 +117,18 @@ class AllreduceReducer(BackwardHooks):
         self._start_microbatch()
         self._armed = False
 
+    def hold(self) -> bool:
+        """Only accumulate gradients until `release`. Return whether an exchange was due."""
+        was_armed, self._armed = self._armed, False
+        return was_armed
+
+    def release(self, was_armed: bool) -> None:
+        """Make the exchange that `hold` has put off, if there is one."""
+        self._armed = was_armed
+        self._touched = True  # some pipeline schedules set the gradients without autograd's hooks
+        if was_armed:
+            self.exchange_now()
+
     def _start_microbatch(self) -> None:
         """Prepare the next microbatch."""
         is_first = self._armed or not self._is_batched

@@ -1,4 +1,4 @@
-"""Data parallelism of `job.data_parallel`: chooses how the gradients of a module are averaged.
+"""Data parallelism: chooses how the gradients of a module are averaged.
 
 There are three cases:
 
@@ -8,12 +8,16 @@ There are three cases:
 * FSDP has sharded the module, and averages the gradients itself. Then only the weights of the
   microbatches are applied here.
 
+In the first case, the script names the module, with `DistributedDataParallel` or
+`job.data_parallel`. In the other cases, `job.protect` finds the modules among its objects.
+
 The job and its batches use only the class `Gradients`, which is the same in all cases.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -21,9 +25,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from resilient.core.parallel import Parallel
 from resilient.devices.generation import GenerationContext
-from resilient.devices.mesh import check_who_averages
+from resilient.devices.mesh import is_averaged_by_fsdp
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
 from resilient.gradients.exact import DeterministicReducer
@@ -37,7 +40,7 @@ class Gradients:
     """Averages the gradients of all data-parallel modules in one generation.
 
     Args:
-        exact, parallel: the arguments of `@resilient.train`.
+        exact: the argument of `@resilient.train`.
         clock: measures how long this rank waits for the gradients of the other ranks. It is not
             used with a mesh, because there the ranks also wait for each other at other places.
     """
@@ -48,11 +51,10 @@ class Gradients:
         device: torch.device,
         *,
         exact: bool,
-        parallel: Parallel | None,
         clock: StepClock,
     ) -> None:
         self._generation_context, self._device = generation_context, device
-        self._exact, self._parallel, self._clock = exact, parallel, clock
+        self._exact, self._clock = exact, clock
         self._modules: list[nn.Module] = []
         self._exchanges: Reducers | None = None
         self._weights: LossWeights | None = None
@@ -73,13 +75,10 @@ class Gradients:
 
     # ------------------------------------------------------------ before the loop
 
-    def add(
-        self, module: nn.Module, mesh: DeviceMesh | None, on_last_bucket: Callable[[], None]
-    ) -> None:
-        """Average the gradients of this module from now on, see `Job.data_parallel`.
+    def add(self, module: nn.Module, on_last_bucket: Callable[[], None]) -> None:
+        """Average the gradients of this module over all ranks from now on.
 
         Args:
-            mesh: the mesh with the axes (pp, dp, tp), if there is one.
             on_last_bucket: is called just before this rank sends its last gradients of a step.
 
         Raises:
@@ -90,13 +89,6 @@ class Gradients:
                 "this module was already passed to DistributedDataParallel or job.data_parallel(): "
                 "wrap each module once"
             )
-        if mesh is not None:
-            self._add_to_mesh(module, mesh, on_last_bucket)
-        else:
-            self._add_whole(module, on_last_bucket)
-        self._modules.append(module)
-
-    def _add_whole(self, module: nn.Module, on_last_bucket: Callable[[], None]) -> None:
         generation_context = self._generation_context
         if generation_context.world_size > 1 and not dist.is_initialized():
             raise ConfigError(
@@ -121,27 +113,36 @@ class Gradients:
             generation_context.resume_point.step,
         ):
             self._self_checks.append(SelfCheck(exchange, self._device))
+        self._modules.append(module)
 
-    def _add_to_mesh(
-        self, module: nn.Module, mesh: DeviceMesh, on_last_bucket: Callable[[], None]
+    def add_protected(
+        self, objects: Mapping[str, Any], data_axis: DeviceMesh, on_last_bucket: Callable[[], None]
     ) -> None:
-        assert self._parallel is not None
-        shard_data = bool(self._parallel.shard_data)
-        check_who_averages(module, mesh["dp"], shard_data=shard_data)
+        """Average the gradients of the protected modules over the replicas of a mesh from now on.
+
+        Args:
+            objects: the protected objects, by name.
+            data_axis: the axis "dp" of the mesh.
+            on_last_bucket: see `add`.
+
+        Raises:
+            ConfigError: FSDP has sharded only a part of a module.
+        """
         rank, num_replicas = self._generation_context.replica
-        group = mesh.get_group("dp") if num_replicas > 1 else None
-        has_stages = mesh["pp"].size() > 1
-        is_frozen = not any(param.requires_grad for param in module.parameters())
-        if shard_data or (is_frozen and has_stages):  # a frozen stage has only buffers to exchange
-            if self._weights is None:
-                self._weights = LossWeights(group, num_replicas)
-            self._weights.add(module)
-            return
-        if self._exchanges is None:
-            self._exchanges = Reducers(
-                group=group, world_size=num_replicas, rank=rank, deferred=has_stages
-            )
-        self._exchanges.add(module, on_last_bucket)
+        group = data_axis.get_group() if num_replicas > 1 else None
+        self._weights = LossWeights(group, num_replicas)
+        optimizers = [its for its in objects.values() if isinstance(its, torch.optim.Optimizer)]
+        stepped = {id(p) for its in optimizers for kind in its.param_groups for p in kind["params"]}
+        for module in _without_common_parameters(objects):
+            trained = {id(param) for param in module.parameters() if param.requires_grad}
+            is_trained = bool(trained & stepped if optimizers else trained)
+            # A module that is not trained, such as a frozen stage, has only buffers to exchange.
+            if not is_trained or is_averaged_by_fsdp(module, data_axis):
+                self._weights.add(module)
+                continue
+            if self._exchanges is None:
+                self._exchanges = Reducers(group=group, world_size=num_replicas, rank=rank)
+            self._exchanges.add(module, on_last_bucket)
 
     def check_covers(self, objects: Mapping[str, Any]) -> None:
         """Check that all parameters of the protected optimizers are in modules that were added.
@@ -191,6 +192,10 @@ class Gradients:
         if self._exchanges is not None:
             self._exchanges.microbatch(index, is_last, num_samples, num_total, num_previous)
 
+    def accumulating(self) -> AbstractContextManager[None]:
+        """Return a context whose backward passes count as one. A pipeline schedule runs in it."""
+        return nullcontext() if self._exchanges is None else self._exchanges.accumulating()
+
     def end_microbatches(self) -> None:
         """Handle the end of the loop over the microbatches."""
         if self._exchanges is not None:
@@ -229,3 +234,16 @@ class Gradients:
             note = check.run()
             if note and self._generation_context.rank == 0:
                 say(note)
+
+
+def _without_common_parameters(objects: Mapping[str, Any]) -> list[nn.Module]:
+    """Return the modules among the objects. Modules that share a parameter are joined into one,
+    because the gradient of this parameter must be averaged only once."""
+    found: list[nn.Module] = []
+    for module in objects.values():
+        if isinstance(module, nn.Module):
+            own = set(module.parameters())
+            sharing = [other for other in found if not own.isdisjoint(other.parameters())]
+            found = [other for other in found if other not in sharing]
+            found.append(nn.ModuleList([*sharing, module]) if sharing else module)
+    return found

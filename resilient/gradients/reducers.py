@@ -14,7 +14,8 @@ example to clip them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -26,7 +27,6 @@ from resilient.errors import ConfigError
 from resilient.gradients.allreduce import AllreduceReducer
 from resilient.gradients.backward import BackwardHooks
 from resilient.gradients.exact import DeterministicReducer
-from resilient.gradients.pipeline import PipelineReducer
 from resilient.torch_private import gloo
 
 _END = -1  # the announcement that this loop over the microbatches has no more exchanges
@@ -39,8 +39,6 @@ class Reducers:
         group: process group of the ranks. None: the default group.
         rank: rank in this group. Only `exact` needs it.
         exact: whether the sums have the same bits for any number of ranks.
-        deferred: whether to exchange the gradients after the loop over the microbatches, instead of
-            during the last backward pass.
         clock: measures how long this rank waits for the other ranks.
     """
 
@@ -51,11 +49,9 @@ class Reducers:
         world_size: int,
         rank: int = 0,
         exact: bool = False,
-        deferred: bool = False,
         clock: StepClock | None = None,
     ) -> None:
         self._world_size, self._rank, self._exact = world_size, rank, exact
-        self._kind = PipelineReducer if deferred else AllreduceReducer
         self._group: Any = dist.group.WORLD if group is None and world_size > 1 else group
         self._exchanges: list[BackwardHooks] = []
         self._is_uneven = False
@@ -88,7 +84,7 @@ class Reducers:
                 module, group=self._group, rank=self._rank, world_size=self._world_size
             )
         else:
-            exchange = self._kind(
+            exchange = AllreduceReducer(
                 module,
                 group=self._group,
                 world_size=self._world_size,
@@ -157,6 +153,14 @@ class Reducers:
         """Prepare the next backward pass. The arguments are those of `data.Hooks.microbatch`."""
         for exchange in self._exchanges:
             exchange.microbatch(index, is_last, num_samples, num_global, previous)
+
+    @contextmanager
+    def accumulating(self) -> Iterator[None]:
+        """Treat all backward passes in this context as one, which ends with the context."""
+        held = [(its, its.hold()) for its in self._exchanges if isinstance(its, AllreduceReducer)]
+        yield
+        for exchange, was_armed in held:
+            exchange.release(was_armed)
 
     def check_untouched(self) -> None:
         """Check at the end of the loop that the script has not changed the averaged gradients."""

@@ -302,7 +302,8 @@ def saved_batch_size(
     wanted = {"num_samples": num_samples, "batch_size": batch_size, "accumulate": accumulate}
     with suppress(CheckpointError, OSError):
         for step in complete_steps(directory):
-            tree = read_tree(shard_dir(step_dir(directory, step), 0, 1))
+            path = step_dir(directory, step)
+            tree = read_tree(shard_dir(path, 0, check(path, thorough=False).num_shards))
             for state in tree.values():
                 if isinstance(state, dict) and wanted.items() <= state.items():
                     return int(state["global_batch_size"])

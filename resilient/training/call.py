@@ -18,12 +18,14 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from resilient.core.parallel import Parallel
 from resilient.data.indexed import Batches
 from resilient.data.loader import FrameworkLoader, JobLoader
 from resilient.data.stream import Stream
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.frameworks import accelerate
+from resilient.gradients.pipeline import Pipeline
 from resilient.page import Activity
 from resilient.state.gather import make_own_group
 from resilient.state.protect import WHOLE, Shard
@@ -66,8 +68,9 @@ class TrainCall:
         self._batch_hooks: list[BatchHooks] = []
         self._has_requested_batch = False
         context.builds.begin_generation()
-        if generation_context.mesh is None:  # with a mesh, the script decides which are replicas
-            ddp.replace_reducer(generation_context.world_size, self.average_gradients)
+        # With a mesh, DDP does nothing, because `protect` finds the modules to average.
+        add = self.average_gradients if generation_context.mesh is None else lambda module: None
+        ddp.replace_reducer(generation_context.replica[1], add)
         accelerate.begin_generation(device)
 
     @property
@@ -117,8 +120,17 @@ class TrainCall:
     def average_gradients(self, module: nn.Module) -> None:
         """See `Job.data_parallel`."""
         self._begin_building()
-        mesh = None if self.generation_context.mesh is None else self.mesh()
-        self.steps.gradients.add(module, mesh, self.steps.others_may_commit)
+        if self.generation_context.mesh is not None:
+            raise ConfigError(
+                "job.data_parallel() does not support parallel=: remove the call, because "
+                "job.protect() averages the gradients over the replicas"
+            )
+        self.steps.gradients.add(module, self.steps.others_may_commit)
+
+    def pipeline(self, *arguments: Any) -> Pipeline:
+        self.steps.check()
+        parallel = self.context.parallel or Parallel()
+        return Pipeline(*arguments, parallel=parallel, gradients=self.steps.gradients)
 
     def set_shard(self, index: int, num_shards: int) -> None:
         """See `Job.shard`."""
@@ -154,9 +166,9 @@ class TrainCall:
         """Create a loader of this class, and connect it with the steps."""
         context, generation_context = self.context, self.generation_context
         hooks = self._new_hooks()
-        if context.exact or generation_context.mesh is not None:
-            what = "exact=True" if context.exact else "parallel="
-            raise ConfigError(f"job.loader() does not support {what}: use job.batches()")
+        if context.exact:
+            raise ConfigError("job.loader() does not support exact=True: use job.batches()")
+        replica, num_replicas = generation_context.replica
         checkpoints = context.checkpoints if generation_context.resume_point.step else None
         loader = kind(
             *arguments,
@@ -164,8 +176,8 @@ class TrainCall:
             first_world_size=context.first_world_size,
             checkpoint_directory=checkpoints.directory if checkpoints else None,
             job_hooks=hooks,
-            rank=generation_context.rank,
-            world_size=generation_context.world_size,
+            rank=replica,
+            world_size=num_replicas,
             loaders=context.loaders,
             **options,
         )
@@ -174,13 +186,13 @@ class TrainCall:
 
     def batches(self, dataset: Any, **options: Any) -> Batches:
         context, hooks = self.context, self._new_hooks()
-        rank, num_replicas = self.generation_context.replica
+        if self.generation_context.mesh is not None:
+            raise ConfigError("job.batches() does not support parallel=: use job.loader()")
         batches = Batches(
             dataset,
             job_hooks=hooks,
-            rank=rank,
-            world_size=num_replicas,
-            even=context.parallel is not None and bool(context.parallel.shard_data),
+            rank=self.generation_context.rank,
+            world_size=self.generation_context.world_size,
             default_num_microbatches=context.first_world_size,
             loaders=context.loaders,
             exact=context.exact,
@@ -195,9 +207,7 @@ class TrainCall:
         if generation_context.world_size > 1 and not dist.is_initialized():
             raise ConfigError("call init_process_group() before job.stream()")
         if generation_context.mesh is not None:
-            raise ConfigError(
-                "job.stream() is for data parallel training, without parallel=: use job.batches()"
-            )
+            raise ConfigError("job.stream() does not support parallel=: use job.loader()")
         stream = Stream(
             make,
             job_hooks=hooks,
@@ -261,6 +271,8 @@ class TrainCall:
         self._check_protectable(objects, has_unnamed)
         self.before_protect()
         objects = self._with_own_objects(objects)
+        if self.generation_context.mesh is not None:
+            steps.gradients.add_protected(objects, self.mesh()["dp"], steps.others_may_commit)
         steps.watch([value for value in objects.values() if isinstance(value, Optimizer)])
         context.builds.begin_protect()
         context.page.act(Activity.RESTORING)

@@ -14,12 +14,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.data.indexed import Batches
 from resilient.data.loader import JobLoader
 from resilient.data.stream import Stream
+from resilient.gradients.pipeline import Pipeline
 from resilient.training.build import name_of
 from resilient.training.call import TrainCall
 from resilient.training.framework_loop import adapt
@@ -110,9 +111,7 @@ class Job:
         Use it with `batches` and `stream`. With `loader`, use `DistributedDataParallel`.
 
         The ranks exchange the gradients during the backward pass, weighted by the number of
-        samples. With `parallel=`, they average over the axis "dp" of `mesh`. With `shard_data`,
-        `fully_shard` adds up the gradients, and this method only applies the weights in the forward
-        pass. So call the module itself, and not another method of it.
+        samples.
 
         Raises:
             ConfigError: the module, or one of its parameters, was already passed to this method.
@@ -185,6 +184,8 @@ class Job:
         used exactly once in an epoch. If ranks are lost for good, the other ranks share the same
         global batch. A loader that is not passed to `protect` is for evaluation.
 
+        With `parallel=`, a replica takes the place of a rank. All its ranks get the same batches.
+
         Args:
             dataset: data set with `__len__` and `__getitem__`.
             batch_size: number of samples in a batch on one rank, as long as the job has as many
@@ -213,6 +214,25 @@ class Job:
             seed=seed,
             options=options,
         )
+
+    def pipeline(
+        self,
+        schedule: Callable[..., Any],
+        stage: Any,
+        loss_fn: Callable[[Any, Any], Tensor],
+        loader: JobLoader,
+    ) -> Pipeline:
+        """Return an object that runs a pipeline schedule of torch on the batches of a loader.
+
+        Write `loss = pipeline.step(x, target=y)` in place of the forward and the backward pass.
+
+        Args:
+            schedule: a class of `torch.distributed.pipelining`, such as `Schedule1F1B`.
+            stage: the `PipelineStage` of this rank, or a list for an interleaved schedule.
+            loss_fn: function of an output and a target that returns the mean loss of the samples.
+            loader: the loader of the training.
+        """
+        return self._call.pipeline(schedule, stage, loss_fn, loader)
 
     def adapt(self, trainer: Any) -> None:
         """Add fault recovery to a `Trainer` of Hugging Face, TRL or Lightning.

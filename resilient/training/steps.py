@@ -147,11 +147,7 @@ class Steps:
         self.after_batches: list[Callable[[], None]] = []
         self.clock = StepClock(context.page, device)
         self.gradients = Gradients(
-            generation_context,
-            device,
-            exact=context.exact,
-            parallel=context.parallel,
-            clock=self.clock,
+            generation_context, device, exact=context.exact, clock=self.clock
         )
         check = functools.partial(context.check, generation_context.generation)
         self.votes = Votes(device, generation_context.world_size, check, self._keep_rank_state)

@@ -208,7 +208,7 @@ def run_command(text: str, tmp_path: Path, timeout_s: float) -> str:
 
 
 SMALL = (
-    "--width=16", "--heads=2", "--layers=2", "--context=16", "--batch=8", "--microbatches=2",
+    "--width=16", "--heads=2", "--layers=2", "--context=16", "--batch=8", "--max-replicas=2",
     "--chars=20000", "--steps=24",
 )  # fmt: skip
 MESHES = {

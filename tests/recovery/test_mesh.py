@@ -283,15 +283,15 @@ def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
     options = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every=1000")
     options += ("--memory-checkpoint-every=3",)
     toy = f"drain:before:0:7 {kind}:persist_last:1:FROM"
-    job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy, STEPS="10")
+    job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy, STEPS="12")
     assert job.wait() == 75, job.stderr
     (step,) = map(int, re.findall(r"step (\d+) is on disk", job.stderr))
     assert step in steps and re.search(r"rank 1 died \(SIGKILL\), at step [78]", job.stderr), (
         job.stderr
     )
-    again = alone(launcher, tmp_path / "second", mesh, parallel, *options, STEPS="10")
+    again = alone(launcher, tmp_path / "second", mesh, parallel, *options, STEPS="12")
     assert again.wait() == 0, again.stderr
-    unbroken = whole(Chain(parallel, 0, 0, (mesh,), ()), 10)
+    unbroken = whole(Chain(parallel, 0, 0, (mesh,), ()), 12)
     compare(tmp_path / "second", unbroken, exactly=True, num_untold=step)
 
 
@@ -379,7 +379,7 @@ def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, 
     for name, toy in (("unbroken", ""), ("out", f"{kills(ranks, 7)} {kills(ranks, 8)}")):
         job = alone(
             launcher, tmp_path / name, mesh, parallel, "--memory-checkpoint-every=3",
-            TOY=toy, STEPS="10", NOISE="1",
+            TOY=toy, STEPS="12", NOISE="1",
         )  # fmt: skip
         assert job.wait() == 0, job.stderr
     assert set(resume_points(job)) == {("memory", 6)}, job.stderr
@@ -424,7 +424,7 @@ def held_job(launcher: Launcher, etcd, out: Path, *options: str, toy: str = "") 
     The copies of step 6 have begun by then, so those of step 4 have arrived.
     """
     environment = {
-        "OUT": str(out), "STEPS": "14", "PARALLEL": f"{SHARDED}, min_world_size=2", "NOISE": "1",
+        "OUT": str(out), "STEPS": "15", "PARALLEL": f"{SHARDED}, min_world_size=2", "NOISE": "1",
         "TOY": f"hold:before:0:6 hold:before:1:6 {toy}",
     }  # fmt: skip
     job = MeshJob(
@@ -453,7 +453,7 @@ def release(job: MeshJob, step: int) -> None:
 def with_noise(warm, tmp_path_factory) -> Path:
     """The unbroken run for `held_job`."""
     out = tmp_path_factory.mktemp("noise")
-    job = alone(Launcher(warm, out), out / "out", (1, 2, 1), SHARDED, STEPS="14", NOISE="1")
+    job = alone(Launcher(warm, out), out / "out", (1, 2, 1), SHARDED, STEPS="15", NOISE="1")
     assert job.wait() == 0, job.stderr
     return out / "out"
 
@@ -520,7 +520,7 @@ def test_a_job_that_stops_writes_the_shard_of_a_lost_node(launcher, etcd, with_n
     assert left.wait() == 75, job.seen()
     (written,) = scan(tmp_path / "disk")
     assert written.step in (4, 6)
-    again = alone(launcher, tmp_path / "again", (1, 2, 1), SHARDED, disk, STEPS="14", NOISE="1")
+    again = alone(launcher, tmp_path / "again", (1, 2, 1), SHARDED, disk, STEPS="15", NOISE="1")
     assert again.wait() == 0, again.stderr
     assert min(losses_of(tmp_path / "again")) == written.step
     compare(tmp_path / "again", with_noise, exactly=True, num_untold=written.step)

@@ -33,12 +33,12 @@ from resilient.state.snapshot import local_of
 from tests.waiting import wait_at_most
 
 OUT = Path(os.environ["OUT"])
-STEPS = int(os.environ.get("STEPS", "10"))
+STEPS = int(os.environ.get("STEPS", "12"))
 TOY = os.environ.get("TOY", "").split()
 PARALLEL = eval(f"resilient.Parallel({os.environ.get('PARALLEL', '')})")
 WIDTH, HIDDEN, NUM_BLOCKS, BATCH = 12, 20, 4, 24
-NUM_MICROBATCHES = int(os.environ.get("NUM_MICROBATCHES", "4"))
-DATA = torch.randn(480, WIDTH, generator=torch.Generator().manual_seed(3))
+DATA = torch.randn(2 * BATCH + 11, WIDTH, generator=torch.Generator().manual_seed(3))
+STEPS_PER_EPOCH = 3  # $STEPS is a multiple of it
 
 
 def tell(name: str, text: str) -> None:
@@ -239,59 +239,46 @@ def main(job: resilient.Job) -> None:
     GENERATION = job.generation
     mesh = job.mesh
     sizes = ",".join(str(size) for size in mesh.shape)
-    model = job.data_parallel(job.build(lambda: build(job)))
+    model = build(job)
     optimizer = torch.optim.AdamW(
         model.parameters(), lr=0.02, foreach=False
     )  # foreach cannot mix in DTensors
     state: Any = job._call.context.protected
     state.restored, state.optimizer = dict(model.named_parameters()), optimizer  # for mistakes
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.8)
-    batches = job.batches(
-        DATA, BATCH, num_microbatches=NUM_MICROBATCHES, epochs=None, max_steps=STEPS
-    )
+    loader = job.loader(DATA, BATCH // mesh["dp"].size(), shuffle=True)
     inject_into_state(job)
     if "NOISE" in os.environ:
         torch.manual_seed(mesh.get_local_rank("dp"))
-    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, batches=batches)
+    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
     tell("entries", f"{os.getpid()} {job.generation} {job.rank} {sizes} {job.step}")
     fault(job, "entered")
-    pp = mesh["pp"].size()
-    is_last = mesh.get_local_rank("pp") == pp - 1
-    schedule: Any = None
+    pp, p = mesh["pp"].size(), mesh.get_local_rank("pp")
     if pp > 1:
-        stage = PipelineStage(
-            model, mesh.get_local_rank("pp"), pp, job.device, group=mesh.get_group("pp")
-        )
-        halved = lambda x, target: loss_of(x, target) / 2  # noqa: E731
-        schedule = ScheduleGPipe(stage, n_microbatches=2, loss_fn=halved, scale_grads=False)
-    for batch in batches:
-        total = 0.0
-        for microbatch in batch:
-            microbatch = microbatch.to(job.device)
+        stage = PipelineStage(model, p, pp, job.device, group=mesh.get_group("pp"))
+        pipeline = job.pipeline(ScheduleGPipe, stage, loss_of, loader)
+    for _ in job.epochs(STEPS // STEPS_PER_EPOCH):
+        for x in loader:
+            step, x = job.step, x.to(job.device)
             if "NOISE" in os.environ:
-                microbatch = microbatch + torch.randn_like(microbatch) / 10
+                x = x + torch.randn_like(x) / 10
             fault(job, "forward")
-            if schedule is None:
-                loss = loss_of(model(microbatch), microbatch)
-                loss.backward()
-                losses = [loss]
+            if pp > 1:
+                loss = pipeline.step(x, target=x)
             else:
-                losses = []
-                first = mesh.get_local_rank("pp") == 0
-                inputs = (microbatch,) if first else ()
-                schedule.step(*inputs, target=microbatch if is_last else None, losses=losses)
-            if is_last:
-                total += sum(float(x.detach()) for x in losses) * len(microbatch) / BATCH
-        if is_last:
-            tell(f"losses-{job.rank}", f"{job.generation} {batch.step} {total.hex()} {sizes}")
-        tell(f"parts-{os.getpid()}.txt", f"{batch.step} {job.generation} {job.rank}")
-        fault(job, "before")
-        optimizer.step()
-        fault(job, "after")
-        scheduler.step()
-        optimizer.zero_grad()
-        fault(job, "end")
-        pace(batch.step)
+                loss = loss_of(model(x), x)
+                loss.backward()
+            if p == pp - 1:
+                total = loss.item() * len(x) / BATCH
+                tell(f"losses-{job.rank}", f"{job.generation} {step} {total.hex()} {sizes}")
+            tell(f"parts-{os.getpid()}.txt", f"{step} {job.generation} {job.rank}")
+            fault(job, "before")
+            optimizer.step()
+            fault(job, "after")
+            scheduler.step()
+            optimizer.zero_grad()
+            fault(job, "end")
+            pace(step)
     found = {name: whole(tensor) for name, tensor in model.named_parameters()}
     for name, param in model.named_parameters():
         for slot, value in optimizer.state[param].items():

@@ -22,7 +22,7 @@ from resilient import wire
 from resilient.core.layout import MeshLayout, choose
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.parallel import Parallel
-from resilient.devices.mesh import check_who_averages
+from resilient.devices.mesh import is_averaged_by_fsdp
 from resilient.errors import ConfigError
 from resilient.gradients.weights import LossWeights
 from tests.forms import slow
@@ -80,9 +80,7 @@ class Job:
         pp, dp, tp = mesh
         numbers = {worker.pid: number for number, worker in enumerate(self.agent.workers)}
         slots = {"": [numbers[worker.pid] for worker in alive]}
-        chosen = choose(
-            Parallel(tensor=(tp,), pipeline=(pp,), max_replicas=dp), slots, self.layout
-        )
+        chosen = choose(Parallel(tensor=(tp,), pipeline=(pp,), max_replicas=dp), slots, self.layout)
         assert isinstance(chosen, MeshLayout) and chosen.mesh == mesh, chosen
         self.layout = chosen
         ranks = [self.agent.workers[slot.local_rank] for slot in chosen.slots]
@@ -389,8 +387,8 @@ def test_each_gradient_has_its_weight_once_whatever_the_loss_is_made_of(tmp_path
         assert max(found.values()) < 1e-6, found
 
 
-def shard_or_not(rank: int) -> dict[str, str]:
-    """What is said of each combination with `shard_data`."""
+def shard_or_not(rank: int) -> dict[str, bool | str]:
+    """Return for each way to shard a module whether FSDP averages it, or else the error."""
     mesh = init_device_mesh("cpu", (2,), mesh_dim_names=("dp",))
     alone = DeviceMesh("cpu", [rank])
 
@@ -400,20 +398,17 @@ def shard_or_not(rank: int) -> dict[str, str]:
         return fully_shard(module, mesh=mesh) if whole else module
 
     cases = {
-        "replicas": (TwoOutputs(), mesh, False),
-        "sharded": (sharded(True), mesh, True),
-        "sharded, not said": (sharded(True), mesh, False),
-        "said, not sharded": (TwoOutputs(), mesh, True),
-        "blocks only": (sharded(False), mesh, True),
-        "frozen shards": (sharded(False), mesh, False),
-        "alone": (TwoOutputs(), alone, True),
+        "replicas": (TwoOutputs(), mesh),
+        "sharded": (sharded(True), mesh),
+        "blocks only": (sharded(False), mesh),
+        "the rest is frozen": (sharded(False), mesh),
+        "alone": (sharded(False), alone),
     }
-    cases["frozen shards"][0].inner.requires_grad_(False)
-    found = {}
-    for name, (module, axis, shard_data) in cases.items():
-        found[name] = ""
+    cases["the rest is frozen"][0].head.requires_grad_(False)
+    found: dict[str, bool | str] = {}
+    for name, (module, axis) in cases.items():
         try:
-            check_who_averages(module, axis, shard_data=shard_data)
+            found[name] = is_averaged_by_fsdp(module, axis)
         except ConfigError as error:
             found[name] = str(error)
     return found
@@ -421,9 +416,6 @@ def shard_or_not(rank: int) -> dict[str, str]:
 
 def test_exactly_one_averages_the_gradients(tmp_path: Path) -> None:
     for told in run_ranks(tmp_path, 2, shard_or_not):
-        assert told.pop("sharded, not said").startswith(
-            "inner.weight is sharded over the data axis"
-        )
-        assert told.pop("said, not sharded").startswith("nobody averages the gradients of inner.w")
         assert told.pop("blocks only").startswith("nobody averages the gradients of head.weight")
-        assert not any(told.values()), told
+        assert told.pop("replicas") is False
+        assert set(told.values()) == {True}, told

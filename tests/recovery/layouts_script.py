@@ -1,0 +1,135 @@
+"""One training loop for every layout, and the same training in one process of plain torch.
+
+The last batch of an epoch has three samples, so some replicas get none. The gradients are clipped,
+which is only right if they are averaged before. Each stage writes its parameters at the end.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed import pipelining
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.nn import functional as F
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+import resilient
+
+WIDTH, NUM_BLOCKS, GLOBAL_BATCH, NUM_EPOCHS, CLIP = 6, 4, 24, 3, 0.02
+INPUTS, TARGETS = torch.randn(
+    2, 3 * GLOBAL_BATCH + 3, WIDTH, generator=torch.Generator().manual_seed(0)
+)
+
+
+class Blocks(nn.ModuleDict):
+    """Some blocks of the model, under the names that they have in the whole model."""
+
+    def __init__(self, first: int = 0, stop: int = NUM_BLOCKS) -> None:
+        torch.manual_seed(0)
+        blocks = [
+            nn.Sequential(nn.Linear(WIDTH, 8), nn.Tanh(), nn.Linear(8, WIDTH))
+            for _ in range(NUM_BLOCKS)
+        ]
+        super().__init__({str(number): blocks[number] for number in range(first, stop)})
+
+    def forward(self, x: Tensor) -> Tensor:
+        for block in self.values():
+            x = x + block(x)
+        return x
+
+
+def make_optimizer(model: nn.Module) -> torch.optim.Optimizer:
+    """Unlike Adam, SGD shows a wrong factor of the gradients."""
+    return torch.optim.SGD(model.parameters(), lr=0.2, momentum=0.5, foreach=False)
+
+
+def clip_and_step(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    for param in model.parameters():
+        param.grad.clamp_(-CLIP, CLIP)
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def train_plainly() -> dict[str, Tensor]:
+    """Return the right results."""
+    model = Blocks()
+    optimizer = make_optimizer(model)
+    for _ in range(NUM_EPOCHS):
+        for x, y in zip(INPUTS.split(GLOBAL_BATCH), TARGETS.split(GLOBAL_BATCH), strict=True):
+            F.mse_loss(model(x), y).backward()
+            clip_and_step(model, optimizer)
+    return {**model.state_dict(), "loss": F.mse_loss(model(INPUTS[:3]), TARGETS[:3]).detach()}
+
+
+def build(job: resilient.Job, number: int, num_stages: int, args: argparse.Namespace) -> nn.Module:
+    model = Blocks(*(NUM_BLOCKS * end // num_stages for end in (number, number + 1)))
+    model.to(job.device)
+    if job.mesh["tp"].size() > 1:
+        for block in model.values():
+            plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
+            parallelize_module(block, job.mesh["tp"], plan)
+    return fully_shard(model, mesh=job.data_mesh) if args.parallel.shard_data else model
+
+
+def train(job: resilient.Job, args: argparse.Namespace) -> None:
+    pp, dp, _ = job.mesh.shape
+    num_stages = pp * (2 if "Interleaved" in args.schedule else 1)
+    numbers = range(job.mesh.get_local_rank("pp"), num_stages, pp)
+    parts = [build(job, number, num_stages, args) for number in numbers]
+    model = nn.ModuleDict({name: block for part in parts for name, block in part.items()})
+    model = parts[0] if len(parts) == 1 else model
+    if args.ddp:
+        model = DDP(model, device_mesh=job.mesh["dp"])
+    optimizer = make_optimizer(model)
+    loader = job.loader(
+        torch.utils.data.TensorDataset(INPUTS, TARGETS),
+        GLOBAL_BATCH // dp // args.accumulate,
+        accumulate=args.accumulate,
+    )
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+
+    def loss_of(output: Tensor, target: Tensor) -> Tensor:
+        return F.mse_loss(output, target) / args.accumulate
+
+    if args.schedule:
+        group = job.mesh.get_group("pp")
+        stages = [
+            pipelining.PipelineStage(part, number, num_stages, job.device, group=group)
+            for part, number in zip(parts, numbers, strict=True)
+        ]
+        schedule = getattr(pipelining, f"Schedule{args.schedule}")
+        pipeline = job.pipeline(schedule, stages if stages[1:] else stages[0], loss_of, loader)
+    for _ in job.epochs(NUM_EPOCHS):
+        for x, y in loader:
+            x, y = x.to(job.device), y.to(job.device)
+            if args.schedule:
+                pipeline.step(x, target=y)
+            else:
+                loss_of(model(x), y).backward()
+            if loader.step_due:
+                clip_and_step(model, optimizer)
+        x, y = INPUTS[:3].to(job.device), TARGETS[:3].to(job.device)
+        with torch.no_grad():
+            loss = pipeline.eval(x, target=y) if args.schedule else loss_of(model(x), y)
+    found = {"loss": loss * args.accumulate} if num_stages - 1 in numbers else {}
+    for part in parts:
+        for name, param in part.state_dict().items():
+            found[name] = getattr(param, "full_tensor", param.detach)()
+    torch.save({name: its.cpu() for name, its in found.items()}, args.out / f"final-{job.rank}.pt")
+    dist.barrier()
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser()
+    parser.add_argument("out", type=Path)
+    parser.add_argument("parallel", type=lambda text: eval(f"resilient.Parallel({text})"))
+    parser.add_argument("--schedule", default="")
+    parser.add_argument("--accumulate", type=int, default=1)
+    parser.add_argument("--ddp", action="store_true")
+    arguments = parser.parse_args()
+    resilient.train(parallel=arguments.parallel)(train)(arguments)

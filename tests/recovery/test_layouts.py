@@ -1,0 +1,66 @@
+"""`job.loader` trains the same model on every layout as one process of plain torch does."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.forms import slow
+from tests.launcher.harness import Launcher
+from tests.recovery import layouts_script
+
+pytestmark = pytest.mark.any_device
+
+LAYOUTS = {
+    "fsdp": (3, "shard_data=True"),
+    "fsdp, accumulated": (3, "shard_data=True", "--accumulate=2"),
+    "hsdp": (4, "shard_data=2"),
+    "ddp": (3, "", "--ddp"),
+    "tensor": (4, "tensor=(2, 1), max_replicas=2"),
+    "pipeline": (4, "pipeline=(2, 3), max_replicas=2", "--schedule=1F1B"),
+    "pipeline, accumulated": (4, "pipeline=(2,)", "--schedule=GPipe", "--accumulate=2"),
+    "pipeline, fsdp": (4, "pipeline=(2,), shard_data=True", "--schedule=1F1B"),
+    "pipeline, tensor": (4, "pipeline=(2, 1), tensor=(2,), max_replicas=1", "--schedule=GPipe"),
+    "one stage, fsdp": (4, "shard_data=True, max_replicas=4", "--schedule=GPipe"),
+    "interleaved": (4, "pipeline=(2,), pipeline_microbatches=3", "--schedule=Interleaved1F1B"),
+    "zero bubble": (4, "pipeline=(2,)", "--schedule=InterleavedZeroBubble"),
+}
+
+
+def check_results(out: Path) -> None:
+    expected, names = layouts_script.train_plainly(), set()
+    for path in out.glob("final-*.pt"):
+        for name, tensor in torch.load(path).items():
+            torch.testing.assert_close(tensor, expected[name], rtol=0, atol=2e-6, msg=name)
+            names.add(name)
+    assert names == expected.keys()
+
+
+@pytest.mark.parametrize("name", [name if name == "pipeline" else slow(name) for name in LAYOUTS])
+def test_a_layout_loses_a_rank_for_good(name: str, launcher: Launcher, tmp_path: Path) -> None:
+    num_ranks, *arguments = LAYOUTS[name]
+    job = launcher(
+        "--standalone", f"--nproc-per-node={num_ranks}", "--replace=no",
+        "--memory-checkpoint-every=2", "--inject=kill:rank=1,step=6",
+        layouts_script.__file__, tmp_path, *arguments,
+    )  # fmt: skip
+    assert job.wait() == 0, job.stderr
+    assert len(job.effects("PublishPlan")) == 2, job.stderr
+    check_results(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [("batches([0], 1)", "use job.loader()"), ("data_parallel(None)", "remove the call")],
+)
+def test_the_calls_of_the_other_loop_are_refused(call, advice, launcher, tmp_path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import resilient\n"
+        f"resilient.train(parallel=resilient.Parallel())(lambda job: job.{call})()\n"
+    )
+    job = launcher("--standalone", "--nproc-per-node=1", script)
+    assert job.wait() == 2 and f"does not support parallel=: {advice}" in job.stderr, job.stderr
