@@ -2,8 +2,8 @@
 
     resilient-run --standalone --nproc-per-node 4 --inject kill:rank=2,step=30 examples/fsdp.py
 
-`shard_data=True` asks for a mesh over which `fully_shard` shards the model. If a rank is killed,
-its shards come from a copy in the memory of another process. So the job may repeat a few steps.
+The script is the same as with DDP, except for `fully_shard`. If a rank is killed, its shards come
+from a copy in the memory of its node. So the job may repeat a few steps.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ inputs = torch.randn(4096, 32, generator=draw)
 train_set = TensorDataset(inputs, inputs[:, :10].argmax(1))
 
 
-@resilient.train(parallel=resilient.Parallel(shard_data=True))
+@resilient.train
 def main(job: resilient.Job) -> None:
     torch.manual_seed(0)
     net = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 10))
-    model = fully_shard(net, mesh=job.data_mesh)
+    model = fully_shard(net)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     loader = job.loader(train_set, batch_size=16, shuffle=True)
     job.protect(model=model, optimizer=optimizer, loader=loader)

@@ -5,8 +5,11 @@ of each slot. A worker that gets no place may have a part of the state that no r
 worker is a *donor*: it gives this part to a rank before the ranks begin. So the mesh can be chosen
 for its speed alone, whatever state the workers have.
 
-These are pure functions over the state of the coordinator, for jobs whose train function asks for a
-mesh.
+A train function asks for a mesh with `parallel=`. A function that only calls `fully_shard` asks for
+none, so its first plan has no mesh. But its copies of the state have a `sharding_id`. When the
+coordinator sees such a copy, the job gets the meshes of `FULLY_SHARDED`.
+
+These are pure functions over the state of the coordinator.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from resilient.core.layout import Mesh, MeshLayout, Refusal, choose, fastest
 from resilient.core.membership import Membership, whatever_the_rank
@@ -33,6 +37,8 @@ from resilient.core.ranks import bit, from_ranks, full, iterate
 from resilient.core.resume_point import is_newer_with, newest_resume_point, newest_whole
 from resilient.errors import ConfigError
 
+FULLY_SHARDED = Parallel(shard_data=True)
+
 
 @dataclass(frozen=True)
 class PlacedMesh:
@@ -51,6 +57,18 @@ class PlacedMesh:
     idle: tuple[Slot, ...]
     held: list[Group]
     others: tuple[tuple[Worker, tuple[StateCopy, ...]], ...]
+
+
+def needs_mesh(state: State) -> bool:
+    """Return whether the train function has asked for a mesh, or has sharded its state itself."""
+    if state.parallel is not None:
+        return True
+    held = chain(
+        (what for _, what in state.roster.state_copies),
+        (known.state_copies for known in state.unranked.values()),
+        state.in_memory.values(),
+    )
+    return any(state_copy.sharding_id for what in held for state_copy in what)
 
 
 def allowed(state: State) -> Parallel | Refusal | None:
@@ -138,10 +156,12 @@ def lay_out(state: State, chosen: Membership) -> PlacedMesh | Refusal:
 
 
 def layout_of(plan: Plan) -> MeshLayout | None:
-    """Return the slots of that plan in its mesh, or None if it had no mesh."""
-    if plan.mesh is None:
+    """Return the slots of that plan in its mesh, or None if no generation has begun yet. In a plan
+    without a mesh, each rank is a replica."""
+    if plan.mesh is None and not plan.first_world_size:
         return None
-    return MeshLayout(*plan.mesh, tuple(member.slot for member in plan.members), plan.idle)
+    mesh = plan.mesh or (1, plan.world_size, 1)
+    return MeshLayout(*mesh, tuple(member.slot for member in plan.members), plan.idle)
 
 
 def resume_point_with_donors(

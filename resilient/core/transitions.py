@@ -24,10 +24,12 @@ from resilient.core.membership import (
     memory_checkpoints_for,
 )
 from resilient.core.mesh import (
+    FULLY_SHARDED,
     PlacedMesh,
     held_by_all,
     in_memory_of,
     lay_out,
+    needs_mesh,
     place_of,
     resume_point_with_donors,
     show,
@@ -485,6 +487,8 @@ def _try_plan(draft: DecisionDraft) -> None:
     Before that, this function makes sure that the plan loses no step: it waits for nodes and
     checkpoints that may have a newer state.
     """
+    if draft.state.parallel is None and needs_mesh(draft.state):
+        draft.set(parallel=FULLY_SHARDED)
     late = draft.expired and draft.now_s >= (draft.state.min_nodes_deadline_s or draft.now_s)
     if late:
         # A spare that is still starting after this time is stuck. If it stayed, every later
@@ -1020,7 +1024,7 @@ def _last_step(draft: DecisionDraft) -> _LastStep | None:
     held = draft.held()
     held += [(bit(len(members) + i), state_copies) for i, (_, state_copies) in enumerate(outside)]
     node_memories: Ranks = 0  # the bits that stand for the memories of nodes
-    if draft.state.parallel is not None:  # a lost shard may be in the memory of a node
+    if needs_mesh(draft.state):  # a lost shard may be in the memory of a node
         waiting = draft.workers(draft.state.roster.waiting & ~draft.state.roster.killed)
         readers = {worker.node: worker for worker in (*dict(outside), *waiting)}
         in_memory = {worker: in_memory_of(draft.state, node) for node, worker in readers.items()}

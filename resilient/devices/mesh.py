@@ -10,6 +10,7 @@ of the mesh to the old process groups.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Iterable
 from typing import Any, NoReturn
 
 from torch import nn
@@ -79,6 +80,15 @@ def poison_meshes() -> int:
     return num_poisoned
 
 
+def is_fully_sharded(objects: Iterable[Any], world_size: int) -> bool:
+    """Return whether FSDP has sharded modules among the objects over all ranks, and whether no
+    parameter is divided in another way. Each rank is then a replica with its own samples."""
+    modules = [value for value in objects if isinstance(value, nn.Module)]
+    params = (param for module in modules for param in module.parameters())
+    shapes = {param.device_mesh.shape for param in params if hasattr(param, "device_mesh")}
+    return shapes == {(world_size,)} and any(map(_has_fsdp, modules))
+
+
 def is_averaged_by_fsdp(module: nn.Module, data_axis: DeviceMesh) -> bool:
     """Return whether FSDP averages the gradients of a module over the axis "dp" of the mesh.
 
@@ -86,9 +96,7 @@ def is_averaged_by_fsdp(module: nn.Module, data_axis: DeviceMesh) -> bool:
         ConfigError: FSDP averages only some of the gradients, or over only some of the replicas.
             The replicas would then train different models, without an error.
     """
-    from torch.distributed.fsdp import FSDPModule
-
-    if not any(isinstance(part, FSDPModule) for part in module.modules()):
+    if not _has_fsdp(module):
         return False
     replicas = set(data_axis.mesh.flatten().tolist())
     complete: set[int] = set()  # the ids of the meshes that contain all replicas
@@ -103,6 +111,12 @@ def is_averaged_by_fsdp(module: nn.Module, data_axis: DeviceMesh) -> bool:
             )
         complete.add(id(mesh))
     return True
+
+
+def _has_fsdp(module: nn.Module) -> bool:
+    from torch.distributed.fsdp import FSDPModule  # most jobs never need this slow import
+
+    return any(isinstance(part, FSDPModule) for part in module.modules())
 
 
 def _refuse() -> NoReturn:

@@ -134,6 +134,8 @@ class Gradients:
         optimizers = [its for its in objects.values() if isinstance(its, torch.optim.Optimizer)]
         stepped = {id(p) for its in optimizers for kind in its.param_groups for p in kind["params"]}
         for module in _without_common_parameters(objects):
+            if module in self._modules:  # DDP has wrapped it
+                continue
             trained = {id(param) for param in module.parameters() if param.requires_grad}
             is_trained = bool(trained & stepped if optimizers else trained)
             # A module that is not trained, such as a frozen stage, has only buffers to exchange.

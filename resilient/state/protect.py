@@ -397,8 +397,8 @@ class Protected:
         )
         if PLACEMENT_KEY in snapshot.tree:
             raise ConfigError(
-                f"the checkpoint of step {step} was written by a job with parallel=: pass "
-                "parallel= to @resilient.train again, or choose another --checkpoint-dir"
+                f"the checkpoint of step {step} was written by a job with parallel= or FSDP2: use "
+                "them again, or choose another --checkpoint-dir"
             )
         snapshot.tree.pop(NAMES, None)
         registry.restore(snapshot)
@@ -483,7 +483,7 @@ class Protected:
 
     def put_in(self, node: Node, tensors: Tensors) -> None:
         """Keep the state that `take_out` has returned in another process."""
-        if node is None:
+        if not node:
             return
         step, tree, extra, record, shard = node
         self._shard = Shard(*shard)

@@ -197,8 +197,9 @@ class ProtectedObjects:
         check_tensor(tensor, key)
         if not self.is_sharded and hasattr(tensor, "device_mesh"):
             raise ConfigError(
-                f"{key} is a {type(tensor).__name__}, of which each rank has a part: say which "
-                "meshes are allowed with @resilient.train(parallel=resilient.Parallel(...))"
+                f"{key} is a {type(tensor).__name__}, but FSDP2 has not sharded it over all ranks: "
+                "say which meshes are allowed with "
+                "@resilient.train(parallel=resilient.Parallel(...))"
             )
 
     def param_names(self, entry: OptimizerEntry) -> list[str]:

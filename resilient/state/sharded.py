@@ -1,4 +1,4 @@
-"""Keeps the training state of a process in a job with a mesh (`parallel=`), and reshards it after a
+"""Keeps the training state of a process in a job with `parallel=` or FSDP2, and reshards it after a
 fault.
 
 `ShardedState` works like `Protected`: parameters and optimizer state are kept by reference, and the
@@ -121,6 +121,9 @@ class ShardedState(Protected):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        self._init_parts()
+
+    def _init_parts(self) -> None:
         self._mesh: Mesh = (1, 1, 1)
         self._placement: ShardPlacement | None = None  # of the live state
         self._older: _HeldPart | None = None  # from before this generation, until a commit
@@ -130,6 +133,26 @@ class ShardedState(Protected):
         self._kept: list[_HeldPart] = []  # from idle processes, until a commit
         self._copy_every = AUTOMATIC
         self._reads_memory = False  # the last restore has needed a memory checkpoint
+
+    @classmethod
+    def convert(cls, state: Protected) -> ShardedState:
+        """Turn the object into a `ShardedState`, unless it is one already, and return it.
+
+        Without `parallel=`, a process learns only late that the job uses FSDP2: from the objects of
+        `job.protect`, or from an order of the agent. The object has no state yet at that time, but
+        many parts of the worker refer to it. So it changes its class, and is not replaced.
+
+        Raises:
+            ConfigError: the job verifies its replicas.
+        """
+        if not isinstance(state, cls):
+            if state.verify_every:
+                raise ConfigError("--verify-every does not support FSDP2: remove the option")
+            state.__class__ = cls
+            assert isinstance(state, cls)
+            state._wants_to_rebalance = False
+            state._init_parts()
+        return state
 
     def enter(self, mesh: Mesh, copy_every: int | None = None) -> None:
         """Set the mesh of the next generation.
@@ -586,7 +609,7 @@ class ShardedState(Protected):
         if node is None:
             raise ConfigError(
                 f"the checkpoint of step {resume_point.step} was written by a job without "
-                "parallel=: leave parallel= out, or choose another --checkpoint-dir"
+                "parallel= and FSDP2: leave them out, or choose another --checkpoint-dir"
             )
         old = read_placement(node, resume_point.step)
         try:

@@ -23,6 +23,7 @@ from resilient.data.indexed import Batches
 from resilient.data.loader import FrameworkLoader, JobLoader
 from resilient.data.stream import Stream
 from resilient.devices.generation import GenerationContext
+from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
 from resilient.frameworks import accelerate
 from resilient.gradients.pipeline import Pipeline
@@ -271,8 +272,7 @@ class TrainCall:
         self._check_protectable(objects, has_unnamed)
         self.before_protect()
         objects = self._with_own_objects(objects)
-        if self.generation_context.mesh is not None:
-            steps.gradients.add_protected(objects, self.mesh()["dp"], steps.others_may_commit)
+        self._find_shards(objects)
         steps.watch([value for value in objects.values() if isinstance(value, Optimizer)])
         context.builds.begin_protect()
         context.page.act(Activity.RESTORING)
@@ -342,14 +342,25 @@ class TrainCall:
             objects[epochs.NAME] = self.epochs
         return objects
 
+    def _find_shards(self, objects: dict[str, Any]) -> None:
+        """Prepare for a sharded state, if the job has a mesh or the script has used FSDP2."""
+        context, steps = self.context, self.steps
+        if is_fully_sharded(objects.values(), self.generation_context.world_size):
+            if any(isinstance(value, (Batches, Stream)) for value in objects.values()):
+                raise ConfigError("FSDP2 needs a backward pass on every rank: use job.loader()")
+            ShardedState.convert(context.protected)
+        if context.protected.HAS_MESH:
+            context.builds.drop()  # a sharded module belongs to one generation
+            steps.gradients.add_protected(objects, self.mesh()["dp"], steps.others_may_commit)
+
     def _restore(self, objects: dict[str, Any]) -> int:
         """Restore the state of the objects, and return the number of committed steps."""
         generation_context, protected = self.generation_context, self.context.protected
-        if generation_context.mesh is not None:
-            assert isinstance(protected, ShardedState)
+        if isinstance(protected, ShardedState):
             parallel = self.context.parallel
             copy_every = None if parallel is None else parallel.copy_every
-            protected.enter(generation_context.mesh, copy_every)
+            mesh = generation_context.mesh or (1, generation_context.world_size, 1)
+            protected.enter(mesh, copy_every)
         return protected.protect(
             objects,
             resume_point=generation_context.resume_point,

@@ -478,7 +478,7 @@ class Steps:
         self._protected.end_step()
         self.pending.clear()
         # The agent replaces slow ranks. It must not replace one with the only copy of its shard.
-        if self._generation_context.mesh is not None or not self._protected.shard_name:
+        if self._protected.HAS_MESH or not self._protected.shard_name:
             self.clock.commit(self._context.step + 1)
 
     def _commit(self) -> None:

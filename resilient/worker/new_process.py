@@ -26,6 +26,7 @@ from resilient.errors import ConfigError
 from resilient.page import Activity, Page
 from resilient.state.encoding import decode, encode
 from resilient.state.rng import Generators
+from resilient.state.sharded import ShardedState
 from resilient.stderr import say
 from resilient.training.context import ProcessContext
 from resilient.worker.agent_client import FDS_VARIABLE, AgentClient
@@ -130,8 +131,10 @@ def continue_order(context: ProcessContext) -> tuple[wire.Start, Page | None] | 
     data = bytes(tensors.pop(_META).numpy())
     order, page_fd, context.step, generators, held = decode(data)
     context.first_random_state = generators and Generators(*generators)
-    context.protected.put_in(held, tensors)
     start = wire.decode_from_agent(order)
     if not isinstance(start, wire.Start):
         raise ConfigError(f"{path} is not a file of this worker")
+    if start.mesh is not None:
+        ShardedState.convert(context.protected)
+    context.protected.put_in(held, tensors)
     return start, Page(page_fd) if page_fd >= 0 else None

@@ -558,6 +558,8 @@ class _Worker:
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Call the train function once, and answer the order with exactly one report."""
         client, context = self._client, self._context
+        if start.mesh is not None:
+            ShardedState.convert(context.protected)
         if start.in_new_process and self._has_entered and self._program is not None:
             may_retry = new_process.start_again(self._program, client, context, start, predecessor)
             if not may_retry:  # the error of the train function ends the job
@@ -611,7 +613,8 @@ class _Worker:
         store = self._connect(start, check)
         for donor, taker in enumerate(start.donors):
             if taker == start.rank:
-                idle_rank_transfer.take(store, donor, self._sharded, check)
+                state = ShardedState.convert(context.protected)
+                idle_rank_transfer.take(store, donor, state, check)
         if self._init_process_group:
             groups.join(store, start.rank, start.world_size, device)
             check()
@@ -626,7 +629,7 @@ class _Worker:
             start.world_size,
             start.resume_point,
             predecessor,
-            start.mesh,
+            None if context.parallel is None else start.mesh,
         )
         return TrainCall(context, generation_context, device)
 
@@ -650,12 +653,6 @@ class _Worker:
         check()
         return store
 
-    @property
-    def _sharded(self) -> ShardedState:
-        state = self._context.protected
-        assert isinstance(state, ShardedState)
-        return state
-
     def _donate(self, order: wire.Donate) -> None:
         """Send this worker's part of the state to a rank.
 
@@ -669,7 +666,8 @@ class _Worker:
         try:
             check()
             store = self._connect(order, check)
-            idle_rank_transfer.give(store, order.donor, order.resume_point, self._sharded)
+            state = ShardedState.convert(self._context.protected)
+            idle_rank_transfer.give(store, order.donor, order.resume_point, state)
         except (RuntimeError, Interrupted, ResilientError) as error:
             if not client.is_aborted(order.generation):
                 say(f"this idle process could not send its part of the state to a rank: {error}")
@@ -892,6 +890,8 @@ class _Worker:
                 keep_every=checkpoints.keep_every,
                 compress=bool(checkpoints.compress),
             )
+            if order.sharding_id:
+                ShardedState.convert(self._context.protected)
             self._context.protected.persist_last(order, request, client.has_order)
         except Exception as error:
             if not client.has_order():  # else the leader has already decided what comes next

@@ -447,6 +447,17 @@ def test_a_memory_checkpoint_wins_over_an_older_state_of_the_workers() -> None:
     assert (world.plan.generation, world.plan.resume_point.step) == (1, 4)
 
 
+def test_a_job_that_has_sharded_its_state_itself_gets_a_mesh() -> None:
+    world = World(2, None, NO_SPARES)
+    assert world.plan.mesh is None
+    world.begin(5)
+    fill_memories(world, 4)
+    world.die("a/1")
+    world.out(5, world.own)
+    assert (world.plan.mesh, world.plan.resume_point.step) == ((1, 3, 1), 4)
+    assert world.slots == "a/0 b/1 b/0" and world.plan.first_world_size == 4
+
+
 def test_a_job_that_cannot_continue_writes_its_peer_checkpoint_to_disk() -> None:
     world = World(2, Parallel(tensor=(2,), pipeline=(2,)), Config(num_spares=0, persists=True))
     world.begin(5)

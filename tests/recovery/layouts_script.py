@@ -120,16 +120,40 @@ def train(job: resilient.Job, args: argparse.Namespace) -> None:
     for part in parts:
         for name, param in part.state_dict().items():
             found[name] = getattr(param, "full_tensor", param.detach)()
-    torch.save({name: its.cpu() for name, its in found.items()}, args.out / f"final-{job.rank}.pt")
+    save(job, found, args.out)
+
+
+def train_fully_sharded(job: resilient.Job, args: argparse.Namespace) -> None:
+    """Train without `parallel=`. The job begins with three ranks."""
+    model = fully_shard(job.build(Blocks))
+    optimizer = make_optimizer(model)
+    loader = job.loader(torch.utils.data.TensorDataset(INPUTS, TARGETS), GLOBAL_BATCH // 3)
+    assert len(loader) == 4, "scripts plan their learning rates with this number"
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(NUM_EPOCHS):
+        for x, y in loader:
+            F.mse_loss(model(x.to(job.device)), y.to(job.device)).backward()
+            clip_and_step(model, optimizer)
+    found = {name: param.full_tensor() for name, param in model.state_dict().items()}
+    with torch.no_grad():
+        found["loss"] = F.mse_loss(model(INPUTS[:3].to(job.device)), TARGETS[:3].to(job.device))
+    save(job, found, args.out)
+
+
+def save(job: resilient.Job, found: dict[str, Tensor], out: Path) -> None:
+    torch.save({name: tensor.cpu() for name, tensor in found.items()}, out / f"final-{job.rank}.pt")
     dist.barrier()
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("out", type=Path)
-    parser.add_argument("parallel", type=lambda text: eval(f"resilient.Parallel({text})"))
+    parser.add_argument(
+        "parallel", nargs="?", type=lambda text: eval(f"resilient.Parallel({text})")
+    )
     parser.add_argument("--schedule", default="")
     parser.add_argument("--accumulate", type=int, default=1)
     parser.add_argument("--ddp", action="store_true")
     arguments = parser.parse_args()
-    resilient.train(parallel=arguments.parallel)(train)(arguments)
+    function = train_fully_sharded if arguments.parallel is None else train
+    resilient.train(parallel=arguments.parallel)(function)(arguments)

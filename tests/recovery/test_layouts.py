@@ -51,6 +51,43 @@ def test_a_layout_loses_a_rank_for_good(name: str, launcher: Launcher, tmp_path:
     check_results(tmp_path)
 
 
+FAULTS = {
+    "a kill": ("--inject=kill:rank=0,step=6",),
+    "fewer ranks": ("--replace=no", "--inject=kill:rank=1,step=6"),
+    "one rank": ("--replace=no", "--inject=kill:rank=0,step=3", "--inject=kill:rank=1,step=9"),
+    "an error": ("--inject=raise:rank=1,step=6",),
+    "the first step": ("--inject=kill:rank=1,step=0",),
+    "all ranks": tuple(f"--inject=kill:rank={rank},step=6" for rank in range(3)),
+}
+
+
+@pytest.mark.parametrize("name", [name if name == "fewer ranks" else slow(name) for name in FAULTS])
+def test_fsdp_needs_no_parallel(name: str, launcher: Launcher, tmp_path: Path) -> None:
+    job = launcher(
+        "--standalone", "--nproc-per-node=3", *FAULTS[name], layouts_script.__file__, tmp_path
+    )
+    assert job.wait() == 0, job.stderr
+    points = [effect["plan"]["resume_point"] for effect in job.effects("PublishPlan")[1:]]
+    assert {point["kind"] for point in points} == {"memory"}, job.stderr
+    check_results(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_ranks", [3, 2])
+def test_fsdp_without_parallel_continues_from_disk(num_ranks, launcher, tmp_path) -> None:
+    """The first job ends because too few ranks are left. It writes its memory checkpoint."""
+    disk = ("--standalone", f"--checkpoint-dir={tmp_path / 'disk'}", "--memory-checkpoint-every=2")
+    script = layouts_script.__file__, tmp_path
+    fault = ("--replace=no", "--min-world-size=3", "--inject=kill:rank=1,step=7")
+    first = launcher(*disk, "--nproc-per-node=3", *fault, *script)
+    assert first.wait() != 0 and "step 6 is on disk" in first.stderr, first.stderr
+    again = launcher(*disk, f"--nproc-per-node={num_ranks}", "--inject=kill:rank=0,step=9", *script)
+    assert again.wait() == 0, again.stderr
+    point = again.effects("PublishPlan")[0]["plan"]["resume_point"]
+    assert (point["kind"], point["step"]) == ("disk", 6)
+    check_results(tmp_path)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "advice"),

@@ -43,6 +43,7 @@ class Chain:
     meshes: of the nodes at the start, then what follows from each event.
     events: "-2": two nodes are lost at once; "+1": one comes; "rank": a rank is killed, and has
         no successor.
+    is_bare: the script shards its model, but passes no `parallel=`.
     """
 
     parallel: str
@@ -50,6 +51,7 @@ class Chain:
     nodes: int
     meshes: tuple[Mesh, ...]
     events: tuple[str, ...]
+    is_bare: bool = False
 
 
 SHARDED = "shard_data=True, copy_every=2"
@@ -58,6 +60,7 @@ CHAINS = {
     "dp": Chain("", 1, 4, ((1, 4, 1), (1, 3, 1), (1, 2, 1), (1, 1, 1), (1, 4, 1)),
                 ("-1", "-1", "-1", "+3")),
     "fsdp": Chain(SHARDED, 1, 4, ((1, 4, 1), (1, 3, 1), (1, 4, 1)), ("-1", "+1")),
+    "fsdp-bare": Chain(SHARDED, 1, 3, ((1, 3, 1), (1, 2, 1), (1, 3, 1)), ("-1", "+1"), True),
     "fsdp-to-2": Chain(SHARDED, 1, 4, ((1, 4, 1), (1, 2, 1)), ("-2",)),
     "hsdp": Chain("shard_data=2", 1, 4, ((1, 4, 1), (1, 3, 1), (1, 4, 1)), ("-1", "+1")),
     "tp2": Chain("tensor=(2,)", 2, 2, ((1, 2, 2), (1, 1, 2), (1, 2, 2)), ("-1", "+1")),
@@ -160,6 +163,7 @@ def whole(warm, tmp_path_factory) -> Callable[[Chain], Path]:
 def run_chain(chain: Chain, launcher: Launcher, etcd, out: Path, toy: str) -> MeshJob:
     environment = {
         "OUT": str(out), "STEPS": str(STEPS), "PARALLEL": chain.parallel, "TOY": toy, "PACED": "1",
+        "BARE": "1" if chain.is_bare else "",
     }  # fmt: skip
     job = MeshJob(
         launcher, etcd.endpoint, out, script=TOY, environment=environment, num_slots=chain.slots,

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 from torch.distributed.tensor import DTensor
@@ -36,6 +37,7 @@ OUT = Path(os.environ["OUT"])
 STEPS = int(os.environ.get("STEPS", "12"))
 TOY = os.environ.get("TOY", "").split()
 PARALLEL = eval(f"resilient.Parallel({os.environ.get('PARALLEL', '')})")
+IS_BARE = bool(os.environ.get("BARE"))  # the job is not told about PARALLEL
 WIDTH, HIDDEN, NUM_BLOCKS, BATCH = 12, 20, 4, 24
 DATA = torch.randn(2 * BATCH + 11, WIDTH, generator=torch.Generator().manual_seed(3))
 STEPS_PER_EPOCH = 3  # $STEPS is a multiple of it
@@ -102,8 +104,7 @@ class Stage(nn.Module):
         return x
 
 
-def build(job: resilient.Job) -> nn.Module:
-    mesh = job.mesh
+def build(job: resilient.Job, mesh: DeviceMesh) -> nn.Module:
     pp, p = mesh["pp"].size(), mesh.get_local_rank("pp")
     stage = Stage(p * NUM_BLOCKS // pp, (p + 1) * NUM_BLOCKS // pp).to(job.device)
     if mesh["tp"].size() > 1:
@@ -232,14 +233,17 @@ def inject_into_state(job: resilient.Job) -> None:
         setattr(state, name, struck)
 
 
-@resilient.train(parallel=PARALLEL)
+@resilient.train(parallel=None if IS_BARE else PARALLEL)
 def main(job: resilient.Job) -> None:
     global GENERATION
     torch.set_num_threads(1)
     GENERATION = job.generation
     mesh = job.mesh
+    if IS_BARE:
+        shape = 1, job.world_size, 1
+        mesh = init_device_mesh(job.device.type, shape, mesh_dim_names=("pp", "dp", "tp"))
     sizes = ",".join(str(size) for size in mesh.shape)
-    model = build(job)
+    model = build(job, mesh)
     optimizer = torch.optim.AdamW(
         model.parameters(), lr=0.02, foreach=False
     )  # foreach cannot mix in DTensors

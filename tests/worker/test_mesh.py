@@ -24,6 +24,7 @@ from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.parallel import Parallel
 from resilient.devices.mesh import is_averaged_by_fsdp
 from resilient.errors import ConfigError
+from resilient.gradients.averaging import _without_common_parameters
 from resilient.gradients.weights import LossWeights
 from tests.forms import slow
 from tests.warm import WarmServer
@@ -419,3 +420,11 @@ def test_exactly_one_averages_the_gradients(tmp_path: Path) -> None:
         assert told.pop("blocks only").startswith("nobody averages the gradients of head.weight")
         assert told.pop("replicas") is False
         assert set(told.values()) == {True}, told
+
+
+def test_a_parameter_of_several_protected_modules_is_averaged_once() -> None:
+    model, tied, other = TwoOutputs(), nn.Linear(4, 3), nn.Linear(4, 4)
+    tied.weight = model.head.weight
+    objects = {"inner": model.inner, "tied": tied, "other": other, "model": model, "count": 3}
+    modules = _without_common_parameters(objects)
+    assert [len(list(module.parameters())) for module in modules] == [2, 5]
