@@ -17,6 +17,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.errors import ConfigError, StaleGeneration
+from resilient.torch_private.tensors import fsdp_modules, sharded_parameters
 
 # This is not a WeakSet, because it must contain several meshes that compare equal.
 _living: list[weakref.ref[DeviceMesh]] = []
@@ -84,9 +85,9 @@ def is_fully_sharded(objects: Iterable[Any], world_size: int) -> bool:
     """Return whether FSDP has sharded modules among the objects over all ranks, and whether no
     parameter is divided in another way. Each rank is then a replica with its own samples."""
     modules = [value for value in objects if isinstance(value, nn.Module)]
-    params = (param for module in modules for param in module.parameters())
+    params = (param for module in modules for _, param in sharded_parameters(module))
     shapes = {param.device_mesh.shape for param in params if hasattr(param, "device_mesh")}
-    return shapes == {(world_size,)} and any(map(_has_fsdp, modules))
+    return shapes == {(world_size,)} and any(map(fsdp_modules, modules))
 
 
 def is_averaged_by_fsdp(module: nn.Module, data_axis: DeviceMesh) -> bool:
@@ -96,7 +97,7 @@ def is_averaged_by_fsdp(module: nn.Module, data_axis: DeviceMesh) -> bool:
         ConfigError: FSDP averages only some of the gradients, or over only some of the replicas.
             The replicas would then train different models, without an error.
     """
-    if not _has_fsdp(module):
+    if not fsdp_modules(module):
         return False
     replicas = set(data_axis.mesh.flatten().tolist())
     complete: set[int] = set()  # the ids of the meshes that contain all replicas
@@ -111,12 +112,6 @@ def is_averaged_by_fsdp(module: nn.Module, data_axis: DeviceMesh) -> bool:
             )
         complete.add(id(mesh))
     return True
-
-
-def _has_fsdp(module: nn.Module) -> bool:
-    from torch.distributed.fsdp import FSDPModule  # most jobs never need this slow import
-
-    return any(isinstance(part, FSDPModule) for part in module.modules())
 
 
 def _refuse() -> NoReturn:

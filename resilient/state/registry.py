@@ -21,7 +21,13 @@ from resilient.state.encoding import Node, check_tensor, pack, unpack
 from resilient.state.objects import Replicated
 from resilient.state.optimizers import OptimizerEntry, names_of
 from resilient.state.snapshot import RANK, StateSnapshot, Tensors, on_device
-from resilient.torch_private.tensors import init_scale, is_saved, module_buffers, scaler_state
+from resilient.torch_private.tensors import (
+    init_scale,
+    is_saved,
+    module_buffers,
+    scaler_state,
+    sharded_parameters,
+)
 
 _REPLICATED = (LRScheduler, torch.amp.GradScaler, Replicated)
 """Objects whose state is equal on all ranks."""
@@ -105,7 +111,7 @@ class ProtectedObjects:
 
     def _add_module(self, name: str, module: nn.Module) -> list[str]:
         keys = []
-        for path, param in module.named_parameters(remove_duplicate=False):
+        for path, param in sharded_parameters(module):
             key = f"{name}.{path}"
             if id(param) in self._claimed:
                 self.aliases[key] = self._names[id(param)]

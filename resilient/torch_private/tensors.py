@@ -4,6 +4,7 @@ pass."""
 from __future__ import annotations
 
 import io
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import attrgetter
@@ -20,6 +21,7 @@ __all__ = [
     "call_after_backward",
     "current_backward",
     "deterministic_kernels",
+    "fsdp_modules",
     "init_scale",
     "is_dtensor",
     "is_saved",
@@ -32,6 +34,7 @@ __all__ = [
     "running_node",
     "scale_of",
     "scaler_state",
+    "sharded_parameters",
     "strided_split_factor",
     "tree_flatten",
     "tree_leaves",
@@ -200,3 +203,21 @@ def deterministic_kernels() -> Iterator[None]:
 def assert_on_device(condition: Tensor) -> None:
     """Let the device fail with an assertion if the condition is zero. Does not wait for it."""
     torch._assert_async(condition)
+
+
+def sharded_parameters(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
+    """Make FSDP put its shards back into the module, and return all names with their parameters.
+
+    After a forward pass without a backward pass, such as an evaluation, the module still has the
+    gathered parameters of FSDP. These are not trained, and FSDP frees their memory later.
+    """
+    for part in fsdp_modules(module):
+        part.reshard()
+    return module.named_parameters(remove_duplicate=False)
+
+
+def fsdp_modules(module: nn.Module) -> list[Any]:
+    """Return the parts of a module for which the script has called `fully_shard`."""
+    # The import is slow, and a script that uses FSDP has already made it.
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    return [part for part in module.modules() if isinstance(part, kind)]

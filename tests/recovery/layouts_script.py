@@ -129,6 +129,8 @@ def train_fully_sharded(job: resilient.Job, args: argparse.Namespace) -> None:
     optimizer = make_optimizer(model)
     loader = job.loader(torch.utils.data.TensorDataset(INPUTS, TARGETS), GLOBAL_BATCH // 3)
     assert len(loader) == 4, "scripts plan their learning rates with this number"
+    with torch.no_grad():
+        model(INPUTS.to(job.device))  # FSDP2 leaves the gathered parameters in the module
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(NUM_EPOCHS):
         for x, y in loader:
