@@ -22,7 +22,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from resilient.core import coordinator
 from resilient.core import events as ev
 from resilient.core.layout import MeshLayout, Refusal, choose
-from resilient.core.model import Config, Phase, Plan, State, StateCopy, Worker
+from resilient.core.model import Config, JobState, Phase, Plan, StateCopy, Worker
 from resilient.core.parallel import Parallel
 from resilient.core.ranks import from_ranks, full, spans
 from resilient.sim import fleet
@@ -43,7 +43,7 @@ class Stopwatch:
         self.total_s = 0.0
         self.label = ""
 
-    def step(self, state: State, event: ev.Event, now_s: float) -> ev.Decision:
+    def step(self, state: JobState, event: ev.Event, now_s: float) -> ev.Decision:
         start_s = time.process_time()
         decision = coordinator.step(state, event, now_s)
         took_s = time.process_time() - start_s

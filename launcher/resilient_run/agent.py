@@ -25,7 +25,7 @@ from resilient.core import events as ev
 from resilient.core import failover, leader, node
 from resilient.core import log as ch
 from resilient.core.log import NodeArrived
-from resilient.core.model import Fault, FaultKind, Outcome, Phase, Plan, State
+from resilient.core.model import Fault, FaultKind, JobState, Outcome, Phase, Plan
 from resilient.core.slow_ranks import SlowRanks
 from resilient.errors import ConfigError, RendezvousError
 from resilient.rendezvous.handshake import job_key
@@ -455,7 +455,7 @@ class Agent:
                 self.meeting.resign(leading.term)
 
     def _on_decision(
-        self, before: State, event: ev.Event, decision: ev.Decision, now_s: float
+        self, before: JobState, event: ev.Event, decision: ev.Decision, now_s: float
     ) -> None:
         if isinstance(event, ev.WorkMeasured):
             if self.options.slow_ranks != "off":
@@ -483,7 +483,7 @@ class Agent:
                 failed = ev.HealthCheckFailed(finding.exclude, "it is slow with a new process, too")
                 self.leading.feed(leader.Local(failed))
 
-    def _took_over(self, state: State, inputs: failover.FailoverInputs, now_s: float) -> None:
+    def _took_over(self, state: JobState, inputs: failover.FailoverInputs, now_s: float) -> None:
         if self.leading is not None and not inputs.is_beginning:
             self.journal.add_failover(now_s, inputs, self.leading.term, state)
 

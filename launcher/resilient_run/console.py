@@ -17,7 +17,16 @@ from typing import Any, TextIO
 
 from resilient.core import events as ev
 from resilient.core.coordinator import UNVERIFIED
-from resilient.core.model import ErrorInfo, Fault, Outcome, Phase, Plan, ResumeKind, State, Worker
+from resilient.core.model import (
+    ErrorInfo,
+    Fault,
+    JobState,
+    Outcome,
+    Phase,
+    Plan,
+    ResumeKind,
+    Worker,
+)
 from resilient.core.policy import CONFIG_ERROR
 from resilient.core.ranks import describe, from_ranks
 from resilient.core.resume_point import lost_text
@@ -65,7 +74,7 @@ class Console:
     # ------------------------------------------------------------ lines
 
     def tell(
-        self, before: State, event: ev.Event, decision: ev.Decision, now_s: float, step: int
+        self, before: JobState, event: ev.Event, decision: ev.Decision, now_s: float, step: int
     ) -> None:
         """Print a decision of the coordinator, if it matters to the user.
 

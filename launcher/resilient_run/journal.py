@@ -21,7 +21,7 @@ import msgspec
 from resilient import wire
 from resilient.core.events import Decision, Event
 from resilient.core.failover import FailoverInputs
-from resilient.core.model import Config, State
+from resilient.core.model import Config, JobState
 from resilient.rendezvous import failover_record
 from resilient.report.journal import FILE_NAME, GAVE_UP, IN_BUCKET, VERSION
 
@@ -77,7 +77,9 @@ class JournalWriter:
             }
         )
 
-    def add_failover(self, now_s: float, inputs: FailoverInputs, term: int, state: State) -> None:
+    def add_failover(
+        self, now_s: float, inputs: FailoverInputs, term: int, state: JobState
+    ) -> None:
         """Write what a new leader knows of the job when it takes over from another leader."""
         self._write(
             {

@@ -19,7 +19,7 @@ from typing import Any
 from resilient.core import coordinator, failover, leader
 from resilient.core import events as ev
 from resilient.core import log as ch
-from resilient.core.model import Config, State
+from resilient.core.model import Config, JobState
 from resilient.errors import (
     ConfigError,
     RendezvousClosed,
@@ -37,8 +37,8 @@ from resilient.rendezvous import (
 )
 from resilient_run.stores import Stores
 
-OnDecision = Callable[[State, ev.Event, ev.Decision, float], None]
-TookOver = Callable[[State, failover.FailoverInputs, float], None]
+OnDecision = Callable[[JobState, ev.Event, ev.Decision, float], None]
+TookOver = Callable[[JobState, failover.FailoverInputs, float], None]
 
 
 class Leading:
@@ -79,7 +79,7 @@ class Leading:
         self._is_over = False
 
     @property
-    def job(self) -> State | None:
+    def job(self) -> JobState | None:
         """The state of the coordinator. None: this leader does not know the state of the job
         yet."""
         return self.state.job

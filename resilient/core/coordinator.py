@@ -75,9 +75,9 @@ from resilient.core.model import (
     NEEDS_RANK,
     Config,
     FaultKind,
+    JobState,
     Outcome,
     Phase,
-    State,
     Status,
     Worker,
     WorkerState,
@@ -107,17 +107,17 @@ UNVERIFIED = "its state may be corrupted"
 ENDS_WITHIN_S = 1.0  # the time that such a process has to write its last messages
 
 
-def initial(config: Config) -> State:
+def initial(config: Config) -> JobState:
     """Return the state of a new job.
 
     Raises:
         ConfigError: an option is out of range, or the timeouts are not in order.
     """
     config.check()
-    return State(config)
+    return JobState(config)
 
 
-def step(state: State, event: Event, now_s: float) -> Decision:
+def step(state: JobState, event: Event, now_s: float) -> Decision:
     """Return the new state and the effects of an event.
 
     Args:
@@ -844,7 +844,7 @@ def _drain(draft: DecisionDraft, event: ev.DrainRequested) -> None:
 SIGTERM = 15
 
 
-def _can_do_without(state: State, node: str) -> bool:
+def _can_do_without(state: JobState, node: str) -> bool:
     """Return whether the job can continue if this node leaves, with all nodes that were asked
     before."""
     others = state.nodes.keys() - state.drain_requested_nodes - {node}
@@ -859,7 +859,7 @@ def _can_do_without(state: State, node: str) -> bool:
     return node in state.nodes and has_begun and state.draining is None and enough and stays
 
 
-def _is_done_without(state: State, node: str) -> bool:
+def _is_done_without(state: JobState, node: str) -> bool:
     """Return whether the training is over and scripts still run on other nodes. These must not be
     stopped."""
     is_done = state.phase is Phase.CLOSED and state.outcome is Outcome.DONE
@@ -870,7 +870,7 @@ def _is_done_without(state: State, node: str) -> bool:
     )
 
 
-def _holds(state: State, node: str) -> bool:
+def _holds(state: JobState, node: str) -> bool:
     """Return whether a worker without a rank on this node has a copy of the state."""
     return any(known.state_copies for w, known in state.unranked.items() if w.node == node)
 

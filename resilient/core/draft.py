@@ -18,11 +18,11 @@ from resilient.core.model import (
     Fault,
     FaultKind,
     Group,
+    JobState,
     Member,
     Phase,
     Roster,
     Slot,
-    State,
     StateCopy,
     Status,
     Worker,
@@ -34,7 +34,7 @@ from resilient.core.ranks import Ranks, bit, from_ranks, has, iterate
 class DecisionDraft:
     """The draft of one decision."""
 
-    def __init__(self, state: State, now_s: float) -> None:
+    def __init__(self, state: JobState, now_s: float) -> None:
         self.state = state
         self.now_s = now_s
         self.effects: list[Effect] = []

@@ -15,11 +15,11 @@ from resilient.core.model import (
     ErrorInfo,
     Fault,
     FaultKind,
+    JobState,
     Outcome,
     Plan,
     RankStack,
     Slot,
-    State,
     StateCopy,
     Worker,
     WorkerReport,
@@ -571,7 +571,7 @@ class Decision(NamedTuple):
         reason: one sentence for people. It is never parsed.
     """
 
-    state: State
+    state: JobState
     effects: tuple[Effect, ...] = ()
     wake_s: float | None = None
     reason: str = ""

@@ -21,11 +21,11 @@ from resilient.core.log import Published
 from resilient.core.model import (
     INSIDE,
     Config,
+    JobState,
     Outcome,
     Phase,
     Plan,
     Roster,
-    State,
     Status,
     Worker,
     WorkerReport,
@@ -48,7 +48,7 @@ class Resumed(NamedTuple):
             joined or left, and the reports since the last plan.
     """
 
-    state: State
+    state: JobState
     effects: tuple[ev.Effect, ...]
     events: tuple[ev.Event, ...]
 
@@ -87,7 +87,7 @@ class FailoverInputs:
         return nothing and rest and not any(joined.workers for joined in self.inventories)
 
 
-def archive(state: State) -> State:
+def archive(state: JobState) -> JobState:
     """Return the state that is published with a plan. It has neither what the nodes report again,
     nor times, because each node has its own clock."""
     return replace(
@@ -140,7 +140,7 @@ def resume(
             valid.
         dead: nodes whose processes are known to be gone, each with its incarnation.
     """
-    state = State(config, managed=managed)
+    state = JobState(config, managed=managed)
     plan = None
     if published is not None:
         plan = published.plan

@@ -23,7 +23,7 @@ from resilient.core import coordinator, failover
 from resilient.core import events as ev
 from resilient.core import log as ch
 from resilient.core.frozen import replace
-from resilient.core.model import Config, Outcome, Plan, State, Worker
+from resilient.core.model import Config, JobState, Outcome, Plan, Worker
 from resilient.core.ranks import from_ranks, spans
 
 Record = ch.Published | ch.Ordered | ch.Closed
@@ -86,7 +86,7 @@ class LeaderState:
     managed: bool = False
     ended: tuple[Outcome, str] | None = None
     backlog: tuple[ch.Reported, ...] = ()
-    job: State | None = None
+    job: JobState | None = None
     queue: tuple[Record, ...] = ()
     in_flight: bool = False
     retry_s: float | None = None
@@ -171,7 +171,7 @@ class LeaderDecision(NamedTuple):
     wake_s: float | None = None
     decisions: tuple[tuple[ev.Event, ev.Decision], ...] = ()
     reason: str = ""
-    took_over: tuple[State, failover.FailoverInputs] | None = None
+    took_over: tuple[JobState, failover.FailoverInputs] | None = None
 
 
 def initial(config: Config, node: str, term: int) -> LeaderState:
@@ -209,7 +209,7 @@ class _Turn:
         self.decisions: list[tuple[ev.Event, ev.Decision]] = []
         # Events that wait to be merged with equal ones, before the coordinator gets them.
         self.pending_events: list[ev.Event] = []
-        self.took_over: tuple[State, failover.FailoverInputs] | None = None
+        self.took_over: tuple[JobState, failover.FailoverInputs] | None = None
         # For each node, the number of its newest report among these events.
         self.read: dict[str, int] = {}
 

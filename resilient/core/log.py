@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from resilient.core.events import Effect, Event
-from resilient.core.model import Fault, Outcome, Plan, State
+from resilient.core.model import Fault, JobState, Outcome, Plan
 
 
 @dataclass(frozen=True)
@@ -83,7 +83,7 @@ class Published:
     plan: Plan
     answered: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     incarnations: Mapping[str, int] = field(default_factory=dict)
-    archive: State | None = None
+    archive: JobState | None = None
 
 
 @dataclass(frozen=True)

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 
 from resilient.core.model import (
     Group,
+    JobState,
     Member,
     Phase,
     Plan,
     Slot,
-    State,
     StateCopy,
     Status,
     Worker,
@@ -88,7 +88,7 @@ class Membership:
 class _Draft:
     """A membership that is not final yet. Its attributes have the names of those of Membership."""
 
-    def __init__(self, state: State, *, give_up_waiting: bool, replaces: bool, without: Ranks):
+    def __init__(self, state: JobState, *, give_up_waiting: bool, replaces: bool, without: Ranks):
         assert state.plan is not None
         plan, roster = state.plan, state.roster
         self.state, self.last = state, plan
@@ -217,7 +217,7 @@ class _Draft:
 
 
 def choose_members(
-    state: State, *, give_up_waiting: bool = False, adds_sources: bool = True
+    state: JobState, *, give_up_waiting: bool = False, adds_sources: bool = True
 ) -> Membership:
     """Fill the slots of the last plan with living workers.
 
@@ -298,7 +298,7 @@ def choose_members(
 _NO_SOURCES: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
 
 
-def _source_nodes(state: State, *, waits: bool) -> tuple[frozenset[str], frozenset[str]]:
+def _source_nodes(state: JobState, *, waits: bool) -> tuple[frozenset[str], frozenset[str]]:
     """Return the attributes `source_nodes` and `late_sources` of Membership.
 
     Args:
@@ -348,7 +348,7 @@ def _excluded_ranks(excluded: frozenset[Slot], plan: Plan) -> Ranks:
     return from_ranks([rank for rank in ranks if plan.members[rank].slot in excluded])
 
 
-def _unranked_on(state: State, nodes: set[str]) -> dict[Worker, WorkerState]:
+def _unranked_on(state: JobState, nodes: set[str]) -> dict[Worker, WorkerState]:
     """Return the living workers without a rank on these nodes, ascending."""
     if not nodes:
         return {}
@@ -382,7 +382,7 @@ def _dense(filled: Ranks) -> dict[int, int]:
     return dict(zip(iterate(holes), reversed(beyond), strict=True))
 
 
-def members_of(state: State, chosen: Membership) -> tuple[Member, ...]:
+def members_of(state: JobState, chosen: Membership) -> tuple[Member, ...]:
     """Return the members of the next plan, when the job waits for no rank any more. Members that
     stay are the same objects as before."""
     assert state.plan is not None and not chosen.waiting
@@ -404,7 +404,7 @@ def whatever_the_rank(what: tuple[StateCopy, ...]) -> tuple[StateCopy, ...]:
     return tuple(h for h in what if h.sharding_id or h.num_shards == 1)
 
 
-def memory_checkpoints_for(state: State, chosen: Membership) -> list[Group]:
+def memory_checkpoints_for(state: JobState, chosen: Membership) -> list[Group]:
     """Return the checkpoints that the ranks of the next generation can read from the memory of
     their nodes.
 
@@ -425,7 +425,7 @@ def memory_checkpoints_for(state: State, chosen: Membership) -> list[Group]:
     return groups
 
 
-def held_by(state: State, chosen: Membership) -> list[Group]:
+def held_by(state: JobState, chosen: Membership) -> list[Group]:
     """Return the copies that the ranks of the next generation have. While the job waits for some
     ranks, the ranks are those of the last plan."""
     stay = chosen.filled & ~from_ranks(chosen.substitutes)

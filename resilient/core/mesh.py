@@ -23,12 +23,12 @@ from resilient.core.layout import Mesh, MeshLayout, Refusal, choose, fastest
 from resilient.core.membership import Membership, whatever_the_rank
 from resilient.core.model import (
     Group,
+    JobState,
     Member,
     Plan,
     ResumeKind,
     ResumePoint,
     Slot,
-    State,
     StateCopy,
     Worker,
 )
@@ -59,7 +59,7 @@ class PlacedMesh:
     others: tuple[tuple[Worker, tuple[StateCopy, ...]], ...]
 
 
-def needs_mesh(state: State) -> bool:
+def needs_mesh(state: JobState) -> bool:
     """Return whether the train function has asked for a mesh, or has sharded its state itself."""
     if state.parallel is not None:
         return True
@@ -71,7 +71,7 @@ def needs_mesh(state: State) -> bool:
     return any(state_copy.sharding_id for what in held for state_copy in what)
 
 
-def allowed(state: State) -> Parallel | Refusal | None:
+def allowed(state: JobState) -> Parallel | Refusal | None:
     """Return what the train function and `--min-world-size` allow together; None if there is no
     mesh."""
     parallel = state.parallel
@@ -83,7 +83,7 @@ def allowed(state: State) -> Parallel | Refusal | None:
         return Refusal(f"--min-world-size: {error}")
 
 
-def why_no_mesh(state: State, chosen: Membership, coming: Iterable[Slot] = ()) -> str:
+def why_no_mesh(state: JobState, chosen: Membership, coming: Iterable[Slot] = ()) -> str:
     """Say why no mesh fits, even if all workers come that the job waits for. Return "" if a mesh
     fits, or if none is asked for.
 
@@ -100,7 +100,7 @@ def why_no_mesh(state: State, chosen: Membership, coming: Iterable[Slot] = ()) -
     return parallel.reason
 
 
-def without_waiting(state: State, chosen: Membership) -> Membership:
+def without_waiting(state: JobState, chosen: Membership) -> Membership:
     """Return the membership without the ranks that the job waits for, if the ready workers make an
     equally fast mesh and have an equally new step. Otherwise return it unchanged."""
     parallel = allowed(state)
@@ -122,7 +122,7 @@ def without_waiting(state: State, chosen: Membership) -> Membership:
     )
 
 
-def lay_out(state: State, chosen: Membership) -> PlacedMesh | Refusal:
+def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
     """Choose the mesh for the workers that are ready. The job must not be waiting for any rank."""
     parallel = allowed(state)
     if not isinstance(parallel, Parallel):
@@ -199,13 +199,13 @@ def resume_point_with_donors(
     return replace(resume_point, source_ranks=source_ranks), tuple(donors)
 
 
-def in_memory_of(state: State, node: str) -> tuple[StateCopy, ...]:
+def in_memory_of(state: JobState, node: str) -> tuple[StateCopy, ...]:
     """Return the memory checkpoints of a node from which a job with a mesh can continue."""
     known = state.in_memory.get(node, ())
     return tuple(its for its in known if its.sharding_id and state.is_continued(its))
 
 
-def held_by_all(state: State, chosen: Membership) -> list[Group]:
+def held_by_all(state: JobState, chosen: Membership) -> list[Group]:
     """Return the copies of all ready workers, and the shards in the memory of their nodes.
 
     The result says which steps exist. Only `lay_out` knows which ranks will have them.
@@ -218,7 +218,7 @@ def held_by_all(state: State, chosen: Membership) -> list[Group]:
     return groups
 
 
-def _held_by_workers(state: State, chosen: Membership) -> list[Group]:
+def _held_by_workers(state: JobState, chosen: Membership) -> list[Group]:
     """Return the copies that all ready workers have, before the mesh is chosen. The ranks are those
     of the last plan. Workers without a rank get numbers beyond them."""
     assert state.plan is not None
@@ -278,7 +278,7 @@ def is_faster(one: tuple[float, Mesh] | Refusal, other: tuple[float, Mesh] | Ref
 # ---------------------------------------------------------------- who is there
 
 
-def _ready(state: State, chosen: Membership) -> Iterator[tuple[Slot, Worker]]:
+def _ready(state: JobState, chosen: Membership) -> Iterator[tuple[Slot, Worker]]:
     """Return the slots that have a ready worker, each with this worker."""
     assert state.plan is not None
     last = state.plan.members
@@ -288,7 +288,7 @@ def _ready(state: State, chosen: Membership) -> Iterator[tuple[Slot, Worker]]:
     yield from chosen.idle.items()
 
 
-def _waited_for(state: State, chosen: Membership) -> list[Slot]:
+def _waited_for(state: JobState, chosen: Membership) -> list[Slot]:
     """Return the slots whose worker the job waits for."""
     assert state.plan is not None
     return [chosen.slot_of(rank, state.plan) for rank in iterate(chosen.waiting)]
@@ -305,7 +305,7 @@ def _by_node(slots: Iterable[Slot]) -> dict[str, list[int]]:
     return found
 
 
-def _idle_slots(state: State, chosen: Membership, layout: MeshLayout) -> tuple[Slot, ...]:
+def _idle_slots(state: JobState, chosen: Membership, layout: MeshLayout) -> tuple[Slot, ...]:
     """Return the idle slots of the plan.
 
     These are the slots that the mesh has no place for. Some slots have no ready worker now, but
@@ -329,7 +329,7 @@ def _idle_slots(state: State, chosen: Membership, layout: MeshLayout) -> tuple[S
 
 
 def _held_by(
-    state: State, chosen: Membership, workers: Mapping[Slot, Worker], layout: MeshLayout
+    state: JobState, chosen: Membership, workers: Mapping[Slot, Worker], layout: MeshLayout
 ) -> tuple[list[Group], list[tuple[Worker, tuple[StateCopy, ...]]]]:
     """Return the copies that the new ranks have, and those that the workers of idle slots have."""
     assert state.plan is not None

@@ -617,7 +617,7 @@ class Roster:
 
 
 @dataclass(frozen=True)
-class State:
+class JobState:
     """Everything that the coordinator remembers between two events.
 
     Attributes:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from resilient.core import hangs
 from resilient.core.frozen import replace
-from resilient.core.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, Slot, State
+from resilient.core.model import ErrorInfo, Fault, FaultKind, Harm, JobState, Outcome, Slot
 
 CONFIG_ERROR = "resilient.errors.ConfigError"
 
@@ -57,13 +57,13 @@ class FaultVerdict:
         excluded: the slots that this verdict excludes, ascending.
     """
 
-    state: State
+    state: JobState
     outcome: Outcome | None
     reason: str
     excluded: tuple[Slot, ...] = ()
 
 
-def judge(state: State) -> FaultVerdict:
+def judge(state: JobState) -> FaultVerdict:
     """Return what follows from the faults of the generation that has just ended."""
     cause = root_cause(state.faults)
     if cause is not None:
@@ -138,7 +138,7 @@ def is_too_full_to_recover(cause: Fault | None) -> bool:
     return error is not None and error.reentered and error.harm is Harm.MEMORY
 
 
-def _is_repeated(state: State) -> bool:
+def _is_repeated(state: JobState) -> bool:
     """Return whether the generation has only repeated steps, because it began from an older
     checkpoint.
 
@@ -153,7 +153,7 @@ def _is_repeated(state: State) -> bool:
     )
 
 
-def _is_same_checkpoint(state: State) -> bool:
+def _is_same_checkpoint(state: JobState) -> bool:
     """Return whether the job returns to the same checkpoint as after the last mismatch."""
     assert state.plan is not None
     resumed = state.plan.resume_point
@@ -162,7 +162,7 @@ def _is_same_checkpoint(state: State) -> bool:
     return state.mismatch.verified_step <= resumed.step
 
 
-def explain(state: State, fault: Fault) -> Fault:
+def explain(state: JobState, fault: Fault) -> Fault:
     """Return the fault. If it is a hang, add what the stacks of the ranks say about it."""
     if fault.kind is not FaultKind.HUNG or state.plan is None or not state.stacks:
         return fault
@@ -188,7 +188,7 @@ def _key(step: int, error: ErrorInfo) -> tuple[int, str, str] | None:
     return _ANY_STEP if error.in_section else step, error.type_name, frame
 
 
-def count_deaths(state: State, faults: Sequence[Fault]) -> tuple[State, tuple[Slot, ...]]:
+def count_deaths(state: JobState, faults: Sequence[Fault]) -> tuple[JobState, tuple[Slot, ...]]:
     """Count the deaths of each slot, and exclude a slot that has died too often without a committed
     step.
 
@@ -211,7 +211,7 @@ def count_deaths(state: State, faults: Sequence[Fault]) -> tuple[State, tuple[Sl
     return state, tuple(sorted(set(excluded)))
 
 
-def _slot_of(state: State, fault: Fault) -> Slot | None:
+def _slot_of(state: JobState, fault: Fault) -> Slot | None:
     """Return the slot in which the fault happened, if it is known."""
     known, plan = state.unranked.get(fault.worker), state.plan
     if known is not None or plan is None:

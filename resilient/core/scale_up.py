@@ -11,7 +11,7 @@ from collections import Counter
 
 from resilient.core.layout import fastest
 from resilient.core.mesh import allowed, is_faster
-from resilient.core.model import Plan, State
+from resilient.core.model import JobState, Plan
 from resilient.core.parallel import Parallel
 from resilient.core.ranks import full
 from resilient.core.standby import idle_workers, standby_nodes, usable_nodes
@@ -20,7 +20,7 @@ MAX_LOSSES_COUNTED = 7
 """Further losses of a node do not make the wait longer. So it is at most 2 ** 7 times as long."""
 
 
-def scale_up_due_s(state: State) -> float | None:
+def scale_up_due_s(state: JobState) -> float | None:
     """Return when the job may scale up to the standby nodes that are ready. Return None if this is
     not possible, or would not make the job faster."""
     plan, config = state.plan, state.config
@@ -38,7 +38,7 @@ def scale_up_due_s(state: State) -> float | None:
     return state.began_s + config.grow_delay_s * 2.0 ** min(lost, MAX_LOSSES_COUNTED)
 
 
-def script_scale_up_due_s(state: State) -> float | None:
+def script_scale_up_due_s(state: JobState) -> float | None:
     """Return when an unmodified script is restarted on more nodes; None if there are none to add.
 
     Each of these restarts waits twice as long as the one before. The reason is that a managed
@@ -55,7 +55,7 @@ def script_scale_up_due_s(state: State) -> float | None:
     return state.began_s + config.grow_delay_s * 2.0 ** min(state.num_scale_ups, MAX_LOSSES_COUNTED)
 
 
-def _losses_of_a_faster_mesh(state: State, plan: Plan) -> int | None:
+def _losses_of_a_faster_mesh(state: JobState, plan: Plan) -> int | None:
     """Return the number of losses that counts for a scale-up to a faster mesh.
 
     The new mesh should only need reliable nodes. So the result is the smallest number n for which

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from resilient.core.model import Plan, Slot, State, Status, Worker
+from resilient.core.model import JobState, Plan, Slot, Status, Worker
 from resilient.core.ranks import Ranks, from_ranks, iterate
 
 
@@ -30,7 +30,7 @@ class Standby(NamedTuple):
     held_step: int
 
 
-def slots_of(state: State, node: str) -> Iterator[Slot]:
+def slots_of(state: JobState, node: str) -> Iterator[Slot]:
     """Return the slots of the node that may have a rank, ascending."""
     for local_rank in range(state.nodes[node]):
         slot = Slot(node, local_rank)
@@ -38,14 +38,14 @@ def slots_of(state: State, node: str) -> Iterator[Slot]:
             yield slot
 
 
-def usable_nodes(state: State) -> Collection[str]:
+def usable_nodes(state: JobState) -> Collection[str]:
     """Return the nodes that have at least one slot which is not excluded."""
     bad = {slot.node for slot in state.excluded}
     bare = {node for node in bad & state.nodes.keys() if not any(slots_of(state, node))}
     return state.nodes.keys() - bare if bare else state.nodes.keys()
 
 
-def standby_nodes(state: State) -> list[Standby]:
+def standby_nodes(state: JobState) -> list[Standby]:
     """Return the nodes without a rank. Those with the newest state come first."""
     plan = state.plan
     if plan is None:
@@ -73,7 +73,7 @@ def standby_nodes(state: State) -> list[Standby]:
     return sorted(found, key=lambda standby: (-standby.held_step, standby.node))
 
 
-def num_nodes_left(state: State, dropped: Ranks) -> int:
+def num_nodes_left(state: JobState, dropped: Ranks) -> int:
     """Return how many nodes of the plan keep a rank if these ranks are dropped."""
     plan = state.plan
     assert plan is not None
@@ -87,7 +87,7 @@ def idle_nodes(plan: Plan) -> set[str]:
     return {slot.node for slot in plan.idle} - plan.nodes
 
 
-def idle_workers(state: State) -> dict[Slot, Worker]:
+def idle_workers(state: JobState) -> dict[Slot, Worker]:
     """Return the idle slots whose worker is ready, on nodes that have a rank, each with this
     worker."""
     plan = state.plan

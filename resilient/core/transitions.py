@@ -41,6 +41,7 @@ from resilient.core.model import (
     Fault,
     FaultKind,
     Group,
+    JobState,
     Member,
     Outcome,
     Phase,
@@ -49,7 +50,6 @@ from resilient.core.model import (
     ResumePoint,
     Roster,
     Slot,
-    State,
     Status,
     Worker,
 )
@@ -426,7 +426,7 @@ def _cannot_import(cause: Fault | None) -> bool:
     return cause is not None and cause.error is not None and cause.error.at_import
 
 
-def _why_script_ends(state: State) -> str:
+def _why_script_ends(state: JobState) -> str:
     """Say why an unmodified script is not restarted, and what would have kept it alive."""
     cause, max_restarts = state.root_cause, state.config.max_restarts
     if max_restarts and _cannot_import(cause):
@@ -682,7 +682,7 @@ def _has_min_nodes(draft: DecisionDraft, chosen: Membership, late: bool) -> bool
     return False
 
 
-def _too_few(state: State, chosen: Membership, coming: Iterable[Standby] = ()) -> str:
+def _too_few(state: JobState, chosen: Membership, coming: Iterable[Standby] = ()) -> str:
     """Say why there are too few nodes or ranks to continue; "" if there are enough.
 
     Args:
@@ -831,7 +831,7 @@ def _may_train_elsewhere(draft: DecisionDraft) -> bool:
     return _wait_until(draft, draft.state.orphans_until_s, why)
 
 
-def _is_out_of_reach(state: State) -> bool:
+def _is_out_of_reach(state: JobState) -> bool:
     """Return whether every rank of the last generation may still be in it, on unreachable nodes."""
     plan = state.plan
     if plan is None or plan.num_nodes == 1:
@@ -950,7 +950,7 @@ def _advance_running(draft: DecisionDraft) -> None:
 # ---------------------------------------------------------------- the end
 
 
-def _has_finished(state: State) -> bool:
+def _has_finished(state: JobState) -> bool:
     """Return whether the train function has returned on every rank."""
     return state.plan is not None and count_ranks(state.roster.finished) == state.plan.world_size
 

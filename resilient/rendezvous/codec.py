@@ -28,6 +28,7 @@ from resilient.core import log as ch
 from resilient.core.leader import Record
 from resilient.core.model import (
     Fault,
+    JobState,
     Member,
     Mismatch,
     Outcome,
@@ -36,7 +37,6 @@ from resilient.core.model import (
     ResumePoint,
     Roster,
     Slot,
-    State,
     Worker,
 )
 from resilient.core.parallel import Parallel
@@ -375,21 +375,21 @@ _NOT_ARCHIVED = (
     "root_cause",
     "ranks_possibly_training",
 )
-"""Fields of `State` that are not written: failover.archive empties them, or they would need an
+"""Fields of `JobState` that are not written: failover.archive empties them, or they would need an
 entry for each rank."""
 
 
 @cache
 def _hints() -> dict[str, Any]:
-    hints = get_type_hints(State)
-    return {f.name: hints[f.name] for f in fields(State) if f.name not in _NOT_ARCHIVED}
+    hints = get_type_hints(JobState)
+    return {f.name: hints[f.name] for f in fields(JobState) if f.name not in _NOT_ARCHIVED}
 
 
 def _is_keyed_by_slots(hint: Any) -> bool:
     return get_origin(hint) is Mapping and get_args(hint)[0] is not str
 
 
-def _encode_archive(state: State) -> dict[str, Any]:
+def _encode_archive(state: JobState) -> dict[str, Any]:
     assert state.roster == Roster() and not state.unranked, (
         "only the result of failover.archive can be encoded"
     )
@@ -404,7 +404,7 @@ def _encode_archive(state: State) -> dict[str, Any]:
     return as_json
 
 
-def _decode_archive(as_json: Mapping[str, Any]) -> State:
+def _decode_archive(as_json: Mapping[str, Any]) -> JobState:
     """Return the state. Unknown fields are ignored, and missing fields get their defaults.
 
     All nodes of a job use the same release, but the data in the store may be older.
@@ -419,7 +419,7 @@ def _decode_archive(as_json: Mapping[str, Any]) -> State:
             known[name] = dict(pairs)
         else:
             known[name] = msgspec.convert(as_json[name], _concrete(hint))
-    return State(**known)
+    return JobState(**known)
 
 
 def _concrete(hint: Any) -> Any:

@@ -25,10 +25,10 @@ from resilient.core import events as ev
 from resilient.core.model import (
     Config,
     ErrorInfo,
+    JobState,
     Member,
     Phase,
     ResumeKind,
-    State,
     StateCopy,
     Worker,
 )
@@ -46,7 +46,7 @@ BURST_OF_NODES = 0.01, 0.05
 STALL_S = 900.0  # the longest time from the last change to training again
 REFUSED = ErrorInfo("torch.distributed.DistBackendError", "allreduce")
 
-Decide = Callable[[State, ev.Event, float], ev.Decision]
+Decide = Callable[[JobState, ev.Event, float], ev.Decision]
 
 
 @dataclass(frozen=True)

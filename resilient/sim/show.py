@@ -6,7 +6,7 @@ from dataclasses import MISSING, fields, is_dataclass
 from enum import Enum
 
 from resilient.core import log as ch
-from resilient.core.model import ErrorInfo, Plan, Slot, State, StateCopy, Worker, WorkerReport
+from resilient.core.model import ErrorInfo, JobState, Plan, Slot, StateCopy, Worker, WorkerReport
 from resilient.sim.faults import Settings
 
 
@@ -50,7 +50,7 @@ def show(value: object) -> str:
             return f"{where} {value.status.value} g{value.generation} s{value.step} ({held})"
         case ch.Published():
             return f"Published {show(value.plan)}"
-        case State():
+        case JobState():
             return "..."
         case tuple():
             return f"({', '.join(show(item) for item in value)})"

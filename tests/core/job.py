@@ -10,7 +10,7 @@ from __future__ import annotations
 from resilient.core import events as ev
 from resilient.core import leader as ld
 from resilient.core import log as ch
-from resilient.core.model import Config, Phase, State, StateCopy
+from resilient.core.model import Config, JobState, Phase, StateCopy
 from tests.core.scenario import parse_report, parse_worker, show_effect
 
 CONFIG = Config(min_nodes=1, max_nodes=2, num_spares=0)
@@ -50,7 +50,7 @@ class Job:
         self.opened: list[int] = []
 
     @property
-    def core(self) -> State:
+    def core(self) -> JobState:
         assert self.state is not None and self.state.job is not None
         return self.state.job
 

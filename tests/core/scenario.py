@@ -53,11 +53,11 @@ from resilient.core.model import (
     ErrorInfo,
     Fault,
     Harm,
+    JobState,
     Phase,
     RankStack,
     ResumePoint,
     Slot,
-    State,
     StateCopy,
     Status,
     Worker,
@@ -145,7 +145,7 @@ def show_effect(effect: ev.Effect) -> str:
     raise AssertionError(effect)
 
 
-def describe(state: State, wake_s: float | None) -> str:
+def describe(state: JobState, wake_s: float | None) -> str:
     wake = "never" if wake_s is None else f"{wake_s:g}"
     return f"{state.phase.value} wake={wake}"
 
@@ -179,7 +179,7 @@ def parse_slot(word: str) -> Slot:
     return Slot(node, int(local_rank))
 
 
-def _generation(line: Line, state: State) -> int:
+def _generation(line: Line, state: JobState) -> int:
     current = state.plan.generation if state.plan else -1
     return line.number("gen", current)
 
@@ -232,8 +232,8 @@ def _error(line: Line) -> ErrorInfo:
     return ErrorInfo(name, where, harm=harm, reentered="reentered" in line.words)
 
 
-def _leaving(cls: type[Any]) -> Callable[[Line, State], ev.Event]:
-    def make(line: Line, state: State) -> ev.Event:
+def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
+    def make(line: Line, state: JobState) -> ev.Event:
         step = line.number("step", 0)
         more = {}
         if cls is ev.WorkerFailed:
@@ -251,19 +251,19 @@ def _leaving(cls: type[Any]) -> Callable[[Line, State], ev.Event]:
     return make
 
 
-def _exited(line: Line, state: State) -> ev.Event:
+def _exited(line: Line, state: JobState) -> ev.Event:
     return ev.WorkerExited(
         line.worker(), int(line.words[1]), line.number("step", 0), line.number("persisted")
     )
 
 
-def _persisted(line: Line, state: State) -> ev.Event:
+def _persisted(line: Line, state: JobState) -> ev.Event:
     """Return the answer to the newest attempt. The writer of a further shard names no step."""
     note = "" if line.worker() in state.shard_writers else "disk full"
     return ev.Persisted(line.worker(), line.number("step"), note, state.write_attempt)
 
 
-def _hung(line: Line, state: State) -> ev.Event:
+def _hung(line: Line, state: JobState) -> ev.Event:
     workers = tuple(parse_worker(word) for word in line.words)
     stopped = tuple(
         parse_worker(word) for word in line.options.get("stopped", "").split(",") if word
@@ -272,7 +272,7 @@ def _hung(line: Line, state: State) -> ev.Event:
     return ev.WorkersHung(_generation(line, state), workers, step, began_s=0.0, stopped=stopped)
 
 
-def _stacks(line: Line, state: State) -> ev.Event:
+def _stacks(line: Line, state: JobState) -> ev.Event:
     stacks = []
     for word in line.words:
         rank, *how, function = word.split(":")
@@ -283,7 +283,7 @@ def _stacks(line: Line, state: State) -> ev.Event:
     return ev.StacksRead(_generation(line, state), tuple(stacks))
 
 
-def _node(line: Line, state: State) -> ev.Event:
+def _node(line: Line, state: JobState) -> ev.Event:
     node, num_slots, *words = line.words
     has_rendezvous = state.config.max_nodes > 1 or any(state.incarnations.values())
     next_one = max(state.incarnations.values(), default=0) + 1 if has_rendezvous else 0
@@ -297,19 +297,19 @@ def _node(line: Line, state: State) -> ev.Event:
     )
 
 
-def _in_memory(line: Line, state: State) -> ev.Event:
+def _in_memory(line: Line, state: JobState) -> ev.Event:
     found = (word.partition("@") for word in line.words[1:])
     held = (StateCopy(int(step), "memory", int(generation or 0)) for step, _, generation in found)
     return ev.CheckpointsInMemory(line.words[0], tuple(held))
 
 
-def _node_left(line: Line, state: State) -> ev.Event:
+def _node_left(line: Line, state: JobState) -> ev.Event:
     node = line.words[0]
     incarnation = line.number("inc", state.incarnations.get(node, 0))
     return ev.NodeLeft(node, "", incarnation, "uncertain" not in line.words)
 
 
-EVENTS: dict[str, Callable[[Line, State], ev.Event]] = {
+EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
     "node": _node,
     "node-left": _node_left,
     "in-memory": _in_memory,

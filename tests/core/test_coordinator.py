@@ -16,13 +16,13 @@ from resilient.core.model import (
     ErrorInfo,
     Fault,
     FaultKind,
+    JobState,
     Outcome,
     Phase,
     RankStack,
     ResumeKind,
     ResumePoint,
     Slot,
-    State,
     StateCopy,
     Worker,
 )
@@ -236,7 +236,7 @@ def test_a_configuration_out_of_range_is_refused(config: dict[str, Any]) -> None
 
 
 def test_a_state_is_never_changed_in_place() -> None:
-    state: State = in_phase(Phase.RUNNING, Config()).state
+    state: JobState = in_phase(Phase.RUNNING, Config()).state
     copies = {f.name: getattr(state, f.name) for f in dataclasses.fields(state)}
     frozen = {name: dict(v) if isinstance(v, dict) else v for name, v in copies.items()}
     for event in EXAMPLES.values():

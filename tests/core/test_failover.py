@@ -14,6 +14,7 @@ from resilient.core import log as ch
 from resilient.core.model import (
     Fault,
     FaultKind,
+    JobState,
     Member,
     Outcome,
     Phase,
@@ -22,7 +23,6 @@ from resilient.core.model import (
     ResumePoint,
     Roster,
     Slot,
-    State,
     StateCopy,
     Worker,
     WorkerState,
@@ -177,7 +177,7 @@ def test_a_node_that_went_and_came_while_nobody_led() -> None:
 
 def test_a_node_that_only_the_last_leader_took_for_lost_comes_in_again() -> None:
     """It read nothing for a while, and never lost its lease: its incarnation is the old one."""
-    archive = State(CONFIG, nodes={"n0": 1}, incarnations={"n0": 2, "n1": 1}, managed=True)
+    archive = JobState(CONFIG, nodes={"n0": 1}, incarnations={"n0": 2, "n1": 1}, managed=True)
     plan = Plan(
         2, (Member(0, Slot("n0", 0), Worker("n0", 0)),), ("h", 1), ResumePoint(ResumeKind.DISK, 45)
     )
@@ -188,7 +188,7 @@ def test_a_node_that_only_the_last_leader_took_for_lost_comes_in_again() -> None
 
 
 def test_who_holds_the_state_is_known_before_ranks_are_lost() -> None:
-    archive = State(CONFIG, nodes={"n0": 1, "n2": 1}, incarnations={"n0": 2, "n2": 3})
+    archive = JobState(CONFIG, nodes={"n0": 1, "n2": 1}, incarnations={"n0": 2, "n2": 3})
     members = (
         Member(0, Slot("n0", 0), Worker("n0", 0)),
         Member(1, Slot("n2", 0), Worker("n2", 2)),
@@ -205,7 +205,7 @@ def test_who_holds_the_state_is_known_before_ranks_are_lost() -> None:
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_a_node_that_was_away_may_still_come_with_the_state(is_dead: bool) -> None:
     """Every copy that the new leader can see is lost: it waits for those that it cannot."""
-    archive = State(
+    archive = JobState(
         CONFIG,
         nodes={"n0": 1},
         incarnations={"n0": 2, "n1": 1},
@@ -377,7 +377,7 @@ def test_nor_is_one_on_a_node_that_the_last_plan_knew_already() -> None:
     plan = Plan(
         2, (Member(0, Slot("n1", 0), Worker("n1", 1)),), ("h", 1), ResumePoint(ResumeKind.DISK, 45)
     )
-    archive = State(
+    archive = JobState(
         CONFIG,
         nodes={"n0": 1, "n1": 1},
         incarnations={"n0": 3, "n1": 2},
@@ -456,7 +456,7 @@ def test_an_archive_has_no_times_and_no_members() -> None:
     assert job.published is not None and job.published.plan.generation == 1
     archive = job.published.archive
     assert archive is not None
-    for field in fields(State):
+    for field in fields(JobState):
         value = getattr(archive, field.name)
         if field.name.endswith("_s") and field.name != "usual_step_s":
             assert value in (None, 0.0), field.name
@@ -496,11 +496,11 @@ def test_nothing_of_that_is_archived_whatever_the_state() -> None:
         "faults": (fault,),
         "root_cause": fault,
     }
-    times = {f.name for f in fields(State) if f.name.endswith("_s")} - {"usual_step_s"}
+    times = {f.name for f in fields(JobState) if f.name.endswith("_s")} - {"usual_step_s"}
     assert times >= {"deadline_s", "drain_by_s", "orphans_until_s", "min_nodes_deadline_s"}
     full |= dict.fromkeys(sorted(times), 5.0)
-    state = State(CONFIG, **full)
-    assert failover.archive(state) == State(CONFIG)
+    state = JobState(CONFIG, **full)
+    assert failover.archive(state) == JobState(CONFIG)
 
 
 def test_what_was_counted_goes_on_counting_under_the_next_leader() -> None:

@@ -7,23 +7,32 @@ import dataclasses
 import pytest
 
 from resilient.core.frozen import replace
-from resilient.core.model import Config, Member, Plan, ResumeKind, ResumePoint, Slot, State, Worker
+from resilient.core.model import (
+    Config,
+    JobState,
+    Member,
+    Plan,
+    ResumeKind,
+    ResumePoint,
+    Slot,
+    Worker,
+)
 from resilient.core.parallel import Parallel
 from resilient.errors import ConfigError
 
 
 def test_it_gives_an_equal_record_and_leaves_the_old_one() -> None:
-    state = State(Config())
+    state = JobState(Config())
     changed = replace(state, committed_step=7, nodes={"n0": 2})
     assert changed == dataclasses.replace(state, committed_step=7, nodes={"n0": 2})
-    assert state == State(Config())
+    assert state == JobState(Config())
     with pytest.raises(dataclasses.FrozenInstanceError):
         changed.committed_step = 8  # type: ignore[misc]
 
 
 def test_a_field_that_there_is_not_is_refused() -> None:
-    with pytest.raises(TypeError, match="State has no comitted_step"):
-        replace(State(Config()), comitted_step=7)
+    with pytest.raises(TypeError, match="JobState has no comitted_step"):
+        replace(JobState(Config()), comitted_step=7)
 
 
 def test_what_was_computed_from_the_old_fields_is_not_kept() -> None:

@@ -12,6 +12,7 @@ from resilient.core import coordinator, ranks
 from resilient.core import events as ev
 from resilient.core.model import (
     Config,
+    JobState,
     Member,
     Phase,
     Plan,
@@ -19,7 +20,6 @@ from resilient.core.model import (
     ResumePoint,
     Roster,
     Slot,
-    State,
     StateCopy,
     Status,
     Worker,
@@ -55,7 +55,7 @@ def test_a_large_set_can_be_shown() -> None:
     """Python refuses to write out a number of 80,000 bits; a failing test must be able to."""
     large = ranks.full(80_000) & ~ranks.bit(7)
     assert ranks.show(large) == "0-6,8-79999" and ranks.show(0) == "-"
-    state = State(Config(), roster=Roster(ready=large, state_copies=((large, (StateCopy(5),)),)))
+    state = JobState(Config(), roster=Roster(ready=large, state_copies=((large, (StateCopy(5),)),)))
     assert "ready=0-6,8-79999" in repr(state)
 
 
@@ -146,14 +146,14 @@ def interrupted(generation: int, step: int = 5) -> ev.WorkerInterrupted:
     return ev.WorkerInterrupted(Worker("n0", 0), generation, step, (StateCopy(step),))
 
 
-def feed(state: State, event: ev.Event, plans: list[Plan] | None = None) -> State:
+def feed(state: JobState, event: ev.Event, plans: list[Plan] | None = None) -> JobState:
     decision = coordinator.step(state, event, 10.0)
     if plans is not None:
         plans += [effect.plan for effect in decision.effects if isinstance(effect, ev.PublishPlan)]
     return decision.state
 
 
-def world(num_slots: int) -> tuple[State, list[Plan]]:
+def world(num_slots: int) -> tuple[JobState, list[Plan]]:
     """It trains in generation 0, told rank by rank."""
     plans: list[Plan] = []
     state = feed(coordinator.initial(Config()), ev.NodeJoined("n0", num_slots))

@@ -21,13 +21,13 @@ from resilient.core import log as ch
 from resilient.core.coordinator import initial
 from resilient.core.model import (
     Config,
+    JobState,
     Member,
     Outcome,
     Plan,
     ResumeKind,
     ResumePoint,
     Slot,
-    State,
     Worker,
 )
 from resilient.core.parallel import Parallel
@@ -56,7 +56,7 @@ def plan(num_nodes: int, per_node: int, generation: int = 7) -> Plan:
     )
 
 
-def archive(num_nodes: int) -> State:
+def archive(num_nodes: int) -> JobState:
     nodes = [f"node-{number:04}.cluster" for number in range(num_nodes)]
     state = dataclasses.replace(
         initial(Config(max_nodes=num_nodes)),
@@ -209,7 +209,7 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
         return st.sampled_from(hint)
     assert dataclasses.is_dataclass(hint), hint
     hints = get_type_hints(hint)
-    left_out = _STRIPPED if hint is State else ()
+    left_out = _STRIPPED if hint is JobState else ()
     return st.builds(
         hint, **{f.name: _any(hints[f.name]) for f in dataclasses.fields(hint)
                  if f.name not in left_out}
@@ -224,7 +224,7 @@ _ordered = st.builds(
 )  # fmt: skip
 _published = st.builds(
     ch.Published, _plan, st.dictionaries(_text, st.tuples(_number, _number), max_size=3),
-    st.dictionaries(_text, _number, max_size=3), st.none() | _any(State).map(failover.archive),
+    st.dictionaries(_text, _number, max_size=3), st.none() | _any(JobState).map(failover.archive),
 )  # fmt: skip
 
 

@@ -83,4 +83,4 @@ def test_who_begins_a_job_takes_nothing_over() -> None:
     beginning = failover.FailoverInputs(None, (joined,))
     assert beginning.is_beginning
     assert not told().is_beginning
-    assert beginning.resume(Config(), 0.0).state == failover.State(Config())
+    assert beginning.resume(Config(), 0.0).state == failover.JobState(Config())

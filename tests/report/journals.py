@@ -13,7 +13,7 @@ from typing import Any
 from resilient import wire
 from resilient.core import coordinator
 from resilient.core import events as ev
-from resilient.core.model import Config, ErrorInfo, Phase, State, StateCopy, Worker
+from resilient.core.model import Config, ErrorInfo, JobState, Phase, StateCopy, Worker
 from resilient.core.parallel import Parallel
 
 NODE = "a"
@@ -49,7 +49,7 @@ class Job:
         self.path = path
         self.num_ranks = num_ranks
         self.parallel: Parallel | None = None
-        self.state: State = coordinator.initial(Config(**config))
+        self.state: JobState = coordinator.initial(Config(**config))
         header = {"version": 2, "config": {}, "start_unix_s": 1.0, "argv": ["resilient-run"]}
         path.write_bytes(line(header))
         self.feed(0.0, ev.NodeJoined(NODE, num_ranks))

@@ -41,12 +41,12 @@ from resilient.core.events import Event
 from resilient.core.membership import Membership
 from resilient.core.model import (
     Group,
+    JobState,
     Member,
     Outcome,
     Phase,
     ResumePoint,
     Slot,
-    State,
     StateCopy,
     Status,
     Worker,
@@ -402,7 +402,7 @@ def new_leader_misses_nobody(
 
 @mistake((transitions, "choose_members"), seed=4)
 def gives_an_excluded_slot_a_rank(
-    right: Callable[..., Membership], state: State, **keywords: Any
+    right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
     """An excluded slot gets a rank."""
     return right(replace(state, excluded=frozenset()), **keywords)
@@ -410,7 +410,7 @@ def gives_an_excluded_slot_a_rank(
 
 @mistake((transitions, "slots_of"), (standby, "slots_of"), seed=21)
 def fills_excluded_slots(
-    right: Callable[..., Iterator[Slot]], state: State, name: str
+    right: Callable[..., Iterator[Slot]], state: JobState, name: str
 ) -> Iterator[Slot]:
     """A standby node gets ranks on all of its slots, including the excluded ones."""
     return right(replace(state, excluded=frozenset()), name)
@@ -418,7 +418,7 @@ def fills_excluded_slots(
 
 @mistake((transitions, "choose_members"), seed=2)
 def takes_in_more_than_the_most(
-    right: Callable[..., Membership], state: State, **keywords: Any
+    right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
     """All standby nodes get ranks, although this exceeds the maximum number of nodes."""
     return right(replace(state, config=replace(state.config, max_nodes=10**6)), **keywords)
@@ -440,7 +440,7 @@ def leaves_holes_in_the_ranks(right: Callable[..., Any], filled: Ranks) -> dict[
 
 @mistake((transitions, "members_of"), seed=5)
 def keeps_the_old_ranks(
-    right: Callable[..., tuple[Member, ...]], state: State, chosen: Membership
+    right: Callable[..., tuple[Member, ...]], state: JobState, chosen: Membership
 ) -> tuple[Member, ...]:
     """A worker that takes the place of a lost rank keeps its own old rank, too."""
     members = list(right(state, chosen))
@@ -464,7 +464,7 @@ def forgets_the_spares(right: Callable[..., None], *_: Any, **__: Any) -> None:
 
 @mistake((transitions, "choose_members"), seed=80, slow=True)
 def never_starts_a_replacement(
-    right: Callable[..., Membership], state: State, **keywords: Any
+    right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
     """The job waits for a replacement without starting one."""
     return replace(right(state, **keywords), to_start=())
@@ -534,8 +534,10 @@ def takes_everybody_for_a_source(
     return replace(resume_point, source_ranks=tuple(ranks))
 
 
-@mistake((State, "is_continued"), seed=108, slow=True)
-def counts_an_abandoned_branch(right: Callable[..., bool], state: State, held: StateCopy) -> bool:
+@mistake((JobState, "is_continued"), seed=108, slow=True)
+def counts_an_abandoned_branch(
+    right: Callable[..., bool], state: JobState, held: StateCopy
+) -> bool:
     """The job counts steps from which no later generation has continued."""
     return True
 
@@ -597,7 +599,7 @@ def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside:
 
 
 @mistake((transitions, "judge"), seed=5)
-def counts_an_error_twice(right: Callable[..., FaultVerdict], state: State) -> FaultVerdict:
+def counts_an_error_twice(right: Callable[..., FaultVerdict], state: JobState) -> FaultVerdict:
     """The first occurrence of an error counts as a repetition."""
     cause = policy.root_cause(state.faults)
     if cause is not None and cause.error is not None:
@@ -624,29 +626,31 @@ def is_done_when_the_first_one_is(right: Callable[..., None], draft: DecisionDra
 
 # ---------------------------------------------------------------- memory checkpoints
 
-_InMemory = Callable[[State, Membership], list[Group]]
+_InMemory = Callable[[JobState, Membership], list[Group]]
 
 
 @mistake((transitions, "memory_checkpoints_for"), seed=2, memory_steps=4)
-def uses_the_older_memory_checkpoint(right: _InMemory, state: State, chosen: Membership) -> Any:
+def uses_the_older_memory_checkpoint(right: _InMemory, state: JobState, chosen: Membership) -> Any:
     """The job continues from the older of the two memory checkpoints of a node."""
     return [(ranks, held[-1:]) for ranks, held in right(state, chosen)]
 
 
 @mistake((transitions, "memory_checkpoints_for"), seed=2, memory_steps=4)
-def forgets_the_memory_checkpoints(right: _InMemory, state: State, chosen: Membership) -> Any:
+def forgets_the_memory_checkpoints(right: _InMemory, state: JobState, chosen: Membership) -> Any:
     """The job ignores memory checkpoints."""
     return []
 
 
 @mistake((transitions, "memory_checkpoints_for"), seed=4, memory_steps=4)
-def reads_the_memory_of_another_node(right: _InMemory, state: State, chosen: Membership) -> Any:
+def reads_the_memory_of_another_node(right: _InMemory, state: JobState, chosen: Membership) -> Any:
     """Rank 0 is asked to read a memory checkpoint that only another node has."""
     return [(1, held) for _, held in right(state, chosen)]
 
 
 @mistake((transitions, "memory_checkpoints_for"), seed=222, memory_steps=4, slow=True)
-def uses_an_abandoned_memory_checkpoint(right: _InMemory, state: State, chosen: Membership) -> Any:
+def uses_an_abandoned_memory_checkpoint(
+    right: _InMemory, state: JobState, chosen: Membership
+) -> Any:
     """The job uses a memory checkpoint, although a later generation began before its step."""
     return right(replace(state, resume_steps=()), chosen)
 

@@ -13,7 +13,7 @@ import pytest
 
 from resilient.core import coordinator, transitions
 from resilient.core import events as ev
-from resilient.core.model import Config, Member, Plan, State
+from resilient.core.model import Config, JobState, Member, Plan
 from resilient.sim.checkers import CheckFailed
 from resilient.sim.fleet import FleetSettings, draw, run
 
@@ -155,7 +155,7 @@ def test_a_wrong_plan_is_found(change: Change, says: str) -> None:
     """From the fifth plan on, the core is wrong in this way."""
     last: list[Plan] = []
 
-    def decide(state: State, event: ev.Event, now_s: float) -> ev.Decision:
+    def decide(state: JobState, event: ev.Event, now_s: float) -> ev.Decision:
         decision = coordinator.step(state, event, now_s)
         effects = []
         for effect in decision.effects:
@@ -174,7 +174,7 @@ def test_a_wrong_plan_is_found(change: Change, says: str) -> None:
 
 
 def test_a_rank_that_is_not_told_to_leave_is_found() -> None:
-    def decide(state: State, event: ev.Event, now_s: float) -> ev.Decision:
+    def decide(state: JobState, event: ev.Event, now_s: float) -> ev.Decision:
         decision = coordinator.step(state, event, now_s)
         effects = tuple(
             replace(effect, workers=effect.workers[1:])
@@ -198,7 +198,7 @@ def test_a_core_that_never_grows_is_found(monkeypatch: pytest.MonkeyPatch) -> No
 def test_a_core_that_stops_is_found() -> None:
     """It never hears that all ranks are restored."""
 
-    def decide(state: State, event: ev.Event, now_s: float) -> ev.Decision:
+    def decide(state: JobState, event: ev.Event, now_s: float) -> ev.Decision:
         told = event.event if isinstance(event, ev.Alike) else event
         if isinstance(told, ev.WorkerRestored) and told.generation >= 3:
             return ev.Decision(state)
