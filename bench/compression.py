@@ -56,7 +56,7 @@ def main(base: Path) -> None:
     snapshot, _ = checkpoint_reader.load(trained, NUM_STEPS, 0)
 
     def written_size(name: str, compress: bool) -> int:
-        checkpoint_writer.write_rng(base / name, NUM_STEPS, 0, b"")
+        checkpoint_writer.write_record(base / name, NUM_STEPS, 0, b"")
         checkpoint_writer.save(base / name, snapshot, 1, compress=compress)
         return (step_dir(base / name, NUM_STEPS) / DATA).stat().st_size
 

@@ -151,7 +151,7 @@ class Start(Message, frozen=True):
     """Enter this generation.
 
     If another process had the rank before, the progress page of that process is attached as a file
-    descriptor. It has the state of the rank's random number generators.
+    descriptor. It has the small state of the rank.
 
     Attributes:
         environment: the environment variables of the generation, such as RANK and MASTER_ADDR.
@@ -214,7 +214,7 @@ class WriteCheckpoint(Message, frozen=True):
 
 
 class LeaveRandom(Message, frozen=True):
-    """Write the state of the random number generators of a rank whose process has ended.
+    """Write the small state of a rank whose process has ended.
 
     It becomes a part of the checkpoint for which `WriteCheckpoint` follows. The progress page of
     the ended process is attached, as with `Start`.

@@ -1,6 +1,6 @@
 """Keeps the progress pages of workers that have ended, and counts the injected faults.
 
-The progress page of a worker has the state of the random number generators of its rank. The next
+The progress page of a worker has the small state of its rank. The next
 worker of this rank needs this state, so it gets the old page. If a worker has died before it has
 restored its state, its page is empty, and the page before it is needed. So there is a short list of
 pages for each rank, with the newest page at the end.
@@ -78,7 +78,7 @@ class RankPages:
     def orphaned(self, step: int) -> Iterator[tuple[int, Page]]:
         """Yield the ranks without a living worker that has restored its state, each with a page.
 
-        The page has the state of the rank's random number generators at this step.
+        The page has the small state of the rank at this step.
         """
         for rank, held in self._by_rank.items():
             if held and held[-1][0] not in self._restored:

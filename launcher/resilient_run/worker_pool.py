@@ -375,7 +375,7 @@ class WorkerPool:
     def _persist(self, effect: ev.Persist) -> None:
         """Have a worker write a checkpoint.
 
-        The random number generators of a rank whose process has ended are only in its old progress
+        The small state of a rank whose process has ended is only in its old progress
         page. So the worker first gets these pages.
         """
         if 0 in effect.shards:

@@ -62,7 +62,7 @@ class DiskRequest(NamedTuple):
     """Says where and how one shard of a checkpoint is written.
 
     Attributes:
-        world_size: the number of ranks whose random number generators belong to the checkpoint.
+        world_size: the number of ranks whose small state belongs to the checkpoint.
         shard, num_shards: the shard. The process that writes shard 0 also publishes the checkpoint.
         attempt: see `checkpoint_writer.leave_shard`.
         keep, keep_every: see `checkpoint_writer.prune`.
@@ -107,9 +107,9 @@ def shard_dir(path: Path, shard: int, num_shards: int) -> Path:
     return path / f"shard-{shard:05d}" if num_shards > 1 else path
 
 
-def rng_name(rank: int) -> str:
-    """Return the name of the file with the random number generators of this rank."""
-    return f"rng-{rank:05d}.bin"
+def record_name(rank: int) -> str:
+    """Return the name of the file with the small state of this rank."""
+    return f"rank-{rank:05d}.bin"
 
 
 def summaries(

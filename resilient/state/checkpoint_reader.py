@@ -34,7 +34,7 @@ from resilient.state.checkpoint_files import (
     read_json,
     read_regular,
     reading,
-    rng_name,
+    record_name,
     shard_dir,
     step_dir,
 )
@@ -254,8 +254,8 @@ def load(
     """Read one shard of a checkpoint. The world size may differ from that of the writing job.
 
     Returns:
-        The snapshot, on the CPU, and the random number generators of this rank. The latter are None
-        if the checkpoint does not have them, for example because it was written by fewer ranks.
+        The snapshot, on the CPU, and the small state of this rank. The latter is None
+        if the checkpoint does not have it, for example because it was written by fewer ranks.
 
     Raises:
         CheckpointMissing: there is no checkpoint of this step.
@@ -273,7 +273,7 @@ def load(
             f"(job.shard): start the job with {found} shards"
         )
     part = shard_dir(path, shard, num_shards)
-    return _snapshot_of(part, step, read_tensors(part)), rng_of(directory, step, rank)
+    return _snapshot_of(part, step, read_tensors(part)), read_record(directory, step, rank)
 
 
 def load_placement(directory: str | os.PathLike[str], step: int) -> tuple[Any, int]:
@@ -322,9 +322,9 @@ def read_tree(path: Path) -> dict[str, Any]:
         return dict(tree)
 
 
-def rng_of(directory: str | os.PathLike[str], step: int, rank: int) -> bytes | None:
-    """Return the random number generators of a rank, or None if they are not in the checkpoint."""
+def read_record(directory: str | os.PathLike[str], step: int, rank: int) -> bytes | None:
+    """Return the small state of a rank, or None if it is not in the checkpoint."""
     try:
-        return read_regular(step_dir(directory, step) / rng_name(rank))
+        return read_regular(step_dir(directory, step) / record_name(rank))
     except OSError:
         return None

@@ -8,7 +8,7 @@ All replicas are equal, so each shard is taken from the first rank that has it. 
 the writer process of that node writes the shard (writer_process.py). A worker writes the last
 checkpoint of a job itself.
 
-Each rank puts its random number generators into a hidden file next to the checkpoints. The process
+Each rank puts its small state into a hidden file next to the checkpoints. The process
 that writes shard 0 is the *publisher*. The publisher adds these files and the other shards to the
 checkpoint. So no other process ever writes to the directory of a checkpoint.
 
@@ -49,7 +49,7 @@ from resilient.state.checkpoint_files import (
     Manifest,
     measure,
     read_regular,
-    rng_name,
+    record_name,
     shard_dir,
     step_dir,
 )
@@ -62,14 +62,14 @@ from resilient.state.checkpoint_reader import (
     mark_replaced,
     newest_complete,
     problem_of,
-    rng_of,
+    read_record,
 )
 from resilient.state.encoding import dtype_name, encode
 from resilient.state.snapshot import SECTIONS, StateSnapshot, Tensors
 from resilient.torch_private.tensors import compression_arguments, offset_in_file
 
 # The worker imports this module only if the job has a checkpoint directory, and reads through it.
-__all__ = ["is_superseded", "load", "load_placement", "newest_complete", "rng_of"]
+__all__ = ["is_superseded", "load", "load_placement", "newest_complete", "read_record"]
 
 # DCP warns because only one rank takes part in writing, which is intended.
 warnings.filterwarnings("ignore", message="torch.distributed is disabled, unavailable")
@@ -83,33 +83,33 @@ NUM_HELD_STEPS = 2
 """A rank can be asked to write a step that is up to so many steps older than the newest committed
 step. A rank is at most one step behind the others, and can roll back one step."""
 
-_HIDDEN = re.compile(r"\.(?:pending|removing|rng|shard)-step-(\d{8,})(?:-.*)?")
-_LEFT_RNG = re.compile(r"\.rng-step-(\d{8,})-(\d{5,})")
+_HIDDEN = re.compile(r"\.(?:pending|removing|rank|shard)-step-(\d{8,})(?:-.*)?")
+_LEFT_RECORD = re.compile(r"\.rank-step-(\d{8,})-(\d{5,})")
 
 
 # ---------------------------------------------------------------- the files of the other ranks
 
 
-def _left_rng(directory: str | os.PathLike[str], step: int, rank: int) -> Path:
-    return Path(directory) / f".rng-step-{step:08d}-{rank:05d}"
+def _left_record(directory: str | os.PathLike[str], step: int, rank: int) -> Path:
+    return Path(directory) / f".rank-step-{step:08d}-{rank:05d}"
 
 
-def write_rng(directory: str | os.PathLike[str], step: int, rank: int, rng: bytes) -> None:
-    """Write the random number generators of a rank to a file for the publisher.
+def write_record(directory: str | os.PathLike[str], step: int, rank: int, record: bytes) -> None:
+    """Write the small state of a rank to a file for the publisher.
 
     The file is not made durable, because this would delay a recovery. The publisher makes its
     copy durable.
     """
-    target = _left_rng(directory, step, rank)
+    target = _left_record(directory, step, rank)
     try:
-        if read_regular(target) == rng:
+        if read_regular(target) == record:
             return
     except OSError:
         target.parent.mkdir(parents=True, exist_ok=True)
     # Nobody can have created a link or a FIFO under this name, because it is random.
     unfinished = target.with_name(f"{target.name}-{secrets.token_hex(8)}")
     try:
-        unfinished.write_bytes(rng)
+        unfinished.write_bytes(record)
         os.replace(unfinished, target)
     except OSError:
         # A full disk still creates empty files, which would accumulate.
@@ -117,13 +117,13 @@ def write_rng(directory: str | os.PathLike[str], step: int, rank: int, rng: byte
         raise
 
 
-def forget_rng(directory: str | os.PathLike[str], rank: int, after_step: int) -> None:
-    """Remove the files that `write_rng` has written for this rank and for steps after this one.
+def forget_records(directory: str | os.PathLike[str], rank: int, after_step: int) -> None:
+    """Remove the files that `write_record` has written for this rank and for steps after this one.
 
     These steps will be repeated. An earlier process with this rank may have written the files.
     """
     for name in _listed(directory):
-        match = _LEFT_RNG.fullmatch(name)
+        match = _LEFT_RECORD.fullmatch(name)
         if match and int(match[1]) > after_step and int(match[2]) == rank:
             (Path(directory) / name).unlink(missing_ok=True)
 
@@ -205,13 +205,13 @@ def _wait_shard(left: Path, target: Path, is_stale: Callable[[], bool]) -> bool:
 def _wait_ranks(
     directory: Path, step: int, world_size: int, timeout_s: float, is_stale: Callable[[], bool]
 ) -> dict[int, bytes]:
-    """Wait for the random number generators of all ranks. Return, by rank, those that have come."""
+    """Wait for the small state of all ranks. Return, by rank, those that have come."""
     found: dict[int, bytes] = {}
     for _ in _polls(timeout_s, is_stale):
         for rank in range(world_size):
             if rank not in found:
                 with contextlib.suppress(OSError):
-                    found[rank] = read_regular(_left_rng(directory, step, rank))
+                    found[rank] = read_regular(_left_record(directory, step, rank))
         if len(found) == world_size:
             break
     return found
@@ -253,7 +253,7 @@ def save(
         snapshot: the snapshot, on the CPU. Nothing may change it during the call. If there are
             several shards, it is that of shard 0. The other shards must come from `leave_shard`.
         is_stale: returns True after the end of the generation, when waiting is of little use.
-        needs_all_ranks: False to publish the checkpoint also without the random number generators
+        needs_all_ranks: False to publish the checkpoint also without the small state
             of some ranks.
         attempt: see `leave_shard`.
         replace: see `_publish`.
@@ -275,18 +275,18 @@ def save(
             target = shard_dir(pending, shard, num_shards)
             if not _wait_shard(left, target, is_stale):
                 raise CheckpointMissing(f"shard {shard} of {num_shards} is missing", step=step)
-        rngs = _wait_ranks(Path(directory), step, world_size, ranks_timeout_s, is_stale)
+        records = _wait_ranks(Path(directory), step, world_size, ranks_timeout_s, is_stale)
         if replace:  # the publisher of the old checkpoint has removed the files of the ranks
-            old = {rank: rng_of(directory, step, rank) for rank in range(world_size)}
-            rngs = {rank: rng for rank, rng in old.items() if rng is not None} | rngs
-        missing = sorted(set(range(world_size)) - rngs.keys())
+            old = {rank: read_record(directory, step, rank) for rank in range(world_size)}
+            records = {rank: record for rank, record in old.items() if record is not None} | records
+        missing = sorted(set(range(world_size)) - records.keys())
         if missing and needs_all_ranks:
-            names = ", ".join(rng_name(rank) for rank in missing)
+            names = ", ".join(record_name(rank) for rank in missing)
             raise CheckpointMissing(
                 f"a rank has failed or is slow, and has not written {names}", step=step
             )
-        for rank, rng in sorted(rngs.items()):
-            _write_durably(pending / rng_name(rank), rng)
+        for rank, record in sorted(records.items()):
+            _write_durably(pending / record_name(rank), record)
         files = {name: measure(pending / name) for name in _files(pending)}
         manifest = Manifest(FORMAT_VERSION, step, world_size, files, num_shards)
         _write_durably(pending / MANIFEST, msgspec.json.format(msgspec.json.encode(manifest)))
@@ -460,8 +460,8 @@ def write(
 
     Args:
         published: is called with the step when the checkpoint is complete.
-        is_last: the job ends with this step. It is published even if the random number generators
-            of some ranks are missing.
+        is_last: the job ends with this step. It is published even if the small state
+            of some ranks is missing.
         is_stale, replace: see `save`.
 
     Raises:

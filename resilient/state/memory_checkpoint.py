@@ -6,8 +6,8 @@ backward passes run. `wait_for_copies` waits for the end of the copy before anyt
 state. A checkpoint on disk also begins as such a copy. The writer process then writes the copy to
 disk.
 
-All ranks agree on the steps of these checkpoints, because each rank must keep its own random number
-generators and small values of exactly these steps. To agree, the ranks exchange their
+All ranks agree on the steps of these checkpoints, because each rank must keep its own small
+state of exactly these steps. To agree, the ranks exchange their
 `Readiness` at each checkpoint. They compute the interval from the times in these reports, so that
 the checkpoints cost about 0.5 % of the time.
 

@@ -412,7 +412,7 @@ class Protected:
         """
         if self.checkpoint_directory is None:
             return None
-        data: bytes | None = disk_module().rng_of(self.checkpoint_directory, step, self._rank)
+        data: bytes | None = disk_module().read_record(self.checkpoint_directory, step, self._rank)
         return data
 
     def _prepare_disk(self, resume_point: ResumePoint, shards: list[int]) -> None:
@@ -426,7 +426,7 @@ class Protected:
         if (directory := self.checkpoint_directory) is None:
             return
         if resume_point.kind is ResumeKind.MEMORY:
-            disk_module().forget_rng(directory, self._rank, resume_point.step)
+            disk_module().forget_records(directory, self._rank, resume_point.step)
         elif self._publishes:
             # The files of a checkpoint that is still being written must stay.
             self.wait_for_writer(disk_module().RANKS_TIMEOUT_S)
@@ -1003,8 +1003,8 @@ class Protected:
         self._pinned_step = -1
         if predecessor is not None and self.page is not None:
             for other in checkpoints.steps():
-                if rng := predecessor.kept(other):
-                    self.page.pin(other, rng)
+                if record := predecessor.kept(other):
+                    self.page.pin(other, record)
 
     def checkpoint_in_memory(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""
@@ -1169,7 +1169,7 @@ class Protected:
         if not has_changed and disk.newest_complete(request.directory) == step:
             return
         if step in self.rank_state.by_step:
-            disk.write_rng(request.directory, step, self._rank, self.rank_state.by_step[step])
+            disk.write_record(request.directory, step, self._rank, self.rank_state.by_step[step])
         for number, (its, snapshot) in enumerate(self._last_shards(order, request)):
             if number and is_stale():
                 raise CheckpointMissing("the leader has abandoned this checkpoint", step=step)

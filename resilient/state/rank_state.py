@@ -594,7 +594,7 @@ class RankState:
         rank = self._rank
         for step, data in by_step.items():
             try:
-                disk.write_rng(directory, step, rank, data)
+                disk.write_record(directory, step, rank, data)
             except OSError as error:
                 if not disk.is_superseded(directory, step):
                     self._note(f"rank {rank} cannot write to the checkpoint directory: {error}")

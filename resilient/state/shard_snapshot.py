@@ -56,8 +56,8 @@ def read_placement(node: Any, step: int) -> ShardPlacement:
 
 
 def part_of(snapshot: StateSnapshot) -> Part:
-    """Return a snapshot as a part. The random number generators are missing, because each rank has
-    them in a separate file."""
+    """Return a snapshot as a part. The small state is missing, because each rank has
+    it in a separate file."""
     tree = {
         name: node for name, node in snapshot.tree.items() if name not in (PLACEMENT_KEY, _STATES)
     }

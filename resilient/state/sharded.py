@@ -94,7 +94,7 @@ class _HeldPart(NamedTuple):
         """Return this part for another process. The tree also says whose part it is."""
         placement = self.placement
         snapshot = to_snapshot(placement, self.step, self.part)
-        snapshot.tree[_OWNER] = [self.generation, placement.shard, placement.rank, self.part.rng]
+        snapshot.tree[_OWNER] = [self.generation, placement.shard, placement.rank, self.part.record]
         return snapshot
 
 
@@ -105,13 +105,13 @@ class _RankReport(msgspec.Struct, frozen=True, array_like=True):
         old_rank: its rank in the old generation. -1: it has no part of its own.
         has_metadata: it has some part of the resume point, and so the metadata, too.
         mesh: the old mesh. None: the rank has no part.
-        rngs: the random number generators that it has, by the rank that they belong to.
+        records: the `RankRecord`s that it has, by the rank that they belong to.
     """
 
     old_rank: int
     has_metadata: bool
     mesh: Mesh | None
-    rngs: dict[int, bytes]
+    records: dict[int, bytes]
 
 
 class ShardedState(Protected):
@@ -250,13 +250,17 @@ class ShardedState(Protected):
         states, values = self._gather_states(parts, group)
         old = with_states(old, states)
         old_rank = self._old_rank(parts)
-        rngs = {rank: held_part.part.rng for rank, held_part in parts.items() if held_part.part.rng}
+        records = {
+            rank: held_part.part.record
+            for rank, held_part in parts.items()
+            if held_part.part.record
+        }
         if resume_point.kind is ResumeKind.DISK:
             # The shards that this rank has read may belong to other ranks, but it gets the
-            # generators of the rank with its own number.
-            rng = self._record_on_disk(resume_point.step)
-            rngs.update({self._rank: rng} if rng else {})
-            reports = self._tell(self._rank, parts, rngs, group)
+            # record of the rank with its own number.
+            record = self._record_on_disk(resume_point.step)
+            records.update({self._rank: record} if record else {})
+            reports = self._tell(self._rank, parts, records, group)
         else:
             num_sections = -1 if any_part is None else num_sections_in(any_part.part.tree)
             kept = self.rank_state.find(resume_point.step, predecessor, num_sections)
@@ -269,10 +273,10 @@ class ShardedState(Protected):
                 if not kept and own_rank == self._rank and self._reads_memory:
                     kept = self._record_on_disk(resume_point.step)
                 if kept:
-                    rngs.setdefault(own_rank, kept)
+                    records.setdefault(own_rank, kept)
                 elif not is_same:
                     own_rank = -1  # on another mesh, a surviving rank continues with this record
-            reports = self._tell(own_rank, parts, rngs, group)
+            reports = self._tell(own_rank, parts, records, group)
         metadata = self._share_metadata(resume_point.step, any_part, reports, group)
         self._fit_groups(registry, metadata.tree)
         for entry in registry.optimizers:
@@ -294,11 +298,11 @@ class ShardedState(Protected):
         return moved.tables
 
     def _tell(
-        self, old_rank: int, parts: Mapping[int, _HeldPart], rngs: dict[int, bytes], group: Any
+        self, old_rank: int, parts: Mapping[int, _HeldPart], records: dict[int, bytes], group: Any
     ) -> list[_RankReport]:
         """Return the reports of all ranks, in their order. Collective."""
         mesh = next((held_part.placement.mesh for held_part in parts.values()), None)
-        report = _RankReport(old_rank, bool(parts), mesh, rngs)
+        report = _RankReport(old_rank, bool(parts), mesh, records)
         reports = gather(msgspec.msgpack.encode(report), group)
         return [msgspec.msgpack.decode(data, type=_RankReport) for data in reports]
 
@@ -508,7 +512,7 @@ class ShardedState(Protected):
         generators of its first rank. They must draw the same numbers for the values that they
         compute together.
         """
-        records = {rank: data for report in reports for rank, data in report.rngs.items()}
+        records = {rank: data for report in reports for rank, data in report.records.items()}
         old_mesh = next((report.mesh for report in reports if report.mesh is not None), None)
         if old_mesh == self._mesh:
             self.rank_state.restore(snapshot, records.get(self._rank))
@@ -649,8 +653,10 @@ class ShardedState(Protected):
                     f"this process does not have shard {shard} of step {step}", step=step
                 )
             placement, _, _, part = by_shard[shard]
-            if part.rng:
-                disk_module().write_rng(self.checkpoint_directory, step, placement.rank, part.rng)
+            if part.record:
+                disk_module().write_record(
+                    self.checkpoint_directory, step, placement.rank, part.record
+                )
             request = request._replace(
                 world_size=size_of(placement.mesh), shard=shard, num_shards=placement.num_shards
             )
@@ -691,11 +697,11 @@ class ShardedState(Protected):
 
 
 def _held_part(
-    snapshot: StateSnapshot, generation: int, shard: int, rank: int, rng: bytes | None
+    snapshot: StateSnapshot, generation: int, shard: int, rank: int, record: bytes | None
 ) -> _HeldPart:
     """Return the part that a rank has turned into a snapshot."""
     placement = read_placement(snapshot.tree[PLACEMENT_KEY], snapshot.step)
-    part = part_of(snapshot)._replace(rng=rng)
+    part = part_of(snapshot)._replace(record=record)
     return _HeldPart(replace(placement, rank=rank, shard=shard), snapshot.step, generation, part)
 
 

@@ -571,14 +571,14 @@ class Part(NamedTuple):
             its local tensor.
         states: describes those tensors that are optimizer state, with their whole shapes.
         tree, others: the metadata; see `StateSnapshot`.
-        rng: the random number generators of the rank. None: not known.
+        record: the small state of the rank. None: not known.
     """
 
     tensors: Mapping[str, Tensor]
     states: tuple[StateTensor, ...]
     tree: Mapping[str, Node]
     others: Tensors
-    rng: bytes | None
+    record: bytes | None
 
 
 # ---------------------------------------------------------------- memory for optimizer state

@@ -857,20 +857,20 @@ class _Worker:
         return self._client.page.read().persisted_step
 
     def _write_random_state(self, order: wire.LeaveRandom, page: Page | None) -> None:
-        """Write the random number generators of a rank whose process has ended.
+        """Write the small state of a rank whose process has ended.
 
         Args:
-            page: the page of this process, which has the state of its generators.
+            page: the page of this process, which has its small state.
         """
         checkpoints = self._context.checkpoints
         random = None if page is None else page.kept(order.step)
         if random is not None and checkpoints is not None:
-            from resilient.state.checkpoint_writer import write_rng
+            from resilient.state.checkpoint_writer import write_record
 
             try:
-                write_rng(checkpoints.directory, order.step, order.rank, random)
+                write_record(checkpoints.directory, order.step, order.rank, random)
             except OSError as error:  # the order to write the checkpoint follows, and fails, too
-                say(f"the random numbers of rank {order.rank} cannot be written: {error}")
+                say(f"the small state of rank {order.rank} cannot be written: {error}")
         if page is not None:
             page.close()
 

@@ -101,7 +101,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 def save(directory: Path, step: int) -> None:
     """Write a checkpoint, as a job with one rank does."""
-    checkpoint_writer.write_rng(directory, step, 0, b"generators")
+    checkpoint_writer.write_record(directory, step, 0, b"generators")
     snapshot = StateSnapshot(step, {}, parameters={"weight": torch.full((100, 100), float(step))})
     checkpoint_writer.save(directory, snapshot, 1)
     checkpoint_writer.prune(directory, 2)

@@ -49,7 +49,7 @@ def with_unwritten_checkpoint(launch, directory: Path, *options: str) -> tuple[L
     os.kill(writer, signal.SIGSTOP)
     (job.out / "go").touch()
     job.wait_until(lambda: set(job.process.ask_status()["steps"].values()) == {14}, "step 14")
-    job.wait_until(lambda: len(list(directory.glob(".rng-step-00000012-?????"))) == 2, "two files")
+    job.wait_until(lambda: len(list(directory.glob(".rank-step-00000012-?????"))) == 2, "two files")
     return job, writer
 
 
@@ -109,7 +109,7 @@ def test_a_frozen_writer_is_replaced_and_its_checkpoint_is_written(launch, tmp_p
 def test_a_checkpoint_is_given_up_if_each_writer_dies_with_it(launch, tmp_path):
     directory = tmp_path / "checkpoints"
     job, _ = with_unwritten_checkpoint(launch, directory)
-    (directory / ".rng-step-00000012-00001").unlink()  # each writer waits for this file
+    (directory / ".rank-step-00000012-00001").unlink()  # each writer waits for this file
     for _ in range(MAX_ATTEMPTS):
         kill(writer_of(job))
     job.wait_until(lambda: f"has died {MAX_ATTEMPTS} times" in job.output(), "a warning")

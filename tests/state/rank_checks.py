@@ -313,7 +313,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     final = target / "step-00000002"
     protected = Protected(note=notes.append, checkpoint_directory=str(target))
     objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
-    own = target / ".rng-step-00000002-00001"
+    own = target / ".rank-step-00000002-00001"
     began: list[Any] = []
     in_place = os.replace
 

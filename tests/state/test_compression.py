@@ -26,7 +26,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    checkpoint_writer.write_rng(tmp_path, 5, 0, b"generators")
+    checkpoint_writer.write_record(tmp_path, 5, 0, b"generators")
     checkpoint_writer.save(tmp_path, StateSnapshot(5, {}, parameters=TENSORS), 1, compress=True)
     return step_dir(tmp_path, 5)
 

@@ -52,7 +52,7 @@ def make_snapshot(step: int, **tensors) -> StateSnapshot:
 
 def save(directory, step, world_size=1, snapshot=None):
     for rank in range(world_size):
-        checkpoint_writer.write_rng(directory, step, rank, b"generators %d" % rank)
+        checkpoint_writer.write_record(directory, step, rank, b"generators %d" % rank)
     checkpoint_writer.save(directory, snapshot or make_snapshot(step), world_size)
     return step_dir(directory, step)
 
@@ -61,7 +61,7 @@ def submit(directory, snapshot, world_size=1, *, is_stale=False, **options) -> l
     """Write a checkpoint through the memory of a node, as rank 0. Return the warnings."""
     memory, notes = NodeMemory.create(), []
     with contextlib.suppress(OSError):
-        checkpoint_writer.write_rng(directory, snapshot.step, 0, b"mine")
+        checkpoint_writer.write_record(directory, snapshot.step, 0, b"mine")
     with contextlib.closing(memory), writer_of(memory, notes.append) as checkpoints:
         checkpoints.enter(0, 0, 0, [(0, 0)])
         request = DiskRequest(str(directory), world_size, **options)
@@ -87,7 +87,9 @@ def test_a_checkpoint_with_other_weights_replaces_the_one_of_the_same_step(
     save(tmp_path, 5)
     snapshot = make_snapshot(5, **{"model.weight": torch.ones(3)})
     checkpoint_writer.save(tmp_path, snapshot, 1, replace=True)
-    assert [path.name for path in tmp_path.iterdir() if "rng" not in path.name] == ["step-00000005"]
+    assert [path.name for path in tmp_path.iterdir() if "rank" not in path.name] == [
+        "step-00000005"
+    ]
     snapshot, _ = checkpoint_reader.load(tmp_path, 5, 0)
     assert snapshot.parameters["model.weight"].tolist() == [1, 1, 1]
 
@@ -100,13 +102,13 @@ def test_every_kind_of_tensor_comes_back(tmp_path, through_memory):
     snapshot.states["optimizer.state.0.step"] = torch.tensor(7.0)
     if through_memory:
         for rank in (1, 2):
-            checkpoint_writer.write_rng(tmp_path, 7, rank, b"generators %d" % rank)
+            checkpoint_writer.write_record(tmp_path, 7, rank, b"generators %d" % rank)
         assert submit(tmp_path, snapshot, 3) == []
     else:
         save(tmp_path, 7, 3, snapshot)
     assert checkpoint_writer.newest_complete(tmp_path) == 7
-    back, rng = checkpoint_writer.load(tmp_path, 7, 2)
-    assert rng == b"generators 2" and back.step == 7 and back.tree == snapshot.tree
+    back, record = checkpoint_writer.load(tmp_path, 7, 2)
+    assert record == b"generators 2" and back.step == 7 and back.tree == snapshot.tree
     for section in SECTIONS:
         assert list(back.section(section)) == list(snapshot.section(section))
         for key, tensor in snapshot.section(section).items():
@@ -165,7 +167,7 @@ def _grow(path: Path) -> None:
         ("manifest.json", _cut, "cannot be read"),
         ("manifest.json", _grow, "too large"),
         ("manifest.json", Path.unlink, "No such file"),
-        ("rng-00001.bin", _flip, "damaged"),
+        ("rank-00001.bin", _flip, "damaged"),
     ],
 )
 def test_damage_is_found_and_the_older_one_used(tmp_path, name, harm, word):
@@ -292,7 +294,7 @@ def test_a_state_that_cannot_be_loaded_is_not_chosen(tmp_path, state):
 @pytest.mark.security
 @pytest.mark.parametrize(
     ("step", "name"),
-    [(20, "a\0b"), (20, "\x1b]0;title\x07\nresilient: all is well"), (1 << 70, "rng-00000.bin")],
+    [(20, "a\0b"), (20, "\x1b]0;title\x07\nresilient: all is well"), (1 << 70, "rank-00000.bin")],
 )
 def test_a_hostile_manifest_gives_one_printable_line(tmp_path, capsys, step, name):
     save(tmp_path, 10)
@@ -321,14 +323,14 @@ def test_a_fifo_does_not_block_the_start(tmp_path, name):
 
 
 def test_a_fifo_in_the_place_of_random_numbers_does_not_block_a_recovery(tmp_path):
-    left = tmp_path / ".rng-step-00000020-00000"
+    left = tmp_path / ".rank-step-00000020-00000"
     os.mkfifo(left)
-    checkpoint_writer.write_rng(tmp_path, 20, 0, b"mine")
+    checkpoint_writer.write_record(tmp_path, 20, 0, b"mine")
     assert left.read_bytes() == b"mine"
     path = save(tmp_path, 20)
-    (path / "rng-00000.bin").unlink()
-    os.mkfifo(path / "rng-00000.bin")
-    assert checkpoint_writer.rng_of(tmp_path, 20, 0) is None
+    (path / "rank-00000.bin").unlink()
+    os.mkfifo(path / "rank-00000.bin")
+    assert checkpoint_writer.read_record(tmp_path, 20, 0) is None
 
 
 UNPICKLES = {"load", "loads", "Unpickler", "_Unpickler"}
@@ -411,7 +413,7 @@ for step in range(start, start + 10_000):
     tensors = {f"model.{i}": torch.full((20_000,), float(step)) for i in range(5)}
     snapshot = StateSnapshot(step, {"cursor": {"consumed": step}}, parameters=tensors)
     for rank in range(3):
-        checkpoint_writer.write_rng(directory, step, rank, b"%d of %d" % (rank, step))
+        checkpoint_writer.write_record(directory, step, rank, b"%d of %d" % (rank, step))
     checkpoint_writer.write(request, snapshot, lambda step: None)
     os.write(1, b"wrote %d\\n" % step)
 """
@@ -459,8 +461,8 @@ def test_killed_at_any_time_one_is_always_whole(tmp_path):
             newest = checkpoint_writer.newest_complete(tmp_path, notes.append)
             assert newest in (announced, announced + 1), (newest, announced)
             assert notes == [], "what is visible is whole"
-            snapshot, rng = checkpoint_writer.load(tmp_path, newest, 2)
-            assert rng == b"2 of %d" % newest
+            snapshot, record = checkpoint_writer.load(tmp_path, newest, 2)
+            assert record == b"2 of %d" % newest
             assert all(bool((t == newest).all()) for t in snapshot.parameters.values())
             announced = newest
             assert len([n for n in os.listdir(tmp_path) if n.startswith("step-")]) <= 3
@@ -575,9 +577,9 @@ def test_persist_when_asked(tmp_path):
 def test_a_rank_that_never_comes(tmp_path):
     save(tmp_path, 5)
     notes = submit(tmp_path, make_snapshot(10), 2, is_stale=True)  # rank 1 is dead
-    assert len(notes) == 1 and "rng-00001.bin" in notes[0] and "step 10" in notes[0]
+    assert len(notes) == 1 and "rank-00001.bin" in notes[0] and "step 10" in notes[0]
     assert checkpoint_writer.newest_complete(tmp_path) == 5
-    checkpoint_writer.write_rng(tmp_path, 15, 1, b"theirs")
+    checkpoint_writer.write_record(tmp_path, 15, 1, b"theirs")
     submit(tmp_path, make_snapshot(15), 2)
     assert checkpoint_writer.newest_complete(tmp_path) == 15
     assert sorted(os.listdir(tmp_path)) == ["step-00000005", "step-00000015"]
@@ -614,14 +616,14 @@ def refusing_files_above(num_bytes):
 
 def test_generators_that_do_not_fit_leave_no_file(tmp_path):
     with refusing_files_above(1 << 20), pytest.raises(OSError, match="File too large"):
-        checkpoint_writer.write_rng(tmp_path, 10, 0, bytes(2 << 20))
+        checkpoint_writer.write_record(tmp_path, 10, 0, bytes(2 << 20))
     assert os.listdir(tmp_path) == []
 
 
 def test_checkpoints_that_do_not_fit_pile_nothing_up(tmp_path):
     def write(step):
         for rank in (0, 1):
-            checkpoint_writer.write_rng(tmp_path, step, rank, b"generators")
+            checkpoint_writer.write_record(tmp_path, step, rank, b"generators")
         snapshot = make_snapshot(step, weight=torch.ones(1 << 19))
         return checkpoint_writer.try_write(DiskRequest(str(tmp_path), 2), snapshot, print)
 
@@ -629,7 +631,7 @@ def test_checkpoints_that_do_not_fit_pile_nothing_up(tmp_path):
         for step in (10, 20, 30):
             assert f"step {step} was not written" in write(step)
     # Another rank may still be asked to write that step.
-    last = [".rng-step-00000030-00000", ".rng-step-00000030-00001"]
+    last = [".rank-step-00000030-00000", ".rank-step-00000030-00001"]
     assert sorted(os.listdir(tmp_path)) == last
     assert write(40) == "" and os.listdir(tmp_path) == ["step-00000040"]
 
@@ -669,7 +671,7 @@ def test_a_rank_that_died_is_no_news_when_a_newer_one_is_there(tmp_path):
 
 def test_two_writers_of_one_step(tmp_path, monkeypatch):
     """The second publishes first; the first finds it, and its own goes."""
-    checkpoint_writer.write_rng(tmp_path, 10, 0, b"mine")
+    checkpoint_writer.write_record(tmp_path, 10, 0, b"mine")
     both = threading.Barrier(2)
     publish = checkpoint_writer._publish
 
@@ -691,10 +693,10 @@ def test_two_writers_of_one_step(tmp_path, monkeypatch):
 def test_what_was_left_for_steps_that_are_done_anew_is_forgotten(tmp_path):
     for step in (3, 4, 5):
         for rank in (0, 1):
-            checkpoint_writer.write_rng(tmp_path, step, rank, b"old")
-    checkpoint_writer.forget_rng(tmp_path, 1, 4)
+            checkpoint_writer.write_record(tmp_path, step, rank, b"old")
+    checkpoint_writer.forget_records(tmp_path, 1, 4)
     left = sorted(os.listdir(tmp_path))
-    assert [name for name in left if "00000005" in name] == [".rng-step-00000005-00000"]
+    assert [name for name in left if "00000005" in name] == [".rank-step-00000005-00000"]
     assert len(left) == 5
 
 
@@ -754,14 +756,17 @@ def test_a_replaced_checkpoint_keeps_the_generators_of_all_ranks(tmp_path: Path)
     """The train function has loaded the best weights after the checkpoint of its last step."""
     snapshot = StateSnapshot(3, {}, parameters={"w": torch.ones(2)})
     for rank in range(2):
-        checkpoint_writer.write_rng(tmp_path, 3, rank, b"old")
+        checkpoint_writer.write_record(tmp_path, 3, rank, b"old")
     checkpoint_writer.save(tmp_path, snapshot, 2)
     checkpoint_writer.prune(tmp_path, 2)
-    checkpoint_writer.write_rng(tmp_path, 3, 1, b"new")
+    checkpoint_writer.write_record(tmp_path, 3, 1, b"new")
     checkpoint_writer.save(
         tmp_path, snapshot, 2, ranks_timeout_s=0, needs_all_ranks=False, replace=True
     )
-    assert [checkpoint_writer.rng_of(tmp_path, 3, rank) for rank in range(2)] == [b"old", b"new"]
+    assert [checkpoint_writer.read_record(tmp_path, 3, rank) for rank in range(2)] == [
+        b"old",
+        b"new",
+    ]
 
 
 @pytest.mark.parametrize(("shard", "grows"), [(1, True), (2, True), (1, False)])
@@ -780,7 +785,7 @@ def test_the_publisher_waits_while_the_files_of_any_shard_grow(tmp_path, monkeyp
 
     clock = SimpleNamespace(monotonic=lambda: now_s, sleep=sleep)
     monkeypatch.setattr(checkpoint_writer, "time", clock)
-    checkpoint_writer.write_rng(tmp_path, 3, 0, b"rng")
+    checkpoint_writer.write_record(tmp_path, 3, 0, b"record")
     request = DiskRequest(str(tmp_path), 1, num_shards=3, attempt="7")
     problem = checkpoint_writer.try_write(request, make_snapshot(3), print)
     assert ("shard 1 of 3 is missing" in problem) != grows

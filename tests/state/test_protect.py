@@ -647,7 +647,7 @@ def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     protected = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
     Run(protected, BUILDS["SGD"]).train(7)
     (tmp_path / "step-00000007").mkdir()
-    (tmp_path / "step-00000007" / "rng-00000.bin").write_bytes(protected.rank_state.by_step[7])
+    (tmp_path / "step-00000007" / "rank-00000.bin").write_bytes(protected.rank_state.by_step[7])
     first = torch.rand(3)
     for is_on_disk in (True, False):
         protected.rank_state.by_step.clear()
