@@ -635,7 +635,7 @@ def _what_is_lost(held: list[Group], last: Plan) -> str:
     if last.mesh is None:
         return (
             f"{lost_text(lost, num_shards)}: {it} only in the memory of ranks that are gone; a "
-            "replica (another rank with the same job.shard index) or --checkpoint-dir would have "
+            "replica (another rank with the same shard) or --checkpoint-dir would have "
             f"kept {'it' if len(lost) == 1 else 'them'}"
         )
     places = [place for shard in lost if (place := place_of(last, shard, num_shards))]

@@ -23,7 +23,7 @@ class OpenSection(Protocol):
 
 
 class Loop(Protocol):
-    """One call of the train function, as a framework with its own training loop sees it.
+    """A call of the train function, as a framework with its own training loop sees it.
 
     An adapter makes a loader, protects the state, and commits each step. After the batches of an
     epoch, it calls `end_batches`, lets the framework do its work, and calls `end_epoch`. All ranks

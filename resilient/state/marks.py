@@ -25,15 +25,16 @@ ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 """The types of values that contain no other value, and cannot change."""
 
 MAX_COMPARED = 4096
-"""Of a container or an array with more elements, only `NUM_SAMPLED` elements are compared."""
+"""The size up to which all elements of a container or an array are compared."""
 
 NUM_SAMPLED = 64
+"""The number of elements that are compared in a larger container or array, and in a tensor."""
 
 NUM_OPENED = 8
-"""Of a container with more than `NUM_SAMPLED` objects, only this many are looked into."""
+"""The number of objects that are looked into, if a container has more than `NUM_SAMPLED`."""
 
 OPAQUE = (type, ModuleType, FunctionType, MethodType, nn.Module, Optimizer, DataLoader)
-"""Of these objects, only the identity counts."""
+"""Types of objects that are not looked into. Only their identity counts."""
 
 
 def mark_of(value: Any, is_open: Callable[[Any], bool] = lambda value: True, depth: int = 4) -> Any:

@@ -230,7 +230,7 @@ class _PlainObject(Fields):
 
 
 class ModuleSettings(Fields):
-    """What a script has changed in a module since it was protected, except parameters and buffers.
+    """The settings of a module that the script has changed since the module was protected.
 
     These are `requires_grad`, the train or eval mode, numbers and strings in attributes, and the
     states of torchmetrics. Private attributes are left out, and so are those with "cache" in their

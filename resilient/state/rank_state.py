@@ -110,7 +110,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Summary(msgspec.Struct, frozen=True, array_like=True):
-    """What a rank tells all other ranks about its values.
+    """The description of its values that a rank sends to all other ranks.
 
     Attributes:
         checksums: of each value. None: the rank has no complete record.

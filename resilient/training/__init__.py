@@ -1,1 +1,1 @@
-"""What a train function sees: the `Job`, its steps, its epochs and its sections."""
+"""The `Job` of a train function, with its steps, its epochs and its sections."""

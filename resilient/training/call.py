@@ -1,4 +1,4 @@
-"""One call of the train function: creates its parts, connects them, and releases them again.
+"""Creates the parts of one call of the train function, connects them, and releases them again.
 
 The script sees a `TrainCall` through its `Job`. The worker calls `finish` when the function has
 returned, and `close` in any case.

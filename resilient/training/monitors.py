@@ -1,4 +1,4 @@
-"""What the runtime does with the committed steps: checkpoints, comparisons and rebalancing.
+"""The work of the runtime on committed steps: checkpoints, comparisons and rebalancing.
 
 `Monitors.attach` shows in one place which of these run after a commit, and which collectives run
 between two steps.

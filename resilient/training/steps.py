@@ -72,7 +72,7 @@ milliseconds."""
 
 
 class StepPhase(enum.Enum):
-    """Where the train function is.
+    """The place of the train function in its loops.
 
     Attributes:
         BUILDING: before `job.protect`.
