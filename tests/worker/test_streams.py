@@ -17,10 +17,10 @@ import psutil
 import pytest
 import torch
 
+from resilient.data import sources as shards_module
 from resilient.data.sources import MAX_DEATHS, Shards, decode_state, encode_state
 from resilient.data.stream import Stream
 from resilient.errors import ConfigError, Interrupted
-from resilient.worker import shards as shards_module
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 from tests.worker.sources import KINDS, KINDS_WITH_WORKERS, MICROBATCH, make_source, num_items
