@@ -193,7 +193,7 @@ def run_plain() -> None:
     optimizer = torch.optim.AdamW(model.parameters())
     sampler = DistributedSampler(data, seed=0, drop_last=True)
     loader = DataLoader(data, batch_size=GLOBAL_BATCH // world_size, sampler=sampler)
-    path, step = args.out / "checkpoint.pt", 0
+    path, step, total = args.out / "checkpoint.pt", 0, 0.0
     if args.checkpoint and path.exists():
         saved = torch.load(path, weights_only=True)
         model.load_state_dict(saved["model"])
@@ -207,11 +207,12 @@ def run_plain() -> None:
             if step >= args.steps:
                 break
             maybe_die(rank, step)
-            F.cross_entropy(model(inputs), targets).backward()
+            loss = F.cross_entropy(model(inputs), targets)
+            loss.backward()
             pause(step)
             optimizer.step()
             optimizer.zero_grad()
-            step += 1
+            step, total = step + 1, total + loss.item()
             if args.checkpoint and rank == 0:
                 state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
                 torch.save({**state, "step": step}, f"{path}.new")

@@ -347,12 +347,7 @@ class RankState:
     def _record(self, values: Values, is_complete: bool) -> RankRecord:
         generators, earlier = self._read_generators(), self._committed.earlier
         if is_complete:
-            now, earlier = _all_values(generators, values), {}
-            before = [_all_values(its.generators, its.values) for its in self._within_step]
-            for key in {
-                key for its in before if its != now for key, _ in its.items() ^ now.items()
-            }:
-                earlier[key] = [zlib.crc32(its.get(key, b"")) for its in before]
+            earlier = _changes_since(self._within_step, generators, values)
         return RankRecord(
             generators, values, self._layout, self._differing, is_complete, earlier, 0,
             self.epoch_start,
@@ -604,6 +599,18 @@ class RankState:
 def is_comparison_due(step: int) -> bool:
     """Return whether the ranks compare their values after this number of steps."""
     return step & (step - 1) == 0 or step % COMPARE_EVERY == 0
+
+
+def _changes_since(
+    records: list[RankRecord], generators: Generators, values: Values
+) -> dict[str, list[int]]:
+    """Return `RankRecord.earlier` for the end of a step, within which these records were made."""
+    before = [its.values for its in records]
+    if any(its.generators != generators for its in records):  # few steps draw so late
+        values = _all_values(generators, values)
+        before = [_all_values(its.generators, its.values) for its in records]
+    changed = {key for its in before for key, _ in its.items() ^ values.items()}
+    return {key: [zlib.crc32(its.get(key, b"")) for its in before] for key in changed}
 
 
 def _diverged(record: RankRecord, reference: RankRecord) -> set[str]:

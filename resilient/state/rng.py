@@ -45,7 +45,8 @@ class RandomState:
         The state of numpy is included only if numpy.random was imported, and that of the current
         device only if the device was initialised.
         """
-        cpu = torch.default_generator.get_state().numpy().tobytes()
+        state = torch.default_generator.get_state()
+        cpu = ctypes.string_at(state.data_ptr(), state.nbytes)
         return Generators(self._read_python(), self._read_numpy(), cpu, self._read_device())
 
     def _read_python(self) -> bytes:
