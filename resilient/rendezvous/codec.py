@@ -230,7 +230,7 @@ def _unpack(data: bytes, max_bytes: int = MAX_UNPACKED_BYTES) -> Any:
 
 
 def _printable(value: Any) -> Any:
-    """Escape everything in the texts that is not a valid character, such as \udc80."""
+    """Escape everything in the texts that is not a valid character, such as a lone surrogate."""
     if isinstance(value, str):
         return value.encode(errors="backslashreplace").decode()
     if isinstance(value, dict):
