@@ -563,16 +563,11 @@ class ShardedState(Protected):
         self._older = None  # a step was completed, so every rank has its new part
         self._kept = []
 
-    def begin_section(self) -> None:
-        """Prepare for code that may change the state. Unlike in `Protected`, no rollback copy is
-        made."""
-        self.wait_for_copies()
-
     def end_function(self) -> None:
         """Add the changes that the train function has made after the last step to this step."""
         self.wait_for_copies()
         live, registry = self._tensor_state.live, self._registry
-        if live is not None and registry is not None and self._held(live.step) is None:
+        if live is not None and registry is not None and self._held(live.step) is not live:
             self._tensor_state.accept_changes(registry)
 
     def _begin_copies(self, resume_point: ResumePoint, group: Any) -> None:

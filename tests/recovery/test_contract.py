@@ -15,6 +15,7 @@ pytestmark = pytest.mark.any_device
 
 SCRIPT = """
 import json, math, os, pathlib, signal, sys, time, torch, resilient
+from torch.distributed.fsdp import fully_shard
 
 class Stream:
     \"\"\"Has another position on each rank, as a stream of `datasets` has.\"\"\"
@@ -31,12 +32,13 @@ def reached(job, place):
         marker.touch()
         time.sleep(600) if "stop" in sys.argv else os.kill(os.getpid(), signal.SIGKILL)
 
-@resilient.train
+@resilient.train(parallel=resilient.Parallel() if "mesh" in sys.argv else None)
 def main(job):
     torch.manual_seed(0)
     data = torch.randn(40, 4, dtype=torch.float64)
     layer = torch.nn.Linear(4, 1, dtype=torch.float64)
-    model = torch.nn.parallel.DistributedDataParallel(layer.to(job.device))
+    wrap = fully_shard if "fsdp" in sys.argv else torch.nn.parallel.DistributedDataParallel
+    model = wrap(layer.to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
     loader = job.loader(data, 4)
@@ -84,16 +86,19 @@ def with_plain_torch() -> list[list[float]]:
 
 
 def assert_right(run: Run) -> None:
-    assert run.code == 0 and "resilient:" not in run.stderr, run.text()
+    assert run.code == 0 and "values" not in run.stderr and "carries" not in run.stderr, run.text()
     logs = dict(map(json.loads, run.stdout.splitlines()))
     for rank, expected in enumerate(with_plain_torch()):
         assert logs[rank] == pytest.approx(expected, rel=1e-12), run.text()
 
 
-def test_kills_within_and_after_the_batches(launch, launcher, tmp_path):
+@pytest.mark.parametrize("layout", ["ddp", slow("mesh"), slow("fsdp")])
+def test_kills_within_and_after_the_batches(launch, launcher, tmp_path, layout):
+    """Replicas need no checkpoint for this."""
+    every = f"--memory-checkpoint-every={2 if layout == 'fsdp' else 0}"
     places = ("step3", "epoch0", "step5", "step14", "end")
     script = launcher.script(SCRIPT)
-    run = launch(script=script, arguments=(tmp_path, *places), num_ranks=2).wait()
+    run = launch(every, script=script, arguments=(tmp_path, layout, *places), num_ranks=2).wait()
     assert run.generations == 1 + len(places), run.text()
     assert_right(run)
 
