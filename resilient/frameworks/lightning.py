@@ -78,10 +78,14 @@ class _RunningMeans(Fields):
                 total = _plain(metric.value) if metric.is_tensor else 0.0
                 size = _plain(getattr(metric, "cumulated_batch_size", None))
                 found[key] = [total, size, _options_of(metric.meta)]
-        return {"logged": found, **self.attributes.read()}
+        # A rank that has lost its sums must still know the names, because logging has collectives.
+        options = {key: its[2] for key, its in found.items()}
+        sums = {key: its[:2] for key, its in found.items()}
+        return {"options": options, "sums": sums, **self.attributes.read()}
 
     def write(self, values: dict[str, Any]) -> None:
-        self._restored = values["logged"]
+        sums, options = values["sums"], values["options"]
+        self._restored = {key: [*sums.get(key, (0.0, 0)), its] for key, its in options.items()}
         self.attributes.write(values)
 
     def restore(self) -> None:

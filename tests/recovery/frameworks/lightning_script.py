@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy
 
 import resilient
+from resilient.state.rank_state import RankState
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
@@ -31,7 +32,12 @@ parser.add_argument("--resume", type=Path)
 parser.add_argument("--no-stop", action="store_true", help="train all epochs")
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--die", action="append", default=[])
+parser.add_argument("--lose-node", action="store_true", help="a new process finds no small state")
 ARGS = parser.parse_args()
+
+if ARGS.lose_node:
+    find = RankState.find
+    RankState.find = lambda state, step, predecessor, *more: find(state, step, None, *more)
 
 
 def die_once(place: str) -> None:

@@ -46,6 +46,15 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, arguments):
     assert logged(run) == logged(unbroken)
 
 
+def test_a_rank_that_has_lost_its_sums_takes_part_in_the_logging(launch):
+    unbroken = launch(script=SCRIPT, arguments=("--no-dropout",), num_ranks=2).wait()
+    arguments = ("--no-dropout", "--lose-node", "--die=1@end")
+    run = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()
+    assert run.code == 0 and "the state of rank 1 is gone" in run.stderr, run.text()
+    assert logged(run).keys() == logged(unbroken).keys()
+    assert_same_state(run, unbroken)
+
+
 def test_a_flipped_bit_is_found_before_the_validation(launch):
     unbroken = launch(script=SCRIPT, num_ranks=2).wait()
     flip = "--inject=flip-bit:rank=0,step=17"
