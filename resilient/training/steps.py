@@ -28,7 +28,7 @@ which changes the committed step afterwards; see sections.py.
 If the generation is aborted, a call first commits the step that is made, and then raises
 `Interrupted`. Only three kinds of commits wait for the other ranks, and can fail: that of the job's
 first step, that of a held step, and one after a collective on GPUs (see votes.py). The ranks have a
-copy of the step before in these cases, except after a `break`.
+copy of the step before in these cases, except after a `break` and at the first such collective.
 
 `TRANSITIONS` lists all changes of the phase. Nothing outside of this file sets the phase.
 """
