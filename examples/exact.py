@@ -14,6 +14,7 @@ import hashlib
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import TensorDataset
 
 import resilient
@@ -30,15 +31,16 @@ def make_net() -> nn.Module:
 
 @resilient.train(exact=True)
 def main(job: resilient.Job) -> None:
-    model = job.data_parallel(job.build(make_net))
+    model = DDP(job.build(make_net))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    batches = job.batches(train_set, global_batch_size=64, num_microbatches=8, epochs=2)
-    job.protect(model=model, optimizer=optimizer, batches=batches)
-    for batch in batches:
-        for x, y in batch:  # one microbatch after the other
+    loader = job.loader(train_set, batch_size=8, shuffle=True, num_replicas=8)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(2):
+        for x, y in loader:
             F.cross_entropy(model(x.to(job.device)), y.to(job.device)).backward()
-        optimizer.step()
-        optimizer.zero_grad()
+            if loader.step_due:  # after the last microbatch of this rank
+                optimizer.step()
+                optimizer.zero_grad()
     if job.rank == 0:
         data = b"".join(value.cpu().numpy().tobytes() for value in model.state_dict().values())
         print(f"sha256 {hashlib.sha256(data).hexdigest()}", flush=True)

@@ -1,11 +1,12 @@
 """The division of the data: which rank trains on which samples in which step.
 
 Everything here depends only on the number of global batches so far. An epoch is one order of the
-samples. A global batch is the next `global_batch_size` samples in this order, and it is cut into
-`num_microbatches` equal microbatches. The number of ranks only determines which rank computes a
-microbatch: each rank gets a run of neighbouring microbatches, and if they cannot be divided evenly,
-the first ranks get one more. So a world of another size trains on the same microbatches, and no
-sample is skipped or repeated.
+samples. A global batch is the next `global_batch_size` samples in this order. The number of ranks
+only determines which rank computes a sample. So a world of another size trains on the same global
+batches, and no sample is skipped or repeated.
+
+Every rank gets the same number of *microbatches* in a step, because each backward pass may have
+collectives. A microbatch that a rank gets only for this reason is *padding*, with the weight zero.
 
 A position here is a position in the order of an epoch. The order itself, a permutation with the
 seed `epoch_seed`, is made in resilient/data, because this needs torch.
@@ -16,8 +17,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
-
-from resilient.errors import ConfigError
 
 _MASK_64 = (1 << 64) - 1
 _GOLDEN_GAMMA = 0x9E3779B97F4A7C15
@@ -64,6 +63,27 @@ class Span(NamedTuple):
         return self.stop - self.start
 
 
+class GlobalBatch(NamedTuple):
+    """The data of one step, as one rank sees it.
+
+    Attributes:
+        microbatches: those of this rank, in order.
+        num_samples: the gradients of a microbatch are weighted with its number of samples, divided
+            by this number. It is the size of the global batch, divided by `accumulate`, because the
+            script has already divided the loss by `accumulate`.
+        is_last: the epoch has no further global batch.
+        seed: depends only on the seed of the loader and on the position in the data.
+        runs: if the microbatches keep their size, how many of them each rank has. The further
+            microbatches of a rank are padding.
+    """
+
+    microbatches: tuple[Microbatch, ...]
+    num_samples: float
+    is_last: bool
+    seed: int
+    runs: tuple[int, ...] = ()
+
+
 @dataclass(frozen=True)
 class BatchSchedule:
     """The division of a data set into global batches and microbatches, for the whole job.
@@ -71,76 +91,33 @@ class BatchSchedule:
     Attributes:
         num_samples: number of samples in the data set.
         global_batch_size: number of samples in a step, over all ranks.
-        num_microbatches: number of microbatches in a full global batch.
-        epochs: number of passes over the data set; None: until max_steps.
-        max_steps: number of global batches after which the data ends; None: only the epochs count.
         drop_last: leave out the shorter batch at the end of an epoch.
-        per_rank: if not 0, each rank gets this number of microbatches of every batch, or
-            more because of `max_microbatch`. The samples are divided as evenly as possible, and
-            `num_microbatches` is not used.
-        min_microbatch: with `per_rank`, the smallest microbatch if the batch has enough samples.
-        max_microbatch: with `per_rank`, the largest microbatch. With fewer ranks, each rank gets
-            more microbatches.
+        per_rank: each rank gets this number of microbatches of every batch, or more because of
+            `max_microbatch`. The samples are divided as evenly as possible.
+        min_microbatch: the smallest microbatch if the batch has enough samples.
+        max_microbatch: the largest microbatch. With fewer ranks, each rank gets more microbatches.
         min_last: the last batch of an epoch gets samples of the batch before it, if it has fewer
             than this number.
-        shares: with `per_rank`, the number of samples of each rank in a full global batch. Empty:
-            the samples are divided as evenly as possible.
+        shares: the number of samples of each rank in a full global batch. Empty: the samples are
+            divided as evenly as possible.
+        fixed_size: if not 0, the global batch is cut into microbatches of this size, which are the
+            same for any number of ranks. Each rank gets a run of neighbouring ones.
     """
 
     num_samples: int
     global_batch_size: int
-    num_microbatches: int
-    epochs: int | None = 1
-    max_steps: int | None = None
-    drop_last: bool = True
-    per_rank: int = 0
+    drop_last: bool = False
+    per_rank: int = 1
     min_microbatch: int = 1
     max_microbatch: int | None = None
     min_last: int = 0
     shares: tuple[int, ...] = ()
-
-    def check(self) -> None:
-        """Raise ConfigError if the options do not fit together. The message says what would fit."""
-        for name, value in (
-            ("global_batch_size", self.global_batch_size),
-            ("num_microbatches", self.num_microbatches),
-            ("epochs", self.epochs),
-            ("max_steps", self.max_steps),
-        ):
-            if value is None and name in ("epochs", "max_steps"):
-                continue
-            if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-                raise ConfigError(f"{name} must be a whole number of at least 1, not {value!r}")
-        if self.epochs is None and self.max_steps is None:
-            raise ConfigError("epochs=None never ends: give max_steps as well")
-        if self.num_samples < 1:
-            raise ConfigError("the data set is empty")
-        if self.global_batch_size % self.num_microbatches:
-            raise ConfigError(_what_fits(self.global_batch_size, self.num_microbatches))
-        if self.drop_last and self.num_samples < self.global_batch_size:
-            raise ConfigError(
-                f"the data set has {self.num_samples} samples, fewer than one global batch of "
-                f"{self.global_batch_size}: lower global_batch_size, or pass drop_last=False"
-            )
-
-    @property
-    def microbatch_size(self) -> int:
-        """The number of samples in a microbatch. The last one of a shorter batch may have fewer."""
-        return self.global_batch_size // self.num_microbatches
+    fixed_size: int = 0
 
     @property
     def steps_per_epoch(self) -> int:
         whole, rest = divmod(self.num_samples, self.global_batch_size)
         return whole if self.drop_last or rest == 0 else whole + 1
-
-    @property
-    def num_steps(self) -> int:
-        """The number of global batches in the whole job."""
-        if self.epochs is None:
-            assert self.max_steps is not None  # check() has made sure of this
-            return self.max_steps
-        of_epochs = self.epochs * self.steps_per_epoch
-        return of_epochs if self.max_steps is None else min(of_epochs, self.max_steps)
 
     def batch(self, step: int) -> Span:
         """Return the global batch that comes after this number of others."""
@@ -154,29 +131,29 @@ class BatchSchedule:
             start, stop = (middle, stop) if index == last else (start, min(stop, middle))
         return Span(epoch, start, stop)
 
-    def num_microbatches_of(self, span: Span) -> int:
-        """Return the number of microbatches with samples. A shorter batch at the end of an epoch
-        may have fewer than num_microbatches."""
-        return -(-span.num_samples // self.microbatch_size)
-
     def microbatches(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
-        """Return the microbatches of this rank, in order. There may be none.
+        """Return the microbatches of this rank, in order.
 
-        Invariant: for every world size, each position of the batch is in exactly one microbatch of
-        one rank, and the microbatches are the same. This does not hold with `per_rank`.
+        Invariant: for every world size, the weights of each position of the batch add up to 1.
         """
-        if self.per_rank:
-            return self._microbatches_per_rank(span, rank, world_size)
-        size, num_microbatches = self.microbatch_size, self.num_microbatches_of(span)
-        return tuple(
-            Microbatch(
-                index, span.start + index * size, min(span.start + (index + 1) * size, span.stop)
-            )
-            for index in range(*run_of(rank, world_size, num_microbatches))
-        )
+        if not self.fixed_size:
+            return self._even_microbatches(span, rank, world_size)
+        size = self.fixed_size
+        first, end = run_of(rank, world_size, self.global_batch_size // size)
+        microbatches = []
+        for number in range(first, first + self.num_microbatches_per_rank(world_size)):
+            start = span.start + number * size
+            if number < end and start < span.stop:
+                microbatches.append(Microbatch(number, start, min(start + size, span.stop)))
+            else:
+                stop = min(span.start + size, span.stop)
+                microbatches.append(Microbatch(number, span.start, stop, counts_for=0.0))
+        return tuple(microbatches)
 
     def num_microbatches_per_rank(self, world_size: int) -> int:
-        """Return the number of microbatches that each rank gets of every batch, with `per_rank`."""
+        """Return the number of microbatches that each rank gets of every batch."""
+        if self.fixed_size:
+            return -(-self.global_batch_size // (self.fixed_size * world_size))
         if self.max_microbatch is None:
             return self.per_rank
         largest_share = -(-self.global_batch_size // world_size)
@@ -191,15 +168,12 @@ class BatchSchedule:
             for microbatch in self.microbatches(self.batch(step), rank, world_size)
         )
 
-    def _microbatches_per_rank(
-        self, span: Span, rank: int, world_size: int
-    ) -> tuple[Microbatch, ...]:
-        """Return the microbatches of a rank if every rank gets the same number of them.
+    def _even_microbatches(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
+        """Return the microbatches of a rank if the samples are divided as evenly as possible.
 
-        Every rank must run the same number of backwards, and BatchNorm cannot train on one sample.
-        The last batch of an epoch may have too few samples for that. Then some ranks get samples
-        that count for nothing, and a rank gets the same samples in several microbatches, where they
-        count for a fraction.
+        BatchNorm cannot train on one sample, and the last batch of an epoch may have too few
+        samples to avoid that. Then some ranks get padding, and a rank gets the same samples in
+        several microbatches, where they count for a fraction.
         """
         num_microbatches = self.num_microbatches_per_rank(world_size)
         num_ranks = min(world_size, max(1, span.num_samples // self.min_microbatch))
@@ -225,8 +199,6 @@ class BatchSchedule:
 
     def rebalance(self, times_s: Sequence[float]) -> BatchSchedule:
         """Return a division with which all ranks need about the same time for a step.
-
-        Only possible with `per_rank`.
 
         Args:
             times_s: the time that each rank has needed for its samples.
@@ -254,6 +226,12 @@ def run_of(rank: int, world_size: int, num_microbatches: int) -> tuple[int, int]
     each, rest = divmod(num_microbatches, world_size)
     start = rank * each + min(rank, rest)
     return start, start + each + (rank < rest)
+
+
+def runs_of(world_size: int, num_microbatches: int) -> tuple[int, ...]:
+    """Return the length of the run of each rank."""
+    each, rest = divmod(num_microbatches, world_size)
+    return (each + 1,) * rest + (each,) * (world_size - rest)
 
 
 def _divide(
@@ -284,27 +262,6 @@ def _divide(
     return tuple(shares)
 
 
-def _what_fits(global_batch_size: int, num_microbatches: int) -> str:
-    """Say which batch sizes and which numbers of microbatches would be possible."""
-    below = global_batch_size // num_microbatches * num_microbatches
-    sizes = [str(size) for size in (below, below + num_microbatches) if size > 0]
-    near = _nearest_divisors(global_batch_size, num_microbatches)
-    counts = [str(count) for count in near if count > 0]
-    return (
-        f"global_batch_size={global_batch_size} cannot be cut into {num_microbatches} equal "
-        f"microbatches: use global_batch_size={' or '.join(sizes)}, or "
-        f"num_microbatches={' or '.join(counts)}"
-    )
-
-
-def _nearest_divisors(number: int, near: int) -> list[int]:
-    """Return the largest divisor of the number that is at most `near`, and the smallest one that is
-    at least `near`, if they exist."""
-    below = next((d for d in range(min(near, number), 0, -1) if number % d == 0), 0)
-    above = next((d for d in range(near, number + 1) if number % d == 0), 0)
-    return [below, above] if above else [below]
-
-
 def mix(*numbers: int) -> int:
     """Return a 63-bit seed that depends on all of these integers. Other integers give an unrelated
     seed.
@@ -333,12 +290,10 @@ def microbatch_seed(seed: int, step: int, microbatch: int) -> int:
     return mix(0xDA7A, seed, step, microbatch)
 
 
-def stream_seed(seed: int, step: int, loop: int, microbatch: int) -> int:
-    """Return the seed for random numbers in the train function, for example for dropout. It does
-    not depend on the world size.
+def batch_seed(seed: int, epoch: int, num_before: int) -> int:
+    """Return `GlobalBatch.seed`, from which `exact=True` derives the random numbers of a step.
 
     Args:
-        loop: the number of the loop over the microbatches of this step, from 0.
-        microbatch: the microbatch; -1: after this loop. With loop -1: before the first loop.
+        num_before: number of earlier global batches in the epoch. -1: before the batches.
     """
-    return mix(0x57E9, seed, step, loop + 1, microbatch + 1)
+    return mix(0x57E9, seed, epoch, num_before)

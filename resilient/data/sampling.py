@@ -7,6 +7,7 @@ depends only on its rank and the world size. So data workers can load data ahead
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -38,8 +39,8 @@ class LoadRequest(NamedTuple):
 class RankSampling:
     """Determines what one rank loads in one generation, and in which order.
 
-    The object does not refer to its `Batches`, because the data workers keep it for longer than
-    the `Batches` exist.
+    The object does not refer to its loader, because the data workers keep it for longer than the
+    loader exists.
     """
 
     schedule: BatchSchedule
@@ -55,7 +56,7 @@ class RankSampling:
         Args:
             first_microbatch: number of the first microbatch to load in this step.
         """
-        for later in range(step, self.schedule.num_steps):
+        for later in itertools.count(step):
             for microbatch in self.schedule.microbatches(
                 self.schedule.batch(later), self.rank, self.world_size
             ):

@@ -1,47 +1,48 @@
-"""The shards of `job.stream`: sources that can only be read forwards, and the position of each one.
+"""The open shards of a stream: sources that can only be read forwards, and their positions.
 
-The position of a shard is the epoch, and the number of microbatches that were read in this epoch.
-Open sources stay open from one generation to the next. After a fault, the training may continue at
-an earlier step, so a shard must reach another position. There are four cases:
+The position of a shard is the epoch, and the index of a batch in this epoch. Open sources stay open
+from one generation to the next. After a fault, a shard reaches its position in one of three ways:
 
-* The shard is already there.
-* The shard has read one microbatch too many. It still has this microbatch, and returns it again.
-* The shard must read on.
-* The source is created again. It begins with a saved state, or at the beginning, and reads on.
+* It has read this batch a moment ago, and still has it.
+* It reads on.
+* Its source is created again. It begins with a saved state, or at the beginning, and reads on.
 
-So a fault costs only the few microbatches that must be read again.
+A source is not trusted to repeat itself. So the checksum of a batch is saved from time to time,
+with the state of the source before it. A state may be incomplete: that of `datasets` lacks the
+shuffle buffer. If a restored source gives another batch, it is read from the beginning instead. If
+it still gives another batch, the job ends.
 
-Random numbers that this process draws while it reads a microbatch depend only on the seed, the step
-and the shard. The random number generators of the training do not change.
+Random numbers that this process draws while it reads a batch depend only on the seed, the position
+and the shard.
 """
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import logging
 import time
 import weakref
-from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-import torch
+import msgspec
+from msgspec.structs import replace
 from torch import Tensor
 
-from resilient.core.batches import microbatch_seed, mix
+from resilient.core.batches import mix
+from resilient.data.contents import checksum_of, leaves_of
+from resilient.data.interfaces import Hooks
+from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.data.workers import MAX_DEATHS
-from resilient.errors import CheckpointCorrupt, ConfigError, Interrupted
-from resilient.state.encoding import check_tensor, decode, dtype_name, encode, pack, unpack
-from resilient.state.rng import RandomState, set_seed
+from resilient.errors import ConfigError, Interrupted
+from resilient.state.rng import set_seed
+from resilient.state.values import dump, load
 from resilient.torch_private.data_loader import (
     are_all_working,
     data_workers,
     how_it_ended,
     interrupt_waits,
-    keeping_child_handler,
     kill_data_workers,
 )
-from resilient.torch_private.tensors import tree_flatten, tree_unflatten, version_of
+from resilient.torch_private.tensors import version_of
 
 log = logging.getLogger("resilient")
 
@@ -52,289 +53,189 @@ _HANGS_S = 1.0
 """If a wait for a data worker was interrupted after this time, the data worker may hang, so it is
 not used again."""
 _SOURCE = 0x50CE
-"""Makes the seed for the creation of a source differ from other seeds."""
-_CONSTANTS = (type(None), bool, int, float, complex, str, bytes)
+"""Makes the seeds of a source differ from other seeds."""
+_END = object()
 
 
-class ShardPosition(NamedTuple):
-    """The position that a shard must reach.
-
-    Attributes:
-        taken: number of microbatches that were read before it in this epoch.
-        first_step: the first step of the epoch. The random numbers for a microbatch depend on its
-            step, which is first_step + taken.
-    """
-
-    epoch: int
-    taken: int
-    first_step: int
-
-
-class Saved(NamedTuple):
-    """The saved state of a source.
+class Saved(msgspec.Struct, frozen=True, array_like=True):
+    """A position from which a source can continue. The default is the beginning of an epoch.
 
     Attributes:
-        taken: number of microbatches that the source had returned in this epoch.
+        index: number of batches that the source had returned in this epoch.
         state: its encoded state; b"" if it has none.
+        checksum: of the batch that it returned next, if it is known.
     """
 
-    taken: int
-    state: bytes
+    index: int = 0
+    state: bytes = b""
+    checksum: int | None = None
 
 
-BEGINNING = Saved(0, b"")
-"""The position at the beginning of an epoch, without a saved state."""
-
-
-class ReadContext:
+class Reading(NamedTuple):
     """The options with which shards are created and read, during one call of the train function.
 
     Attributes:
-        make: function of the script that creates the source of a shard.
-        check_interrupted: raises an exception to end a wait.
-        progress: is called after each microbatch that was skipped.
+        num_kept: a shard keeps this number of its newest batches.
+        save_every: a shard saves the state of its source after each multiple of this number of
+            batches.
     """
 
-    def __init__(
-        self,
-        make: Callable[[int, int, int], Any],
-        num_shards: int,
-        seed: int,
-        check_interrupted: Callable[[], object],
-        progress: Callable[[], object],
-    ) -> None:
-        self.make, self.num_shards, self.seed = make, num_shards, seed
-        self.check_interrupted, self.progress = check_interrupted, progress
+    splitter: Splitter
+    cut: Cut
+    seed: int
+    num_kept: int
+    save_every: int
+    hooks: Hooks
 
 
-class Shards:
-    """The open shards of one stream in this process.
+class _OtherBatch(Exception):
+    """A source has not given the batch whose checksum was saved."""
+
+
+class Shard:
+    """One shard. Its source is created when it is needed.
 
     Attributes:
-        lengths: (epoch, shard) -> number of its microbatches, for the shards that have ended.
+        length: the number of batches in the epoch. None: the end was not reached yet.
     """
 
-    def __init__(self) -> None:
-        self._open: dict[int, OpenShard] = {}
-        self.lengths: dict[tuple[int, int], int] = {}
+    def __init__(self, number: int) -> None:
+        self.length: int | None = None
+        self._number = number
+        self._opened_for: tuple[int, Cut] | None = None  # the epoch, and the division
+        self._source: Any = None
+        self._iterator: Any = None
+        self._stateful: Any = None  # the object that has the position of the source
+        self._num_read = 0
+        self._kept: dict[int, _KeptBatch] = {}  # by index
+        self._hooks: Hooks | None = None  # only during a read, as they belong to one generation
+        self._waiting_since_s = 0.0
 
-    def read(
-        self,
-        number: int,
-        position: ShardPosition,
-        base: Saved,
-        context: ReadContext,
-        is_saved: bool,
-    ) -> Any:
-        """Return the microbatch of a shard at this position, or None if the shard has ended.
+    def read(self, epoch: int, index: int, base: Saved, reading: Reading) -> ShardBatch | None:
+        """Return the batch at this position, or None if the shard has ended before it.
+
+        The caller must not change the containers of the batch. A change of a tensor is noticed.
 
         Args:
-            number: number of the shard.
-            base: a saved state of this epoch, with which a new source may begin. It is from the
-                same position, or from an earlier one.
-            is_saved: whether to save the state of the source at this position.
+            base: a position of this epoch that is not after `index`.
 
         Raises:
             Exception: any error of the source.
+            ConfigError: the source does not repeat itself.
             RuntimeError: the data workers of the source have died again and again.
         """
-        if self.lengths.get((position.epoch, number), position.taken + 1) <= position.taken:
-            return None  # the open source may already be that of the next epoch, so do not close it
-        for attempt in range(1, MAX_DEATHS + 1):
-            shard = self._open.get(number)
+        num_deaths = 0
+        while True:
             try:
-                if shard is None or not shard.can_reach(position, base):
-                    self.close(number)
-                    shard = OpenShard(number, position, base, context)
-                    self._check_is_distinct(shard)
-                    self._open[number] = shard
-                return shard.read(position, context, is_saved)
+                self._hooks = reading.hooks
+                return self._read(epoch, index, base, reading)
+            except _OtherBatch:
+                self.close()
+                if not base.state:
+                    raise ConfigError(
+                        f"shard {self._number} gives other samples than before the fault, so "
+                        "samples would be skipped or repeated: give its shuffling a fixed seed"
+                    ) from None
+                base = replace(base, state=b"")
+                log.warning(
+                    "shard %d gives other samples after load_state_dict(), as a shuffle buffer "
+                    "does. So it is read again from the beginning of the epoch",
+                    self._number,
+                )
             except BaseException as error:
-                if isinstance(error, Interrupted) and shard is not None and shard.can_wait_again:
+                is_brief = time.monotonic() - self._waiting_since_s < _HANGS_S
+                if isinstance(error, Interrupted) and is_brief and data_workers(self._iterator):
                     raise  # the position has not changed, and the next call can continue
-                died = shard is not None and shard.lost_workers(error)
-                self.close(number)
-                if not died:
+                death = self._death_of_worker(error)
+                self.close()
+                if not death:
                     raise
-                if attempt == MAX_DEATHS:
+                if (num_deaths := num_deaths + 1) == MAX_DEATHS:
                     raise RuntimeError(
-                        f"data workers of shard {number} died {attempt} times at microbatch "
-                        f"{position.taken} of epoch {position.epoch} (the last one: {died}): look "
-                        "for a lack of memory"
+                        f"data workers of shard {self._number} died {num_deaths} times at batch "
+                        f"{index} of epoch {epoch} (the last one: {death}): look for a lack of "
+                        "memory"
                     ) from error
                 log.warning(
-                    "a data worker of shard %d died (%s); its source is created again", number, died
+                    "a data worker of shard %d died (%s); its source is created again",
+                    self._number,
+                    death,
                 )
-        raise AssertionError("unreachable")
+            finally:
+                self._hooks = None
 
-    def saved(self, number: int, taken: int) -> bytes:
-        """Return the state that was saved at this position; b"" if there is none."""
-        shard = self._open.get(number)
-        return shard.saved.state if shard is not None and shard.saved.taken == taken else b""
+    def saved_at(self, index: int) -> Saved | None:
+        """Return what was saved before a batch that was just read, if anything."""
+        return self._kept[index].saved if index in self._kept else None
 
-    def close(self, number: int) -> None:
-        """Close the source of this shard, if it is open."""
-        shard = self._open.pop(number, None)
-        if shard is not None:
-            shard.close()
+    def _read(self, epoch: int, index: int, base: Saved, reading: Reading) -> ShardBatch | None:
+        is_open = self._opened_for == (epoch, reading.cut)
+        if is_open and index in self._kept and self._kept[index].is_unchanged():
+            return self._kept[index].batch
+        if not (is_open and (base.index if base.state else 0) <= self._num_read <= index):
+            self._open(epoch, base, reading)
+        while self.length is None:
+            batch = self._next(epoch, base, reading)
+            if self._num_read > index:
+                return batch
+            if batch is not None:
+                reading.hooks.progress()
+                reading.hooks.check_interrupted()
+        return None
 
-    def keep_only(self, numbers: range) -> None:
-        """Close all other shards, because other ranks read them now."""
-        for number in [number for number in self._open if number not in numbers]:
-            self.close(number)
-
-    def forget_before(self, epoch: int) -> None:
-        """Forget the lengths of the shards in earlier epochs."""
-        for key in [key for key in self.lengths if key[0] < epoch]:
-            del self.lengths[key]
-
-    def close_all(self) -> None:
-        self.keep_only(range(0))
-
-    def _check_is_distinct(self, shard: OpenShard) -> None:
-        """Raise ConfigError if another shard has the same source object."""
-        for other in self._open.values():
-            if other.source is shard.source:
-                shard.source = None  # `close` must not close the source of the other shard
-                raise ConfigError(
-                    f"job.stream: make() gave the same object for shards {other.number} and "
-                    f"{shard.number}: give each shard its own, with a data set of its own"
-                )
-
-
-class OpenShard:
-    """A shard with an open source. After an error, it must be closed, unless `can_wait_again`.
-
-    Attributes:
-        source: the object that `make` has returned.
-        taken: number of microbatches that were read in this epoch.
-        saved: the newest saved state.
-    """
-
-    def __init__(
-        self, number: int, position: ShardPosition, base: Saved, context: ReadContext
-    ) -> None:
+    def _open(self, epoch: int, base: Saved, reading: Reading) -> None:
         """Create the source, and load its saved state if there is one."""
-        self.source: Any = None
-        self._iterator: Any = None
-        self.number = number
-        self.epoch = position.epoch
-        self.taken = base.taken if base.state else 0
-        self.saved = base
-        self._last_microbatch: _LastMicrobatch | None = None
-        self._has_ended = False
-        self._check_interrupted: Callable[[], object] = _no_check
-        self._waiting_since_s = 0.0
-        self._is_stateful = False
-        set_seed(mix(_SOURCE, context.seed, position.epoch, number))
-        self.source = context.make(number, context.num_shards, position.epoch)
-        if not hasattr(self.source, "__iter__"):
-            raise ConfigError(
-                f"job.stream: make() gave {type(self.source).__name__} for shard {number}: give "
-                "an iterable of microbatches"
-            )
-        self._is_stateful = hasattr(self.source, "state_dict") and hasattr(
-            self.source, "load_state_dict"
-        )
-        if base.state:
-            if not self._is_stateful:
-                raise ConfigError(
-                    f"job.stream: shard {number} is to go on from a saved state, but its source, a "
-                    f"{type(self.source).__name__}, has no load_state_dict()"
-                )
-            self.source.load_state_dict(decode_state(base.state))
-        self._iterator = iter(self.source)
-        self._watch()
+        self.close()
+        set_seed(mix(_SOURCE, reading.seed, epoch, self._number))
+        self._source, self._stateful = reading.splitter.open(self._number, epoch, reading.cut)
+        if base.state and self._stateful is not None:
+            self._stateful.load_state_dict(load(base.state))
+            self._num_read = base.index
+        self._iterator, self._opened_for = iter(self._source), (epoch, reading.cut)
+        weak = weakref.ref(self)
 
-    def can_reach(self, position: ShardPosition, base: Saved) -> bool:
-        """Return whether to continue with this source, instead of a new one that begins at `base`.
+        def check() -> None:
+            shard = weak()
+            if shard is not None and shard._hooks is not None:
+                shard._hooks.check_interrupted()
 
-        This is not possible if the source has read too far. It is more work if the source has read
-        less than `base`.
-        """
-        if self.epoch != position.epoch:
-            return False
-        if self.taken == position.taken + 1:
-            return self._last_microbatch is not None and self._last_microbatch.is_unchanged()
-        return (base.taken if base.state else 0) <= self.taken <= position.taken
+        interrupt_waits(self._iterator, check)
 
-    def read(self, position: ShardPosition, context: ReadContext, is_saved: bool) -> Any:
-        """Return the microbatch at this position, or None if the shard has ended.
-
-        `can_reach` must be true for the position.
-        """
-        if self.taken == position.taken + 1:
-            assert self._last_microbatch is not None
-            return self._last_microbatch.again()
-        while self.taken < position.taken:
-            context.check_interrupted()
-            if self._read_next(position, context) is _END:
-                raise RuntimeError(
-                    f"job.stream: shard {self.number} ended after {self.taken} microbatches of "
-                    f"epoch {position.epoch}, but gave {position.taken} before: make(shard, "
-                    "num_shards, epoch) must give the same microbatches each time"
-                )
-            context.progress()
-        if is_saved:
-            self._save()
-        microbatch = self._read_next(position, context)
-        return None if microbatch is _END else microbatch
-
-    def _save(self) -> None:
-        """Save the state of the source, if it has one."""
-        if not self._is_stateful or self.saved.taken == self.taken or self._has_ended:
-            return
-        state = self.source.state_dict()
-        if are_all_working(self._iterator) and not _is_at_its_end(state):
-            name = f"the state of shard {self.number}"
-            self.saved = Saved(self.taken, encode_state(state, name))
-
-    def close(self) -> None:
-        """Kill the data workers of the source, and release it."""
-        iterator, self._iterator = self._iterator, None
-        source, self.source, self._last_microbatch = self.source, None, None
-        if iterator is not None:
-            kill_data_workers(iterator, source)
-
-    def __del__(self) -> None:
-        self.close()  # torch would wait for data workers that hang
-
-    # ------------------------------------------------------------ reading
-
-    def _read_next(self, position: ShardPosition, context: ReadContext) -> Any:
-        """Return the next microbatch of the source, or `_END`."""
-        if self._has_ended:
-            return _END
-        set_seed(microbatch_seed(context.seed, position.first_step + self.taken, self.number))
-        self._last_microbatch = None
-        self._check_interrupted = context.check_interrupted
+    def _next(self, epoch: int, base: Saved, reading: Reading) -> ShardBatch | None:
+        """Return the next batch of the source, or None at its end."""
+        index = self._num_read
+        is_known = base.checksum is not None and index <= base.index
+        is_saved = index % reading.save_every == 0 and not is_known
+        state = self._state() if is_saved and index else b""
+        set_seed(mix(_SOURCE, reading.seed, epoch, self._number, index))
         self._waiting_since_s = time.monotonic()
-        try:
-            microbatch = next(self._iterator, _END)
-        finally:
-            self._check_interrupted = _no_check  # the context belongs to one generation
-        if microbatch is _END:
-            # Do not close the source: `make` may return the same loader, with its data workers, in
-            # the next epoch.
-            self._has_ended, self._iterator, self.source = True, None, None
-        else:
-            self.taken += 1
-            self._last_microbatch = _LastMicrobatch(microbatch)
-        return microbatch
+        item = next(self._iterator, _END)
+        if item is _END:
+            if is_known:
+                raise _OtherBatch
+            # Do not kill the data workers: a function of the script may return the same loader
+            # in the next epoch.
+            self.length, self._iterator, self._source, self._stateful = index, None, None, None
+            return None
+        batch = item if isinstance(item, ShardBatch) else ShardBatch(item)
+        if is_known and index == base.index and checksum_of_batch(batch) != base.checksum:
+            raise _OtherBatch
+        saved = Saved(index, state, checksum_of_batch(batch)) if is_saved else None
+        self._num_read += 1
+        self._kept[index] = _KeptBatch(batch, saved)
+        self._kept.pop(index - reading.num_kept, None)
+        return batch
 
-    # ------------------------------------------------------------ torch's data workers
+    def _state(self) -> bytes:
+        """Return the encoded state of the source, or b"" if it has none that can be used."""
+        if self._stateful is None:
+            return b""
+        state = self._stateful.state_dict()
+        if not are_all_working(self._iterator) or _is_at_its_end(state):
+            return b""
+        return dump(state, f"the state of shard {self._number}")
 
-    @property
-    def _has_workers(self) -> bool:
-        return bool(data_workers(self._iterator))
-
-    @property
-    def can_wait_again(self) -> bool:
-        """Whether this object can still be used after an interrupted wait for data workers."""
-        waited_s = time.monotonic() - self._waiting_since_s
-        return self._has_workers and waited_s < _HANGS_S
-
-    def lost_workers(self, error: BaseException) -> str:
+    def _death_of_worker(self, error: BaseException) -> str:
         """Return how a data worker has ended, if this has caused the error; otherwise ""."""
         workers = data_workers(self._iterator)
         # To read a tensor, this process needs its data worker. If that fails, the data worker may
@@ -350,95 +251,36 @@ class OpenShard:
             time.sleep(_POLL_S)
         return ""
 
-    def _watch(self) -> None:
-        """Let an abort of the generation end a wait for data workers."""
-        weak = weakref.ref(self)
+    def close(self) -> None:
+        """Kill the data workers of the source, and release it."""
+        iterator, source = self._iterator, self._source
+        self._iterator = self._source = self._stateful = self._opened_for = None
+        self._kept, self._num_read, self.length = {}, 0, None
+        if iterator is not None:
+            kill_data_workers(iterator, source)
 
-        def check() -> None:
-            shard = weak()
-            if shard is not None:
-                shard._check_interrupted()
-
-        interrupt_waits(self._iterator, check)
-
-
-class _End:
-    pass
+    def __del__(self) -> None:
+        self.close()  # torch would wait for data workers that hang
 
 
-_END = _End()
+class _KeptBatch:
+    """A batch that may be needed again. The script has its tensors, and may have changed them."""
 
-
-def _no_check() -> None:
-    pass
-
-
-class _LastMicrobatch:
-    """The newest microbatch of a shard. The script has it, too, and may have changed it."""
-
-    def __init__(self, microbatch: Any) -> None:
-        self._leaves, self._spec = tree_flatten(microbatch)
-        self._versions: list[int] | None = None
-        if all(_shows_changes(leaf) for leaf in self._leaves):
-            self._versions = self._read_versions()
+    def __init__(self, batch: ShardBatch, saved: Saved | None) -> None:
+        self.batch, self.saved = batch, saved
+        self._tensors = [leaf for leaf in leaves_of(batch.data) if isinstance(leaf, Tensor)]
+        self._versions = self._read_versions()
 
     def is_unchanged(self) -> bool:
-        """Return whether the script has certainly not changed the microbatch."""
-        return self._versions is not None and self._versions == self._read_versions()
+        return self._versions == self._read_versions()
 
     def _read_versions(self) -> list[int]:
-        return [version_of(leaf) for leaf in self._leaves if isinstance(leaf, Tensor)]
-
-    def again(self) -> Any:
-        """Return the microbatch again, in new containers, and without its autograd graph."""
-        leaves = [leaf.detach() if isinstance(leaf, Tensor) else leaf for leaf in self._leaves]
-        return tree_unflatten(leaves, self._spec)
+        return [version_of(tensor) for tensor in self._tensors if not tensor.is_inference()]
 
 
-def _shows_changes(leaf: Any) -> bool:
-    """Return whether a change of this value can be noticed, or is impossible."""
-    if type(leaf) is Tensor:
-        return not leaf.requires_grad and not leaf.is_inference()
-    return isinstance(leaf, _CONSTANTS)
-
-
-@contextlib.contextmanager
-def set_apart(random_state: RandomState) -> Iterator[None]:
-    """Run code of a source. Afterwards, restore the random number generators of the training, and
-    the handler of SIGCHLD."""
-    state = random_state.read()
-    try:
-        with keeping_child_handler():
-            yield
-    finally:
-        random_state.write(state)
-
-
-# ---------------------------------------------------------------- the state of a source as bytes
-
-
-def encode_state(state: Any, name: str) -> bytes:
-    """Return the state of a source as bytes.
-
-    Args:
-        name: name of the state, for the error message.
-
-    Raises:
-        ConfigError: something in the state has a type that is not supported.
-    """
-    tensors: dict[str, list[Any]] = {}
-    keys: dict[int, str] = {}
-
-    def put(path: str, tensor: Tensor) -> str:
-        check_tensor(tensor, path)
-        key = keys.setdefault(id(tensor), path)
-        if key not in tensors:
-            here = tensor.detach().cpu().contiguous()
-            data = ctypes.string_at(here.data_ptr(), here.nbytes) if here.nbytes else b""
-            tensors[key] = [dtype_name(here.dtype), list(here.shape), data]
-        return key
-
-    return encode([pack(state, name, put), tensors])
+def checksum_of_batch(batch: ShardBatch) -> int:
+    """Return a checksum that does not depend on whether the samples are collated."""
+    return checksum_of(batch.data) if batch.checksum is None else batch.checksum
 
 
 def _is_at_its_end(state: Any) -> bool:
@@ -453,45 +295,22 @@ def _is_at_its_end(state: Any) -> bool:
     return bool(state.get("fetcher_ended")) or any(map(_is_at_its_end, state.values()))
 
 
-def decode_state(data: bytes) -> Any:
-    """Return the state that `encode_state` has encoded.
-
-    Raises:
-        CheckpointCorrupt: the bytes are not such a state.
-    """
-    try:
-        node, tensors = decode(data)
-        made: dict[str, Tensor] = {}
-
-        def get(key: str, _: str) -> Tensor:
-            if key not in made:
-                name, shape, content = tensors[key]
-                dtype = getattr(torch, name)
-                flat = torch.frombuffer(bytearray(content), dtype=dtype) if content else ()
-                made[key] = torch.as_tensor(flat, dtype=dtype).reshape(shape)
-            return made[key]
-
-        return unpack(node, get)
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise CheckpointCorrupt(f"the state of a shard cannot be read: {error}") from None
+Shards = dict[int, Shard]
+"""The open shards of one stream in this process."""
 
 
 class ShardCache:
     """Keeps the open shards of protected streams from one generation to the next."""
 
     def __init__(self) -> None:
-        self._streams: dict[tuple[str, int], Shards] = {}
+        self._streams: dict[str, Shards] = {}
 
-    def claim(self, key: tuple[str, int]) -> Shards:
-        """Return the open shards of a stream.
-
-        Args:
-            key: name of the function `make`, and number of the call of `job.stream` in this call of
-                the train function.
-        """
-        return self._streams.setdefault(key, Shards())
+    def claim(self, key: str) -> Shards:
+        """Return the open shards of the stream that has this key in each generation."""
+        return self._streams.setdefault(key, {})
 
     def close(self) -> None:
         for shards in self._streams.values():
-            shards.close_all()
+            for shard in shards.values():
+                shard.close()
         self._streams.clear()

@@ -1,387 +1,310 @@
-"""The batches of `job.stream`, for iterable data sets and other data that is only read forwards.
+"""The global batches of iterable data, which can only be read forwards.
 
-The data has a fixed number of shards. Microbatch p of every global batch is the next microbatch of
-shard p. Each rank reads some of the shards. So the order of the data does not depend on the number
-of ranks.
+The data has a fixed number of shards, and a global batch has the next `accumulate` batches of each
+shard. Each replica reads a run of the shards. So the order of the data does not depend on the
+number of ranks. A replica with several shards joins their samples into larger batches. If the
+batches must keep their size, it gets more of them instead.
 
-A rank knows the size of a microbatch, or that a shard has ended, only after it has read the shard.
-So the ranks exchange these sizes at each step, in one small all-reduce.
+A rank knows the size of a batch, or that a shard has ended, only after it has read the shard. So
+the ranks add up their samples at each step, in one small all-reduce. They also read one batch
+ahead, because the job must know which step is the last one of the epoch.
 
-The position in the data is the epoch and the number of batches so far. Every `state_every` steps,
-the ranks also exchange a *snapshot*: the states of the sources of all shards. A rank that takes
-over a shard continues from the snapshot, and skips what was already read since.
+An epoch lasts until all shards have ended. A shard that has ended begins again, and its batches are
+padding. They are real and varied, so they do no harm to the statistics of BatchNorm.
+
+The ranks share a `_Record` of each shard, from which any rank can take the shard over. They
+exchange records only when a shard has saved its position, or has ended.
 """
 
 from __future__ import annotations
 
-import itertools
+import contextlib
 import time
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
+import msgspec
 import torch
 import torch.distributed as dist
-from torch import Tensor
 
-from resilient.core.batches import Microbatch, run_of
-from resilient.data.indexed import NUM_MICROBATCHES_KEY, Batch, Hooks, MicrobatchSource
-from resilient.data.microbatch_rng import MicrobatchRandom
-from resilient.data.sources import BEGINNING, ReadContext, Saved, ShardPosition, Shards, set_apart
-from resilient.errors import ConfigError
-from resilient.state.encoding import decode, encode
-from resilient.state.gather import group_of
-from resilient.state.rng import RandomState
+from resilient.core.batches import GlobalBatch, Microbatch, batch_seed, mix, run_of, runs_of
+from resilient.data.contents import copy_without_tensors
+from resilient.data.interfaces import Division, Hooks, Position
+from resilient.data.sources import Reading, Saved, Shard, Shards, checksum_of_batch
+from resilient.data.splitting import Cut, ShardBatch, Splitter
+from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.state.gather import gather, group_of
+from resilient.state.rng import RandomState, set_seed
 from resilient.torch_private import gloo
-from resilient.torch_private.tensors import tree_leaves
-
-_UNKNOWN = 1 << 62  # the length of a shard that has not ended
-
-Make = Callable[[int, int, int], Iterable[Any]]
-"""The function of the script that opens a shard: `make(shard, num_shards, epoch)`."""
-
-Snapshot = tuple[Saved, ...]
-"""For each shard, the newest saved state of its source."""
+from resilient.torch_private.data_loader import keeping_child_handler
 
 
-class Stream(MicrobatchSource):
-    """Iterator over the global batches of iterable data."""
+class _Record(msgspec.Struct, frozen=True, array_like=True):
+    """What all ranks know about a shard in the current epoch.
+
+    Attributes:
+        length: its number of batches. None: it has not ended.
+    """
+
+    saved: Saved = Saved()
+    length: int | None = None
+
+
+_NO_RECORD = _Record()
+_decoder = msgspec.msgpack.Decoder(dict[int, _Record])
+
+
+class _Sums(NamedTuple):
+    """The numbers that the replicas add up in each step.
+
+    Attributes:
+        num_unfinished: number of shards that have a batch for the next step.
+        num_records: number of shards with a new record.
+        mismatch: not 0 if two ranks have read different samples from the same shard.
+    """
+
+    num_samples: int = 0
+    num_unfinished: int = 0
+    num_records: int = 0
+    mismatch: int = 0
+
+
+class Stream:
+    """Implements `Source` for iterable data.
+
+    Args:
+        state_every: see `Job.loader`.
+        is_first_of_replica, claim_shards: see `LoaderContext`.
+    """
+
+    steps_per_epoch = None
 
     def __init__(
         self,
-        make: Make,
+        splitter: Splitter,
+        division: Division,
+        hooks: Hooks,
         *,
-        job_hooks: Hooks,
-        rank: int,
-        world_size: int,
-        num_microbatches: int | None = None,
-        default_num_microbatches: int | None = None,
-        epochs: int | None = 1,
-        max_steps: int | None = None,
-        state_every: int = 100,
-        num_samples: Callable[[Any], int] | None = None,
-        seed: int = 0,
-        group: Any = None,
-        claim: Callable[[], Shards] = Shards,
-        random_state: RandomState | None = None,
-        exact: bool = False,
+        state_every: int,
+        is_first_of_replica: bool,
+        claim_shards: Callable[[], Shards],
     ) -> None:
-        """Create the iterator. `Job.stream` describes the arguments that are not described here.
+        self.division = division
+        self._splitter, self._hooks, self._state_every = splitter, hooks, state_every
+        self._is_first_of_replica, self._claim_shards = is_first_of_replica, claim_shards
+        self._generators = RandomState()
+        self._unprotected: Shards = {}  # these shards do not outlive the loader
+        self._spares: Shards = {}  # second readers of shards, which leave the position as it is
+        self._records: dict[int, _Record] = {}
+        self._encoded = b""  # the records; a single value costs nothing to keep at each commit
+        self._contents: list[list[ShardBatch]] = []  # of each microbatch in the newest step
+        self._filler: ShardBatch | None = None  # the padding of a rank without any data
+        self._is_checked = False
 
-        Args:
-            num_microbatches, default_num_microbatches, exact: see `Batches`.
-            group: process group of the ranks. None: the default group.
-            claim: returns the shards that this process has already open. It is called only if the
-                stream is protected.
-            random_state: the random number generators of the training.
+    @property
+    def _numbers(self) -> range:
+        """The shards of this replica."""
+        division = self.division
+        return range(*run_of(division.replica, division.num_replicas, division.num_shards))
 
-        Raises:
-            ConfigError: an argument is not valid.
-        """
-        if not callable(make):
-            raise ConfigError(
-                f"job.stream needs make(shard, num_shards, epoch), not {type(make).__name__}"
-            )
-        self._may_adopt_microbatches = num_microbatches is None
-        if num_microbatches is None:
-            num_microbatches = (
-                world_size if default_num_microbatches is None else default_num_microbatches
-            )
-        _check_numbers(num_microbatches, epochs, max_steps, state_every)
-        self.num_microbatches = num_microbatches
-        super().__init__(job_hooks, MicrobatchRandom(seed) if exact else None)
-        self._make, self._seed = make, seed
-        self._rank, self._world_size = rank, world_size
-        self._epochs, self._max_steps, self._state_every = epochs, max_steps, state_every
-        self._num_samples = num_samples or num_samples_of
-        self._group = group
-        self._claim = claim
-        self._random_state = random_state or RandomState()
-        self._shards: Shards | None = None  # None until the first batch is requested
-        self._context: ReadContext | None = None
-        self._consumed = 0
-        self._epoch, self._first_step = 0, 0
-        self._ended = bytes(num_microbatches)  # for each shard, 1 if it has ended in this epoch
-        self._snapshot: Snapshot | None = None  # the newest one of this epoch
-        self._encoded: tuple[Snapshot | None, bytes] = (None, b"")  # a snapshot, and its bytes
+    @property
+    def _joins(self) -> bool:
+        """Whether this replica joins the samples of several shards into one batch."""
+        return not self.division.needs_step_due and len(self._numbers) > 1
 
-    def __iter__(self) -> Stream:
-        return self
+    @property
+    def num_per_step(self) -> int:
+        division = self.division
+        most = -(-division.num_shards // division.num_replicas)
+        return division.accumulate * (most if division.needs_step_due else 1)
 
-    def __next__(self) -> Batch:
-        self._hooks.ask()
-        if self._shards is None:
-            self._open()
-        while not self._is_over():
-            microbatches = self._read()
-            sizes = self._exchange_sizes(microbatches)
-            if any(sizes):
-                return self._batch(microbatches, sizes)
-            self._end_epoch()
-        assert self._shards is not None
-        self._shards.close_all()
-        getattr(self._hooks, "verify", _nothing)()
-        raise StopIteration
+    def largest_batch(self, num_replicas: int) -> int:
+        division = self.division
+        if division.batch_size is None:
+            raise ConfigError("job.pipeline() needs a loader with a batch_size")
+        most = -(-division.num_shards // num_replicas)
+        return division.batch_size * (1 if division.needs_step_due else most)
 
-    # ------------------------------------------------------------ state
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the position in the data, and the newest snapshot."""
-        snapshot = self._snapshot
-        return {
-            "consumed": self._consumed,
-            NUM_MICROBATCHES_KEY: self.num_microbatches,
-            "seed": self._seed,
-            "epoch": self._epoch,
-            "first_step": self._first_step,
-            "ended": self._ended,
-            # This is a single value, so that it costs nothing to keep it at each commit.
-            "snapshot": b"" if snapshot is None else self._encode(snapshot),
-        }
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from the position of this state.
-
-        Raises:
-            ConfigError: the state belongs to another stream.
-        """
-        if "first_step" not in state:
-            raise ConfigError(
-                "job.stream cannot continue, because the saved position in the data is not a "
-                "stream's: use the same kind of batches as before, or start without the old state"
-            )
-        num_microbatches = int(state[NUM_MICROBATCHES_KEY])
-        if num_microbatches != self.num_microbatches and not self._may_adopt_microbatches:
-            raise ConfigError(
-                "job.stream cannot continue from the saved position: num_microbatches was "
-                f"{num_microbatches} and is {self.num_microbatches}, and each microbatch is a "
-                f"shard of its own: use num_microbatches={num_microbatches}, or start without the "
-                "old state"
-            )
-        if state["seed"] != self._seed:
-            raise ConfigError(
-                f"job.stream cannot continue from the saved position: seed was {state['seed']!r} "
-                f"and is {self._seed!r}"
-            )
-        self.num_microbatches = num_microbatches
-        self._consumed = int(state["consumed"])
-        self._epoch, self._first_step = int(state["epoch"]), int(state["first_step"])
-        self._ended = bytes(state["ended"])
-        data = bytes(state["snapshot"])
-        self._snapshot = tuple(Saved(*entry) for entry in decode(data)) if data else None
-        self._encoded = (self._snapshot, data)
-        self._shards = None  # this rank may have other shards from now on
-
-    def _encode(self, snapshot: Snapshot) -> bytes:
-        """Return the snapshot as bytes. The bytes of the newest snapshot are kept."""
-        if self._encoded[0] is not snapshot:
-            self._encoded = (snapshot, encode(list(map(list, snapshot))))
-        return self._encoded[1]
+    def rebalance(self, times_s: Sequence[float]) -> tuple[int, ...]:
+        return ()  # a shard cannot be divided
 
     # ------------------------------------------------------------ one step
 
-    def _open(self) -> None:
-        """Open the shards of this rank. Sources that this process has already open are used
-        again."""
-        if getattr(self._hooks, "protected", False):
-            shards = self._claim()
-        else:  # the data begins again at each call of the train function
-            shards = Shards()
-        hooks: Any = self._hooks
-        self._context = ReadContext(
-            self._make,
-            self.num_microbatches,
-            self._seed,
-            getattr(hooks, "check_interrupted", _nothing),
-            getattr(hooks, "progress", _nothing),
+    def batch(self, position: Position) -> GlobalBatch | None:
+        division, began_ns = self.division, time.perf_counter_ns()
+        with self._set_apart():
+            mismatch = self._check_repeats()
+            by_shard, num_unfinished, records = self._read_step(position)
+        batches = [batch for its in by_shard for batch in its]
+        num_samples = sum(batch.num_samples for batch in batches if batch)
+        self._hooks.loaded(began_ns, num_samples)
+        sums = self._exchange(_Sums(num_samples, num_unfinished, len(records), mismatch), records)
+        if not sums.num_samples:
+            if not position.num_before:
+                raise ConfigError(f"the data of job.loader() is empty in epoch {position.epoch}")
+            return None
+        groups = zip(*by_shard, strict=True) if self._joins else ([batch] for batch in batches)
+        self._contents = [[batch for batch in group if batch] for group in groups]
+        sizes = [sum(batch.num_samples for batch in group) for group in self._contents]
+        sizes += [0] * (self.num_per_step - len(sizes))
+        first = self._numbers.start * division.accumulate
+        runs = runs_of(division.num_replicas, division.num_shards) if division.exact else ()
+        return GlobalBatch(
+            tuple(Microbatch(first + i, i, i + 1, size) for i, size in enumerate(sizes)),
+            sums.num_samples / division.accumulate,
+            not sums.num_unfinished,
+            batch_seed(division.seed, *position),
+            tuple(run * division.accumulate for run in runs),
         )
-        self._my_shards = range(*run_of(self._rank, self._world_size, self.num_microbatches))
-        shards.keep_only(self._my_shards)
-        self._shards = shards
-        self._exchange_lengths(shards)
 
-    def _exchange_lengths(self, shards: Shards) -> None:
-        """Exchange the lengths of the shards that have already ended in this epoch.
-
-        A fault in the first step of an epoch leads back to the end of the epoch before. The ranks
-        that have seen the ends of the shards tell the others, which then need not read the shards
-        again to find out.
-        """
-        keys = [(self._epoch, number) for number in range(self.num_microbatches)]
-        known = [shards.lengths.get(key, _UNKNOWN) for key in keys]
-        at_most = [self._num_taken if ended else _UNKNOWN for ended in self._ended]
-        known = [min(both) for both in zip(known, at_most, strict=True)]
-        for key, length in zip(keys, self._reduce(known, dist.ReduceOp.MIN), strict=True):
-            if length != _UNKNOWN:
-                shards.lengths[key] = length
-
-    @property
-    def _num_taken(self) -> int:
-        """Number of global batches of this epoch before the current one."""
-        return self._consumed - self._first_step
-
-    @property
-    def _is_snapshot_due(self) -> bool:
-        return self._num_taken > 0 and self._num_taken % self._state_every == 0
-
-    def _is_over(self) -> bool:
-        if self._max_steps is not None and self._consumed >= self._max_steps:
-            return True
-        return self._epochs is not None and self._epoch >= self._epochs
-
-    def _read(self) -> dict[int, tuple[Any, int]]:
-        """Read the microbatches of this rank for the next global batch.
+    def _read_step(
+        self, position: Position
+    ) -> tuple[list[list[ShardBatch | None]], int, dict[int, _Record]]:
+        """Read the shards of this replica.
 
         Returns:
-            (microbatch, number of samples) for each shard of this rank that has not ended.
+            The batches of each shard, the number of shards that have more, and the new records.
         """
-        assert self._shards is not None and self._context is not None
-        position = ShardPosition(self._epoch, self._num_taken, self._first_step)
-        found = {}
-        began_ns = time.perf_counter_ns()
-        with set_apart(self._random_state):
-            for number in self._my_shards:
-                base = self._base(number)
-                is_saved = self._is_snapshot_due
-                microbatch = self._shards.read(number, position, base, self._context, is_saved)
-                if microbatch is not None:
-                    found[number] = (microbatch, self._size_of(microbatch, number))
-        if self._loaded is not None:
-            self._loaded(began_ns, sum(size for _, size in found.values()))
-        return found
-
-    def _base(self, number: int) -> Saved:
-        """Return the newest saved state of this shard."""
-        return BEGINNING if self._snapshot is None else self._snapshot[number]
-
-    def _size_of(self, microbatch: Any, number: int) -> int:
-        size = self._num_samples(microbatch)
-        if not isinstance(size, int) or size < 1:
-            raise ConfigError(
-                f"job.stream: shard {number} gave a microbatch of {size!r} samples: a microbatch "
-                "has at least one; num_samples= says how they are counted"
+        shards = self._claim_shards() if self._hooks.protected else self._unprotected
+        numbers, reading = self._numbers, self._reading()
+        for number in shards.keys() - set(numbers):  # other replicas read these shards now
+            shards.pop(number).close()
+        start = position.num_before * self.division.accumulate
+        stop = start + self.division.accumulate
+        by_shard, num_unfinished, records = [], 0, {}
+        for number in numbers:
+            old = self._records.get(number, _NO_RECORD)
+            shard = shards.setdefault(number, Shard(number))
+            *batches, ahead = (
+                None
+                if old.length is not None and index >= old.length
+                else shard.read(position.epoch, index, old.saved, reading)
+                for index in range(start, stop + 1)
             )
-        return size
+            by_shard.append(batches)
+            num_unfinished += ahead is not None
+            has_ended = ahead is None and old.length is None
+            saved = batches[0] and shard.saved_at(start)
+            new = _Record(saved or old.saved, shard.length if has_ended else old.length)
+            if new != old:
+                records[number] = new
+        return by_shard, num_unfinished, records
 
-    def _exchange_sizes(self, microbatches: dict[int, tuple[Any, int]]) -> list[int]:
-        """Exchange the sizes of the microbatches, and a snapshot if it is due.
+    def _check_repeats(self) -> int:
+        """Let two replicas read the first batch of the data once, and return `_Sums.mismatch`."""
+        is_due, self._is_checked = not self._is_checked, True
+        replica, second = self.division.replica, min(1, self.division.num_replicas - 1)
+        if not is_due or not self._is_first_of_replica:
+            return 0
+        signs = [sign for sign, reader in ((1, 0), (-1, second)) if reader == replica]
+        batches = [Shard(0).read(0, 0, Saved(), self._reading()) for _ in signs]
+        checksums = [checksum_of_batch(batch) if batch else 0 for batch in batches]
+        return sum(sign * checksum for sign, checksum in zip(signs, checksums, strict=True))
 
-        Returns:
-            The number of samples in each microbatch of the global batch; 0 if its shard has ended.
+    def _exchange(self, own: _Sums, records: dict[int, _Record]) -> _Sums:
+        """Return the sums over all replicas, and take the new records of all shards.
+
+        Raises:
+            ConfigError: the data depends on the rank, or does not repeat itself.
         """
-        assert self._shards is not None
-        num_microbatches, taken = self.num_microbatches, self._num_taken
-        is_due = self._is_snapshot_due
-        words = [0] * (2 * num_microbatches if is_due else num_microbatches)
-        for number, (_, size) in microbatches.items():
-            words[number] = size
-            if is_due:
-                words[num_microbatches + number] = len(self._shards.saved(number, taken))
-        words = self._reduce(words, dist.ReduceOp.SUM)
-        sizes, lengths = words[:num_microbatches], words[num_microbatches:]
-        for number, size in enumerate(sizes):
-            if not size:
-                self._shards.lengths.setdefault((self._epoch, number), taken)
-        if any(lengths):
-            self._snapshot = self._exchange_states(lengths, taken)
-        return sizes
+        sums, found = own, [msgspec.msgpack.encode(records)]
+        if self.division.num_replicas > 1:
+            words = torch.tensor(own if self._is_first_of_replica else _Sums(), device="cpu")
+            gloo.wait(dist.all_reduce(words, group=group_of(None), async_op=True))
+            sums = _Sums(*words.tolist())
+            if sums.num_records:
+                found = gather(found[0] if self._is_first_of_replica else b"", None)
+        if sums.mismatch:
+            raise ConfigError(
+                "the iterable data of job.loader() gives other samples each time, or on each rank. "
+                "Give its shuffling a fixed seed. Pass all data instead of the part of one rank, "
+                "or a function make(shard, num_shards, epoch) that returns one part"
+            )
+        if sums.num_records:
+            for data in filter(None, found):
+                self._records |= _decoder.decode(data)
+            self._encoded = msgspec.msgpack.encode(self._records)
+        return sums
 
-    def _exchange_states(self, lengths: list[int], taken: int) -> Snapshot:
-        """Exchange the states of the sources. Each rank writes those of its shards into a buffer of
-        zeros, and an all-reduce adds up the buffers.
+    def load(self, position: Position, microbatch: Microbatch) -> Any:
+        # The microbatches after those of the shards repeat them, as padding.
+        place = microbatch.start % max(1, len(self._contents))
+        batches = self._contents[place] if self._contents else []
+        if not batches:
+            with self._set_apart():
+                batches = [self._padding(position, place)]
+        return self._join(batches, mix(batch_seed(self.division.seed, *position), place))
 
-        Args:
-            lengths: number of bytes of each state.
-        """
-        assert self._shards is not None
-        ends = list(itertools.accumulate(lengths))
-        data = bytearray(ends[-1])
-        for number in self._my_shards:
-            if lengths[number]:
-                start = ends[number] - lengths[number]
-                data[start : ends[number]] = self._shards.saved(number, taken)
-        if self._world_size > 1:
-            tensor = torch.frombuffer(data, dtype=torch.uint8)
-            gloo.wait(dist.all_reduce(tensor, group=group_of(self._group), async_op=True))
-        return tuple(
-            Saved(taken, bytes(data[end - length : end])) if length else self._base(number)
-            for number, (end, length) in enumerate(zip(ends, lengths, strict=True))
+    def peek(self, epoch: int) -> Any:
+        numbers = self._numbers if self._joins else self._numbers[:1]
+        with self._set_apart():
+            found = [Shard(number).read(epoch, 0, Saved(), self._reading()) for number in numbers]
+            batches = [batch for batch in found if batch] or [self._first_batch()]
+        return self._join(batches, mix(batch_seed(self.division.seed, epoch, 0), 0))
+
+    def _join(self, batches: list[ShardBatch], seed: int) -> Any:
+        """Return the data of one microbatch, in containers that the script may change."""
+        if not self._joins:
+            return copy_without_tensors(batches[0].data)
+        samples = copy_without_tensors([sample for batch in batches for sample in batch.data])
+        with self._set_apart():
+            set_seed(seed)
+            return self._splitter.collate_fn(samples)
+
+    def _padding(self, position: Position, place: int) -> ShardBatch:
+        """Return a batch for a microbatch whose shard has ended."""
+        accumulate = self.division.accumulate
+        number = self._numbers.start + place // accumulate
+        length = self._records[number].length if self._numbers else 0
+        if not length:
+            return self._first_batch()
+        index = (position.num_before * accumulate + place % accumulate) % length
+        spare = self._spares.setdefault(number, Shard(number))
+        return spare.read(position.epoch, index, Saved(), self._reading()) or self._first_batch()
+
+    def _first_batch(self) -> ShardBatch:
+        self._filler = self._filler or Shard(0).read(0, 0, Saved(), self._reading())
+        if self._filler is None:
+            raise ConfigError("shard 0 of the data is empty: pass a smaller num_replicas=")
+        return self._filler
+
+    def _reading(self) -> Reading:
+        division = self.division
+        return Reading(
+            self._splitter,
+            Cut(division.num_shards, division.batch_size, collates=not self._joins),
+            division.seed,
+            num_kept=2 * division.accumulate + 1,  # a fault can return to the step before
+            save_every=self._state_every * division.accumulate,
+            hooks=self._hooks,
         )
 
-    def _reduce(self, words: list[int], operation: Any) -> list[int]:
-        """Return the result of an all-reduce of these numbers."""
-        if self._world_size == 1:
-            return words
-        tensor = torch.tensor(words, dtype=torch.int64)
-        gloo.wait(dist.all_reduce(tensor, operation, group_of(self._group), async_op=True))
-        return tensor.tolist()
+    @contextlib.contextmanager
+    def _set_apart(self) -> Iterator[None]:
+        """Run code of a source. Afterwards, restore the random number generators of the training,
+        and the handler of SIGCHLD."""
+        state = self._generators.read()
+        try:
+            with keeping_child_handler():
+                yield
+        finally:
+            self._generators.write(state)
 
-    def _batch(self, microbatches: dict[int, tuple[Any, int]], sizes: list[int]) -> Batch:
-        """Return the next global batch, and move the position past it."""
-        step = self._consumed
-        self._consumed = step + 1
-        self._ended = bytes(0 if size else 1 for size in sizes)
-        if self._handed_out is not None:
-            self._handed_out()
-        if self._microbatch_random is not None:
-            self._microbatch_random.at_step(step)
-        ranks = [
-            rank
-            for rank in range(self._world_size)
-            if any(sizes[slice(*run_of(rank, self._world_size, self.num_microbatches))])
-        ]
-        mine = tuple(Microbatch(number, 0, size) for number, (_, size) in microbatches.items())
-        batch = Batch(
-            self, step, sum(sizes), mine, self.num_microbatches, self._my_shards.start, ranks
-        )
-        batch._loaded = [microbatch for microbatch, _ in microbatches.values()]
-        return batch
+    # ------------------------------------------------------------ state
 
-    def _end_epoch(self) -> None:
-        assert self._shards is not None
-        if self._num_taken == 0:
-            raise ConfigError(f"job.stream: no shard gave a microbatch in epoch {self._epoch}")
-        # Keep the lengths of this epoch, because a fault may lead back to its end.
-        self._shards.forget_before(self._epoch)
-        self._epoch += 1
-        self._first_step = self._consumed
-        self._ended = bytes(self.num_microbatches)
-        self._snapshot = None
+    def end_epoch(self) -> None:
+        self._records, self._encoded, self._spares, self._unprotected = {}, b"", {}, {}
 
+    def identity(self) -> dict[str, Any]:
+        return {"num_samples": None, "seed": self.division.seed}
 
-def num_samples_of(microbatch: Any) -> int:
-    """Return the number of samples in a microbatch: the first dimension of its first tensor.
+    def state_dict(self) -> dict[str, Any]:
+        return {"records": self._encoded}
 
-    Raises:
-        ConfigError: there is no such dimension.
-    """
-    for leaf in tree_leaves(microbatch):
-        if isinstance(leaf, Tensor):
-            if leaf.dim() == 0:
-                break
-            return leaf.shape[0]
-    raise ConfigError(
-        f"job.stream: the number of samples in a microbatch of type {type(microbatch).__name__} "
-        "is unknown, because its first tensor has no dimension for them: pass num_samples="
-    )
-
-
-def _check_numbers(
-    num_microbatches: int, epochs: int | None, max_steps: int | None, state_every: int
-) -> None:
-    numbers: dict[str, Any] = {
-        "num_microbatches": num_microbatches,
-        "epochs": epochs,
-        "max_steps": max_steps,
-        "state_every": state_every,
-    }
-    for name, value in numbers.items():
-        if value is None and name in ("epochs", "max_steps"):
-            continue
-        if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-            raise ConfigError(f"{name} must be a whole number of at least 1, not {value!r}")
-    if epochs is None and max_steps is None:
-        raise ConfigError("epochs=None never ends: give max_steps as well")
-
-
-def _nothing() -> None:
-    pass
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._encoded = state["records"]
+        try:
+            self._records = _decoder.decode(self._encoded) if self._encoded else {}
+        except msgspec.MsgspecError as error:
+            raise CheckpointCorrupt(f"the position in the data cannot be read: {error}") from None
+        self._is_checked |= bool(self._records)

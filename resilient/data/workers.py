@@ -1,4 +1,4 @@
-"""The data workers of `job.batches` and `job.loader`: processes that load microbatches in advance.
+"""The data workers of a map-style data set: processes that load microbatches in advance.
 
 A request to a data worker contains all that a microbatch depends on: the indices of the samples,
 and a seed. So the data does not depend on which data worker loads it, on the number of ranks, or on
@@ -32,10 +32,10 @@ from typing import Any
 
 import torch
 
+from resilient.data.contents import checksum_of
 from resilient.data.sampling import LoadRequest, RankSampling
 from resilient.errors import ConfigError
 from resilient.state.rng import RandomState, set_seed
-from resilient.state.snapshot import same_bits
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     DataWorkerDied,
@@ -44,7 +44,6 @@ from resilient.torch_private.data_loader import (
     data_workers,
     keeping_child_handler,
 )
-from resilient.torch_private.tensors import tree_leaves
 
 log = logging.getLogger("resilient")
 
@@ -101,11 +100,11 @@ class Loading:
             ConfigError: the data set returns other values, and `exact` is set.
         """
         few = indices[:_NUM_REPEATED]
-        first = tree_leaves(self._samples(few))
+        first = checksum_of(self._samples(few))
         rewind()
-        again = tree_leaves(self._samples(few))
+        again = checksum_of(self._samples(few))
         rewind()
-        if len(first) == len(again) and all(map(_is_same_leaf, first, again)):
+        if first == again:
             return
         line = (
             f"the data set {type(self.dataset).__name__} returns other values for the same index, "
@@ -140,17 +139,6 @@ class Loading:
                 substitute = RuntimeError(f"{type(error).__qualname__} in a data worker: {error}")
                 data = pickle.dumps(_Raised(substitute, text))
             return pickle.dumps((request.step, request.microbatch, pickle.loads(data)))
-
-
-def _is_same_leaf(one: Any, other: Any) -> bool:
-    """Return whether two leaves of a sample are equal. Objects of unknown types count as equal."""
-    if isinstance(one, torch.Tensor) and isinstance(other, torch.Tensor):
-        if one.layout is not torch.strided:
-            return True
-        return one.shape == other.shape and same_bits(one, other)
-    if hasattr(one, "tobytes") and hasattr(other, "tobytes"):  # a numpy array or a PIL image
-        return bool(one.tobytes() == other.tobytes())
-    return not isinstance(one, (int, float, str, bytes)) or one == other or one != one
 
 
 class _Raised:
@@ -440,7 +428,3 @@ class LoaderCache:
         for loader, _ in self._loaders:
             loader.close()
         self._loaders = []
-
-
-process_loaders = LoaderCache()
-"""The cache for `Batches` that do not belong to a job."""

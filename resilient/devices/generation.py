@@ -39,3 +39,8 @@ class GenerationContext:
             return self.rank, self.world_size
         _, dp, tp = self.mesh
         return self.rank // tp % dp, dp
+
+    @property
+    def is_first_of_replica(self) -> bool:
+        """Whether no rank with a lower number belongs to the same replica."""
+        return self.mesh is None or self.rank == self.replica[0] * self.mesh[2]

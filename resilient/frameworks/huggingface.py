@@ -207,8 +207,8 @@ class HuggingFaceAdapter(TrainerCallback):
         """Protect everything. The trainer has made its optimizer and its scheduler by now."""
         trainer = self._trainer
         if state.global_step:  # of a checkpoint of the trainer
-            num_epochs = state.global_step // self._loader.steps_per_epoch
-            self._loader.skip_to(state.global_step, num_epochs)
+            num_epochs, num_steps = divmod(state.global_step, self._loader.steps_per_epoch)
+            self._job.skip_to(self._loader, num_epochs, num_steps)
             self._num_epochs_begun = num_epochs
         objects = {
             "model": trainer.model_wrapped,

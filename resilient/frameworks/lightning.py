@@ -237,8 +237,7 @@ class LightningAdapter:
             if epochs.processed > epochs.completed:  # saved at the end of the epoch
                 num_batches = 0
             steps = num_batches // trainer.accumulate_grad_batches
-            steps += epochs.processed * self._loader.steps_per_epoch
-            self._loader.skip_to(steps, epochs.processed)
+            self._job.skip_to(self._loader, epochs.processed, steps)
         self._job.protect(
             {
                 "model": trainer.lightning_module,

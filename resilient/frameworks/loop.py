@@ -54,6 +54,9 @@ class Loop(Protocol):
     ) -> FrameworkLoader:
         """Return the loader for the training. `Job.loader` describes the arguments."""
 
+    def skip_to(self, loader: FrameworkLoader, epoch: int, num_steps: int) -> None:
+        """Continue from a checkpoint of the framework, after so many steps of this epoch."""
+
     def protect(self, objects: dict[str, Any]) -> None:
         """See `Job.protect`. An object is `Replicated`, or has the `Fields` of one rank."""
 

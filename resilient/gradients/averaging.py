@@ -8,16 +8,19 @@ There are three cases:
 * FSDP has sharded the module, and averages the gradients itself. Then only the weights of the
   microbatches are applied here.
 
-In the first case, the script names the module, with `DistributedDataParallel` or
-`job.data_parallel`. In the other cases, `job.protect` finds the modules among its objects.
+In the first case, the script names the module with `DistributedDataParallel`. In the other cases,
+`job.protect` finds the modules among its objects. A *reducer* averages one module.
 
-The job and its batches use only the class `Gradients`, which is the same in all cases.
+With `exact=True`, the random numbers must not depend on the rank that computes a microbatch. So the
+generators get a seed before each microbatch, and one that is equal on all ranks after the last one.
+
+The job and its loaders use only the class `Gradients`, which is the same in all cases.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -25,14 +28,17 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from resilient.core.batches import GlobalBatch, mix
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_averaged_by_fsdp
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
+from resilient.gradients.allreduce import AllreduceReducer
+from resilient.gradients.backward import BackwardHooks
 from resilient.gradients.exact import DeterministicReducer
 from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
-from resilient.gradients.reducers import Reducers
 from resilient.gradients.weights import LossWeights
+from resilient.state.rng import set_seed
 from resilient.stderr import say
 
 
@@ -55,23 +61,19 @@ class Gradients:
     ) -> None:
         self._generation_context, self._device = generation_context, device
         self._exact, self._clock = exact, clock
-        self._modules: list[nn.Module] = []
-        self._exchanges: Reducers | None = None
-        self._weights: LossWeights | None = None
+        self._reducers: list[BackwardHooks] = []
+        self._weights = LossWeights(generation_context.replica[1])
         self._self_checks: list[SelfCheck] = []
+        self._seed: int | None = None  # with `exact`, that of the step until its microbatches end
 
     @property
     def are_exchanged(self) -> bool:
         """Whether this object exchanges the gradients.
 
-        Otherwise FSDP or `DistributedDataParallel` does so, and it is not known when the other
-        ranks have the gradients.
+        Otherwise FSDP or the script does so, and it is not known when the other ranks have the
+        gradients.
         """
-        return self._exchanges is not None
-
-    @property
-    def has_modules(self) -> bool:
-        return bool(self._modules)
+        return bool(self._reducers)
 
     # ------------------------------------------------------------ before the loop
 
@@ -82,38 +84,36 @@ class Gradients:
             on_last_bucket: is called just before this rank sends its last gradients of a step.
 
         Raises:
-            ConfigError: the module was already added, or it is not supported.
+            ConfigError: one of its parameters was already added, or it is not supported.
         """
-        if any(module is known for known in self._modules):
-            raise ConfigError(
-                "this module was already passed to DistributedDataParallel or job.data_parallel(): "
-                "wrap each module once"
+        for name, param in module.named_parameters():
+            if self._is_covered(param):
+                raise ConfigError(
+                    f"{name} is already in a module that DistributedDataParallel has wrapped: wrap "
+                    "each parameter once, for example with one module that holds both"
+                )
+        rank, world_size = self._generation_context.replica
+        group = dist.group.WORLD if world_size > 1 else None
+        reducer: BackwardHooks
+        if self._exact:
+            if not self._reducers:
+                check_arithmetic(group, rank, self._device)
+            reducer = DeterministicReducer(module, group=group, rank=rank, world_size=world_size)
+            if 0 in (
+                self._generation_context.generation,
+                self._generation_context.resume_point.step,
+            ):
+                self._self_checks.append(SelfCheck(reducer, self._device))
+        else:
+            reducer = AllreduceReducer(
+                module, group=group, world_size=world_size, on_last_bucket=on_last_bucket
             )
-        generation_context = self._generation_context
-        if generation_context.world_size > 1 and not dist.is_initialized():
-            raise ConfigError(
-                "job.data_parallel() needs the process groups: with init_process_group=False, call "
-                "torch.distributed.init_process_group() first"
-            )
-        if self._exchanges is None:
-            # A single rank needs no collectives, but the weights of the microbatches still count.
-            group = dist.group.WORLD if generation_context.world_size > 1 else None
-            self._exchanges = Reducers(
-                group=group,
-                world_size=generation_context.world_size,
-                rank=generation_context.rank,
-                exact=self._exact,
-                clock=self._clock,
-            )
-            if self._exact:
-                check_arithmetic(group, generation_context.rank, self._device)
-        exchange = self._exchanges.add(module, on_last_bucket)
-        if isinstance(exchange, DeterministicReducer) and 0 in (
-            generation_context.generation,
-            generation_context.resume_point.step,
-        ):
-            self._self_checks.append(SelfCheck(exchange, self._device))
-        self._modules.append(module)
+            self._weights.add(module)
+        reducer.clock = self._clock
+        self._reducers.append(reducer)
+
+    def _is_covered(self, param: torch.Tensor) -> bool:
+        return any(id(param) in reducer.ids for reducer in self._reducers)
 
     def add_protected(
         self, objects: Mapping[str, Any], data_axis: DeviceMesh, on_last_bucket: Callable[[], None]
@@ -128,23 +128,25 @@ class Gradients:
         Raises:
             ConfigError: FSDP has sharded only a part of a module.
         """
-        rank, num_replicas = self._generation_context.replica
+        _, num_replicas = self._generation_context.replica
         group = data_axis.get_group() if num_replicas > 1 else None
-        self._weights = LossWeights(group, num_replicas)
         optimizers = [its for its in objects.values() if isinstance(its, torch.optim.Optimizer)]
         stepped = {id(p) for its in optimizers for kind in its.param_groups for p in kind["params"]}
         for module in _without_common_parameters(objects):
-            if module in self._modules:  # DDP has wrapped it
+            if any(module is reducer.module for reducer in self._reducers):  # DDP has wrapped it
                 continue
             trained = {id(param) for param in module.parameters() if param.requires_grad}
             is_trained = bool(trained & stepped if optimizers else trained)
             # A module that is not trained, such as a frozen stage, has only buffers to exchange.
             if not is_trained or is_averaged_by_fsdp(module, data_axis):
-                self._weights.add(module)
+                self._weights.add_sharded(module, group)
                 continue
-            if self._exchanges is None:
-                self._exchanges = Reducers(group=group, world_size=num_replicas, rank=rank)
-            self._exchanges.add(module, on_last_bucket)
+            self._weights.add(module, is_stage=True)
+            self._reducers.append(
+                AllreduceReducer(
+                    module, group=group, world_size=num_replicas, on_last_bucket=on_last_bucket
+                )
+            )
 
     def check_covers(self, objects: Mapping[str, Any]) -> None:
         """Check that all parameters of the protected optimizers are in modules that were added.
@@ -156,86 +158,87 @@ class Gradients:
             ConfigError: a parameter is missing, and `exact` is set. Otherwise there is a warning.
         """
         generation_context = self._generation_context
-        if self._exchanges is None and self._exact and generation_context.world_size > 1:
-            raise ConfigError(
-                "exact=True needs job.data_parallel(module), because only this method adds up the "
-                "gradients in the same way for any number of ranks"
-            )
-        if self._exchanges is None or generation_context.mesh is not None:
+        if generation_context.mesh is not None or not (self._reducers or self._exact):
             return
-        uncovered = self._exchanges.find_uncovered(objects)
+        uncovered = self._find_uncovered(objects)
         if uncovered and self._exact:
             raise ConfigError(uncovered)
-        if (
-            uncovered
-            and generation_context.world_size > 1
-            and generation_context.rank == generation_context.generation == 0
-        ):
+        is_first = generation_context.rank == generation_context.generation == 0
+        if uncovered and is_first and generation_context.world_size > 1:
             say(uncovered)
 
-    # ------------------------------------------------------------ in the loop over the microbatches
+    def _find_uncovered(self, objects: Mapping[str, Any]) -> str:
+        """Return a message if an optimizer trains a parameter whose gradient is not averaged."""
+        names = {
+            id(param): f"{name}.{path}"
+            for name, value in objects.items()
+            if isinstance(value, nn.Module)
+            for path, param in value.named_parameters()
+        }
+        for name, value in objects.items():
+            groups = value.param_groups if isinstance(value, torch.optim.Optimizer) else ()
+            for param in (param for group in groups for param in group["params"]):
+                if param.requires_grad and not self._is_covered(param):
+                    what = names.get(id(param), f"a parameter of shape {tuple(param.shape)}")
+                    return (
+                        f"{name} trains {what}, which is in no DistributedDataParallel module: "
+                        "each rank has another gradient. Wrap that module too"
+                    )
+        return ""
 
-    def begin_microbatches(
-        self, num_microbatches: int, num_microbatches_here: int, ranks: list[int] | None
-    ) -> None:
-        """Handle the beginning of the loop over the microbatches of a batch.
+    # ------------------------------------------------------------ in a step
 
-        The arguments are those of `LoaderHooks.begin_microbatches`.
-        """
-        if self._exchanges is not None:
-            self._exchanges.begin_microbatches(num_microbatches, num_microbatches_here, ranks)
+    def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
+        """Prepare the backward pass of the microbatch with this index among those of this rank."""
+        microbatch = batch.microbatches[index]
+        self._weights.weigh(microbatch.num_samples, batch.num_samples)
+        for reducer in self._reducers:
+            reducer.begin_microbatch(batch, index)
+        if self._exact:
+            self._seed = batch.seed
+            set_seed(mix(batch.seed, microbatch.number))
 
-    def microbatch(
-        self, index: int, is_last: bool, num_samples: float, num_total: float, num_previous: float
-    ) -> None:
-        """Prepare the next backward pass. The arguments are those of `data.Hooks.microbatch`."""
-        if self._weights is not None:
-            self._weights.weigh(num_samples, num_total)
-        if self._exchanges is not None:
-            self._exchanges.microbatch(index, is_last, num_samples, num_total, num_previous)
-
-    def accumulating(self) -> AbstractContextManager[None]:
-        """Return a context whose backward passes count as one. A pipeline schedule runs in it."""
-        return nullcontext() if self._exchanges is None else self._exchanges.accumulating()
-
-    def end_microbatches(self) -> None:
-        """Handle the end of the loop over the microbatches."""
-        if self._exchanges is not None:
-            self._exchanges.check_untouched()
-            self._exchanges.end_microbatches()
-            self._check_self()
+    @contextmanager
+    def accumulating(self) -> Iterator[None]:
+        """Treat all backward passes in this context as one. A pipeline schedule runs in it."""
+        held = [(its, its.hold()) for its in self._reducers if isinstance(its, AllreduceReducer)]
+        yield
+        for reducer, was_armed in held:
+            reducer.release(was_armed)
 
     def flush(self, optimizer: torch.optim.Optimizer) -> None:
         """Make sure that the gradients are averaged, because this optimizer is about to step."""
-        if self._exchanges is not None:
-            self._exchanges.flush(optimizer)
+        for reducer in self._reducers:
+            reducer.flush(optimizer)
+        self._end_microbatches()
 
     def settle(self) -> None:
         """Make the buffers of the modules equal on all replicas, before a commit."""
-        if self._exchanges is not None:
-            self._exchanges.settle()
-            self._check_self()
-        if self._weights is not None:
-            self._weights.settle()
+        for reducer in self._reducers:
+            reducer.settle()
+        self._weights.settle()
+        self._end_microbatches()
 
-    def detach(self) -> None:
-        """Remove all hooks from the modules, because the generation has ended."""
-        for check in self._self_checks:
-            check.close()
-        if self._exchanges is not None:
-            self._exchanges.detach()
-        if self._weights is not None:
-            self._weights.detach()
-        self._exchanges = self._weights = None
-        self._self_checks, self._modules = [], []
-
-    def _check_self(self) -> None:
-        """Check after the first microbatches of the job that the modules are deterministic."""
+    def _end_microbatches(self) -> None:
+        """With `exact`, check once that the modules are deterministic, and set the common seed."""
+        seed, self._seed = self._seed, None
+        if seed is None:
+            return
         checks, self._self_checks = self._self_checks, []
         for check in checks:
             note = check.run()
             if note and self._generation_context.rank == 0:
                 say(note)
+        set_seed(mix(seed, -1))
+
+    def detach(self) -> None:
+        """Remove all hooks from the modules, because the generation has ended."""
+        for check in self._self_checks:
+            check.close()
+        for reducer in self._reducers:
+            reducer.detach()
+        self._weights.detach()
+        self._self_checks, self._reducers = [], []
 
 
 def _without_common_parameters(objects: Mapping[str, Any]) -> list[nn.Module]:

@@ -18,19 +18,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from resilient.core.batches import GlobalBatch
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
 from resilient.gradients.buckets import Bucket, Buffers, Flat, assign
 from resilient.gradients.local_part import part_of
-from resilient.state.snapshot import checksum
 from resilient.torch_private import gloo
 from resilient.torch_private.tensors import call_after_backward, current_backward, running_node
-
-ABSENT, ZEROS, VALUES = range(3)
-"""States of a gradient: None, a tensor of zeros, or anything else."""
-
-LOOPS_WATCHED = 2
-"""Number of loops over microbatches in which `check_untouched` compares the gradients."""
 
 
 class BackwardHooks:
@@ -39,8 +33,6 @@ class BackwardHooks:
     Attributes:
         ids: identities of the parameters that are trained.
         clock: measures how long this rank waits for the other ranks.
-        watched: checksums of the averaged gradients, for `check_untouched`. None: they are not
-            compared in this loop.
     """
 
     def __init__(
@@ -65,22 +57,18 @@ class BackwardHooks:
         self._frozen = [(name, p) for name, p in parameters if not p.requires_grad]
         trained = [(name, p) for name, p in reversed(parameters) if p.requires_grad]
         if not trained:
-            raise ConfigError("data_parallel: the module has no parameter that requires a gradient")
+            raise ConfigError("DistributedDataParallel needs a parameter that requires a gradient")
         self._names = [name for name, _ in trained]
         self._params: list[Any] = [part_of(param) for _, param in trained]
         self.ids = frozenset(id(param) for _, param in trained)
         self._buckets = assign(self._params)
         self._buckets[-1].num_flags = len(self._params)
         self._buffers = Buffers(module if world_size > 1 or follow_buffers else nn.Module())
-        self._announce: Callable[[BackwardHooks], None] | None = None
-        self._end_uneven: Callable[[], None] | None = None
         self.clock: StepClock | None = None
         self._is_open = False  # a backward pass with an exchange has begun, and is not complete
         self._backward = -1  # autograd's number of the newest backward pass
         self._next = 0  # the next bucket to exchange
         self._seen = bytearray(len(self._params))  # 1: the gradient has arrived
-        self._num_watched = 0  # number of loops in which the gradients were compared
-        self.watched: list[int | None] | None = None
         self._check_ranks_agree()
         self._handles = [
             param.register_post_accumulate_grad_hook(self._hook(index, bucket))
@@ -99,53 +87,9 @@ class BackwardHooks:
 
     # ------------------------------------------------------------ in the loop over the microbatches
 
-    def begin_microbatches(self, num_microbatches: int, num_ranks: int) -> None:
-        """Handle the beginning of the loop over the microbatches of a batch.
-
-        Args:
-            num_microbatches: number of microbatches in the batch, over all ranks.
-            num_ranks: number of ranks that have a microbatch.
-        """
-
-    def microbatch(
-        self, index: int, is_last: bool, num_samples: float, num_global: float, num_previous: float
-    ) -> None:
-        """Prepare the next backward pass. The arguments are those of `data.Hooks.microbatch`."""
+    def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
+        """Prepare the backward pass of the microbatch with this index among those of this rank."""
         raise NotImplementedError
-
-    def end_microbatches(self) -> None:
-        """Handle the end of the loop."""
-
-    def check_untouched(self) -> None:
-        """Check that the script has not changed the averaged gradients in the loop.
-
-        Raises:
-            ConfigError: it has changed a gradient.
-        """
-        sums, self.watched = self.watched, None
-        if sums is None:
-            return
-        for name, param, old in zip(self._names, self._params, sums, strict=True):
-            grad = param.grad
-            if old is not None and grad is not None and checksum(grad) != old and bool(grad.any()):
-                raise ConfigError(
-                    f"the gradient of {name} was changed in the loop over the microbatches, which "
-                    "a rank without a microbatch does not run: clip or unscale gradients after "
-                    "that loop"
-                )
-
-    def _watch(self) -> None:
-        """Remember the averaged gradients, so that `check_untouched` can compare them.
-
-        A rank without a microbatch does not run the loop. If the loop changed the gradients on the
-        other ranks, the models would differ. So the gradients are compared whenever a rank has no
-        microbatch, and in the first loops.
-        """
-        if self.clock is not None:
-            self.clock.end_exchange()
-        if self._end_uneven is not None or self._num_watched < LOOPS_WATCHED:
-            self._num_watched += 1
-            self.watched = [None if p.grad is None else checksum(p.grad) for p in self._params]
 
     def flush(self, optimizer: torch.optim.Optimizer | None = None) -> None:
         """Exchange the gradients now if no backward pass of this batch has done so.
@@ -161,30 +105,6 @@ class BackwardHooks:
     def settle(self) -> None:
         """Make the buffers equal on all ranks again, if forward passes without an exchange have
         changed them. This is called before a commit."""
-
-    def exchange_now(self) -> None:
-        """Exchange the gradients outside of a backward pass. This rank may have none."""
-        raise NotImplementedError
-
-    def older(self) -> list[int]:
-        """Return what is left of the gradients of earlier batches, because the loop may clear them.
-
-        Returns:
-            ABSENT, ZEROS or VALUES for each parameter.
-        """
-        return [_kind_of(param.grad) for param in self._params]
-
-    def take_older(self, kinds: Sequence[int]) -> None:
-        """Clear the same older gradients as the other ranks, on a rank without a microbatch.
-
-        Args:
-            kinds: the result of `older` on a rank with a microbatch.
-        """
-        for param, kind in zip(self._params, kinds, strict=True):
-            if kind == ABSENT:
-                param.grad = None
-            elif kind == ZEROS and param.grad is not None:
-                param.grad = torch.zeros_like(param.grad)
 
     # ------------------------------------------------------------ methods of the subclass
 
@@ -212,7 +132,7 @@ class BackwardHooks:
         for handle in self._handles:
             handle.remove()
         self._handles = []
-        self._group = self._announce = self._end_uneven = None
+        self._group = None
         self._is_open = False
         for bucket in self._buckets:
             bucket.work = bucket.memory = None
@@ -242,7 +162,7 @@ class BackwardHooks:
                 )
             seen[index] = 1
             bucket.pending -= 1
-            if bucket.pending == 0 and self._announce is None:
+            if bucket.pending == 0:
                 self._launch_complete()
 
         return gradient_is_there
@@ -306,7 +226,7 @@ class BackwardHooks:
                 if grad is not None and grad.layout is not torch.strided:
                     raise ConfigError(
                         f"the gradient of {self._names[bucket.indices[i]]} is sparse, which "
-                        "data_parallel does not exchange: build the embedding with sparse=False"
+                        "is not supported: build the embedding with sparse=False"
                     ) from None
             raise
 
@@ -316,8 +236,8 @@ class BackwardHooks:
         for name, param in self._frozen:
             if param.requires_grad:
                 raise ConfigError(
-                    f"{name} was frozen when the module was given to data_parallel and requires a "
-                    "gradient now: set requires_grad before data_parallel"
+                    f"{name} was frozen when the module was wrapped, and requires a gradient now: "
+                    "set requires_grad before DistributedDataParallel"
                 )
 
     def _check_ranks_agree(self) -> None:
@@ -339,13 +259,6 @@ class BackwardHooks:
         gloo.wait(dist.all_reduce(both, dist.ReduceOp.MAX, self._group, async_op=True))
         if both.tolist() != [number, -number]:
             raise ConfigError(
-                "data_parallel: the ranks have different modules (names, shapes, dtypes or "
-                "requires_grad of the parameters, or the buffers); build the same on every rank"
+                "the ranks have different modules (names, shapes, dtypes or requires_grad of the "
+                "parameters, or the buffers); build the same on every rank"
             )
-
-
-def _kind_of(grad: torch.Tensor | None) -> int:
-    """Return ABSENT, ZEROS or VALUES."""
-    if grad is None:
-        return ABSENT
-    return VALUES if bool(grad.any()) else ZEROS

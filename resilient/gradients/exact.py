@@ -15,17 +15,20 @@ If each rank has one subtree, this moves as many bytes as a ring all-reduce: 2 *
 the size of the bucket, for W ranks. The order of the collectives depends only on the module: first
 the all-to-all of a bucket, then the all-gather of the bucket before it.
 
+Padding counts as a leaf of zeros, or not at all if it is no microbatch of the global batch.
+
 If the script calls `backward()` several times for each microbatch, the n-th calls of all
 microbatches form a *round*. Each round has a sum of its own. Gradients from before the round are
 set aside, and added to the sum at the end.
 
-Each microbatch begins with the module buffers from before the loop, such as the statistics of
-BatchNorm. After the loop, all ranks get the buffers as microbatch 0 has left them.
+Each microbatch begins with the module buffers from before the step, such as the statistics of
+BatchNorm. Before the optimizer steps, all ranks get the buffers as microbatch 0 has left them.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 from collections import deque
 from typing import Any, NamedTuple, NoReturn
 
@@ -33,10 +36,10 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from resilient.core.batches import run_of
+from resilient.core.batches import GlobalBatch
 from resilient.core.sum_tree import TreeNode, merges_after, nodes_of_run
 from resilient.errors import ConfigError
-from resilient.gradients.backward import ABSENT, VALUES, ZEROS, BackwardHooks
+from resilient.gradients.backward import BackwardHooks
 from resilient.gradients.buckets import Bucket, Flat
 
 _FIRST_TAG = 0x72650000
@@ -45,7 +48,7 @@ is not likely to use the same tags."""
 
 
 class _ReducePlan:
-    """The additions of one rank, for a batch with this number of microbatches.
+    """The additions of one rank, if the ranks have runs of microbatches with these lengths.
 
     Attributes:
         num_here: number of microbatches on this rank.
@@ -55,8 +58,9 @@ class _ReducePlan:
             of this rank.
     """
 
-    def __init__(self, num_microbatches: int, rank: int, world_size: int) -> None:
-        runs = [run_of(r, world_size, num_microbatches) for r in range(world_size)]
+    def __init__(self, lengths: tuple[int, ...], rank: int) -> None:
+        runs = list(itertools.pairwise([0, *itertools.accumulate(lengths)]))
+        num_microbatches = sum(lengths)
         nodes = [nodes_of_run(*run, num_microbatches) for run in runs]
         leaves = [TreeNode(microbatch, microbatch + 1) for microbatch in range(*runs[rank])]
         self.num_here = len(leaves)
@@ -87,9 +91,8 @@ class _Stack:
 class DeterministicReducer(BackwardHooks):
     """Averages the gradients of one module, with the same bits for any number of ranks.
 
-    `backward()`, `microbatch`, `end_microbatches` and `flush` raise ConfigError if the result
-    cannot be exact, and the error of the collective if it fails. After an error, only `detach` may
-    be called.
+    `backward()`, `begin_microbatch`, `flush` and `settle` raise ConfigError if the result cannot be
+    exact, and the error of the collective if it fails. After an error, only `detach` may be called.
 
     Attributes:
         is_paused: a `SelfCheck` runs now. Its backward passes do not belong to the training.
@@ -106,16 +109,16 @@ class DeterministicReducer(BackwardHooks):
             if param.is_complex():
                 raise ConfigError(
                     f"{name} is complex, which exact=True does not sum: keep real and imaginary "
-                    "microbatches in one real parameter (torch.view_as_complex), or leave exact out"
+                    "parts in one real parameter (torch.view_as_complex), or leave exact out"
                 )
         self._rank = rank
-        self._plan: _ReducePlan | None = None  # for the newest loop over microbatches
-        self._microbatch = -1  # number of the microbatch on this rank; -1: outside of the loop
+        self._plan: _ReducePlan | None = None  # for the newest step
+        self._microbatch = -1  # number of the microbatch on this rank; -1: the last one has ended
         self._is_last = False  # it is the last microbatch of this rank
         self._weight = 0.0
         self._round = 0  # number of complete backward passes of this microbatch
         self._num_rounds = 0  # number of backward passes of each earlier microbatch
-        self._num_finished = 0  # number of rounds in this loop that were exchanged
+        self._num_finished = 0  # number of rounds in this step that were exchanged
         self._stacks: list[list[_Stack]] = []  # for each round, one for each bucket
         self._reducing: deque[_InFlight] = deque()
         self._scratch: dict[tuple[int, str], torch.Tensor] = {}
@@ -134,10 +137,10 @@ class DeterministicReducer(BackwardHooks):
 
     # ------------------------------------------------------------ in the loop over the microbatches
 
-    def begin_microbatches(self, num_microbatches: int, num_ranks: int) -> None:
+    def _begin_step(self, batch: GlobalBatch) -> None:
         self._check_frozen()
         self.settle()
-        self._plan = _plan(num_microbatches, self._rank, self._world_size)
+        self._plan = _plan(batch.runs, self._rank)
         self._is_open = False  # an exception may have interrupted the last backward pass
         self._microbatch, self._num_rounds, self._num_finished = -1, 0, 0
         self._base, self._is_base_due, self._has_kept = {}, True, False
@@ -145,12 +148,12 @@ class DeterministicReducer(BackwardHooks):
         for stacks in self._stacks:
             for stack in stacks:
                 stack.depth = stack.num_leaves = 0
-        if self._plan.num_here > 1:
+        if len(batch.microbatches) > 1:
             self._buffers.keep_start()
 
-    def microbatch(
-        self, index: int, is_last: bool, num_samples: float, num_global: float, num_previous: float
-    ) -> None:
+    def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
+        if not index:
+            self._begin_step(batch)
         if self._is_open:
             raise ConfigError(
                 "a backward() of the microbatch before was broken off: with exact=True let its "
@@ -160,15 +163,16 @@ class DeterministicReducer(BackwardHooks):
             self._keep_buffers()
             self._buffers.go_to_start()
             self._num_rounds = max(self._num_rounds, self._round)
-        self._microbatch, self._round, self._is_last = index, 0, is_last
-        self._weight = num_samples / num_global
+        self._microbatch, self._round = index, 0
+        self._is_last = index == len(batch.microbatches) - 1
+        self._weight = batch.microbatches[index].num_samples / batch.num_samples
 
-    def end_microbatches(self) -> None:
-        if self._plan is None or self._microbatch < 0:
+    def _end_microbatches(self) -> None:
+        if self._microbatch < 0:
             return
         is_whole, self._microbatch = self._is_last, -1
         if is_whole and self._num_rounds and not self._num_finished:
-            self.exchange_now()  # the last microbatch had no backward pass, but earlier ones had
+            self._exchange_now()  # the last microbatch had no backward pass, but earlier ones had
         if self._num_finished:
             self._buffers.take_kept()
         elif not self._buffers.is_empty:
@@ -178,22 +182,21 @@ class DeterministicReducer(BackwardHooks):
             self._refuse_rounds()
 
     def flush(self, optimizer: torch.optim.Optimizer | None = None) -> None:
-        if self._end_uneven is not None:
-            self._end_uneven()
-        plan = self._plan
-        if plan is None or (optimizer is not None and not self.has_any_of(optimizer)):
+        if self._plan is None:
             return
         if self._microbatch >= 0 and not self._is_last:
             raise ConfigError(
-                "an optimizer stepped between two microbatches of a global batch: call "
-                "optimizer.step() after the loop over the microbatches"
+                "an optimizer stepped between two batches of one step: write `if loader.step_due:` "
+                "before optimizer.step()"
             )
-        if not self._num_finished:
-            self.exchange_now()
+        self._end_microbatches()
+        if not self._num_finished and (optimizer is None or self.has_any_of(optimizer)):
+            self._exchange_now()
             self._buffers.take_kept()
             self._is_settled = True
 
     def settle(self) -> None:
+        self._end_microbatches()
         if self._is_settled:
             return
         self._is_settled = True
@@ -202,23 +205,15 @@ class DeterministicReducer(BackwardHooks):
             self._buffers.wait_kept()
         self._buffers.take_kept()
 
-    def exchange_now(self) -> None:
+    def _exchange_now(self) -> None:
+        """Exchange the gradients after the microbatches, whose last one had no backward pass."""
         assert self._plan is not None
         self._keep_buffers()  # microbatch 0 may have had no backward pass
-        before = self._microbatch, self._is_last
-        self._microbatch, self._is_last = max(0, self._plan.num_here - 1), True
+        self._microbatch, self._weight = self._plan.num_here, 0.0
         self._begin()
         self._take_base()
         self._finish()
-        self._microbatch, self._is_last = before
-
-    def older(self) -> list[int]:
-        if self._is_base_due:
-            return super().older()
-        kinds = [ABSENT] * len(self._params)
-        for index, base in self._base.items():
-            kinds[index] = ZEROS if base is None else VALUES
-        return kinds
+        self._microbatch = -1
 
     def detach(self) -> None:
         super().detach()
@@ -241,7 +236,7 @@ class DeterministicReducer(BackwardHooks):
         elif self._params[index].grad is not None and not (self._is_open and self._seen[index]):
             raise ConfigError(
                 f"the gradient of {self._names[index]} was set between two microbatches of a "
-                "global batch: change gradients after the loop over the microbatches"
+                "global batch: change gradients only if loader.step_due"
             )
 
     def _take_base(self) -> None:
@@ -270,9 +265,8 @@ class DeterministicReducer(BackwardHooks):
     def _counts(self, index: int, param: torch.Tensor) -> bool:
         if self._microbatch < 0:
             raise ConfigError(
-                "backward() reached a data-parallel module outside of the microbatches of a "
-                "batch: with exact=True call it in a loop over the microbatches that job.batches "
-                "gives"
+                "with exact=True, each backward() must come between a batch of job.loader() and "
+                "the first optimizer.step() after it: step the optimizers together, or in turns"
             )
         return True
 
@@ -290,10 +284,10 @@ class DeterministicReducer(BackwardHooks):
         with torch.no_grad():
             while stack.num_leaves < min(self._microbatch, self._plan.num_here):
                 self._push(bucket, stack, is_absent=True)  # an earlier one had no backward pass
-            if self._plan.num_here:
-                self._push(bucket, stack)
-            while self._is_last and stack.num_leaves < self._plan.num_here:
-                self._push(bucket, stack, is_absent=True)  # a later one is missing: its shard ended
+            if self._microbatch < self._plan.num_here:
+                self._push(bucket, stack, is_absent=not self._weight)
+            for param in bucket.params:
+                param.grad = None
             if self._is_last and self._world_size > 1:
                 self._scatter(number, bucket, stack)
                 if len(self._reducing) > 1:
@@ -327,8 +321,7 @@ class DeterministicReducer(BackwardHooks):
         return rows[number]
 
     def _fill(self, bucket: Bucket, row: Flat) -> None:
-        """Move the weighted gradients of this microbatch into a row. The parameters then have no
-        gradient."""
+        """Copy the weighted gradients of this microbatch into a row."""
         grads = [param.grad for param in bucket.params]
         missing = [view for view, grad in zip(row.views, grads, strict=True) if grad is None]
         if missing:
@@ -340,8 +333,6 @@ class DeterministicReducer(BackwardHooks):
             self._copy(bucket, row, [i for i, grad in enumerate(grads) if grad is not None], grads)
             if self._weight != 1.0:
                 row.data.mul_(self._weight)
-        for param in bucket.params:
-            param.grad = None
         if bucket.num_flags:
             row.flags.copy_(torch.tensor(list(self._seen), dtype=row.flat.dtype))
 
@@ -434,8 +425,6 @@ class DeterministicReducer(BackwardHooks):
 
     def _finish(self) -> None:
         assert self._plan is not None
-        if self._announce is not None and self._is_last:
-            self._announce(self)
         while self._next < len(self._buckets):
             self._launch(self._buckets[self._next])
         self._is_open = False
@@ -458,7 +447,8 @@ class DeterministicReducer(BackwardHooks):
         self._num_finished += 1
         self._is_base_due = True
         self._place(stacks)
-        self._watch()
+        if self.clock is not None:
+            self.clock.end_exchange()
 
     def _keep_buffers(self) -> None:
         """Copy the buffers on rank 0, as microbatch 0 has left them. All ranks get this copy."""

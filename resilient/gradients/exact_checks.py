@@ -121,7 +121,7 @@ class SelfCheck:
             self._call = (*tree_map(_copy, (args, kwargs)), cast)
 
     def run(self) -> str:
-        """Run the check. Call this once, after the loop over the microbatches of the first batch.
+        """Run the check. Call this once, after the microbatches of the first step.
 
         Returns:
             A message for the user if the check is not possible; otherwise "".

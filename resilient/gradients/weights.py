@@ -1,16 +1,16 @@
-"""Gives the gradients of each microbatch the right weight if FSDP2 averages the gradients.
+"""Gives the gradients of each microbatch the right weight, before they are averaged.
 
-FSDP2 averages over the ranks, and gives each rank the same weight. But the microbatches can have
-different sizes. So the gradient of each parameter is multiplied by a factor before FSDP2 gets it.
-For a microbatch with n of the N samples of the global batch, and w ranks, this factor is w * n / N.
-The sum over all microbatches is then the gradient of the whole batch. If each rank has one
-microbatch, and all of them have the same size, the factor is 1, and nothing changes.
+DDP and FSDP2 average over the ranks, and give each rank the same weight. But the microbatches can
+have different sizes. So the gradient of each parameter is first multiplied by a factor. For a
+microbatch with n of the N samples of the global batch, and w ranks, this factor is w * n / N. The
+sum over all microbatches is then the gradient of the whole batch. If each rank has one microbatch,
+and all of them have the same size, the factor is 1, and no hook is registered.
 
 The factor cannot be applied to the gradients of module outputs instead. If one module used the
 output of another one, the parameters of the latter would get the factor twice.
 
-At each commit, all ranks get the module buffers of the first rank, such as the statistics of
-BatchNorm.
+FSDP2 does not exchange module buffers, such as the statistics of BatchNorm. So at each commit, all
+ranks get those of the first rank.
 """
 
 from __future__ import annotations
@@ -19,33 +19,45 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.autograd.graph import get_gradient_edge
 
 from resilient.gradients.buckets import Buffers
 from resilient.torch_private.tensors import is_dtensor, local_tensor, with_local_tensor
 
 
 class LossWeights:
-    """Applies the weights to the gradients of modules, during one generation."""
+    """Applies the weights to the gradients of modules, during one generation.
 
-    def __init__(self, group: Any, world_size: int) -> None:
-        """Create the object, without a module.
+    Args:
+        world_size: number of the ranks that average gradients.
+    """
+
+    def __init__(self, world_size: int) -> None:
+        self._factor, self._world_size = 1.0, world_size
+        self._buffers: list[tuple[Buffers, Any]] = []  # with their process groups
+        self._handles: list[Any] = []
+        self._weighed: dict[int, Any] = {}  # id of a parameter -> the object that has its hook
+        self._waiting: list[tuple[nn.Module, bool]] = []  # the arguments of `add`, until needed
+
+    def add(self, module: nn.Module, *, is_stage: bool = False) -> None:
+        """Add a module that FSDP2 has not sharded.
+
+        Args:
+            is_stage: it may belong to a pipeline. Some schedules compute the gradients with
+                `torch.autograd.grad`, whose results otherwise get no weight.
+        """
+        self._waiting.append((module, is_stage))
+
+    def add_sharded(self, module: nn.Module, group: Any) -> None:
+        """Add a module, after `fully_shard` and before its first forward pass.
 
         Args:
             group: process group of the ranks that average gradients. None: there is only one rank.
-            world_size: number of these ranks.
         """
-        self._factor = 1.0
-        self._group, self._world_size = group, world_size
-        self._buffers: list[Buffers] = []
-        self._handles: list[Any] = []
-        self._weighed: dict[int, Any] = {}  # id of a parameter -> handle of its hook
-
-    def add(self, module: nn.Module) -> None:
-        """Add a module, after `fully_shard` and before its first forward pass."""
         from torch.distributed.fsdp import FSDPModule
 
-        if self._group is not None:
-            self._buffers.append(Buffers(module))
+        if group is not None:
+            self._buffers.append((Buffers(module), group))
         # Autograd uses the gathered parameters of FSDP2. A hook of FSDP2 sets them at the beginning
         # of the forward pass of each sharded module, before this hook. They are the same objects
         # each time.
@@ -63,6 +75,14 @@ class LossWeights:
         """
         share = self._world_size * num_samples
         self._factor = 1.0 if share == num_global else share / num_global
+        while self._factor != 1.0 and self._waiting:
+            module, is_stage = self._waiting.pop()
+            if is_stage:
+                self._weigh_parameters(module, None)
+                continue
+            for param in filter(lambda its: its.requires_grad, module.parameters()):
+                node = self._weighed[id(param)] = get_gradient_edge(param).node
+                self._handles.append(node.register_prehook(lambda grads: (self._scale(*grads),)))
 
     def _weigh_parameters(self, module: nn.Module, args: Any) -> None:
         """Register hooks for the gradients of the parameters that this module uses now."""
@@ -72,26 +92,28 @@ class LossWeights:
         # their hooks never run, and no gradient is multiplied twice.
         for param in module.parameters():
             if param.requires_grad and id(param) not in self._weighed:
-                self._weighed[id(param)] = param.register_hook(self._scale)
+                self._weighed[id(param)] = param
+                self._handles.append(param.register_hook(self._scale))
 
     def _scale(self, grad: Any) -> Any:
         """Return the gradient, multiplied by the factor."""
-        if self._factor == 1.0:
+        if self._factor == 1.0 or grad is None:
             return grad
-        if not is_dtensor(grad):
-            return grad * self._factor
-        # A product of the DTensor itself would first add up partial sums over the ranks.
-        return with_local_tensor(grad, local_tensor(grad) * self._factor)
+        # A product of a DTensor itself would first add up partial sums over the ranks, and a
+        # product with 0 would not remove infinite values.
+        local = local_tensor(grad)
+        scaled = local * self._factor if self._factor else torch.zeros_like(local)
+        return with_local_tensor(grad, scaled) if is_dtensor(grad) else scaled
 
     def settle(self) -> None:
         """Give all ranks the module buffers of the first rank, before a commit."""
-        for buffers in self._buffers:
+        for buffers, group in self._buffers:
             if not buffers.is_empty:
-                buffers.launch(self._group)
+                buffers.launch(group)
                 buffers.wait()
 
     def detach(self) -> None:
         """Remove all hooks, because the generation has ended."""
-        for handle in (*self._handles, *self._weighed.values()):
+        for handle in self._handles:
             handle.remove()
-        self._handles, self._weighed, self._buffers, self._group = [], {}, [], None
+        self._handles, self._weighed, self._buffers, self._waiting = [], {}, [], []

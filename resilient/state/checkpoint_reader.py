@@ -288,18 +288,15 @@ def load_placement(directory: str | os.PathLike[str], step: int) -> tuple[Any, i
     return read_tree(shard_dir(path, 0, num_shards)).get(PLACEMENT_KEY), num_shards
 
 
-def saved_batch_size(
-    directory: str | os.PathLike[str], num_samples: int, batch_size: int, accumulate: int
-) -> int | None:
+def saved_batch_size(directory: str | os.PathLike[str], wanted: dict[str, Any]) -> int | None:
     """Return the global batch size of a loader in the newest checkpoint, or None.
 
     The job may have begun with another number of ranks. Scripts read the length of the loader, and
     plan the learning rates with it, before the checkpoint is loaded.
 
     Args:
-        num_samples, batch_size, accumulate: the loader was created with these numbers.
+        wanted: items by which the `state_dict()` of the loader is recognized.
     """
-    wanted = {"num_samples": num_samples, "batch_size": batch_size, "accumulate": accumulate}
     with suppress(CheckpointError, OSError):
         for step in complete_steps(directory):
             path = step_dir(directory, step)

@@ -1,8 +1,8 @@
-"""The calls from the batches to the steps, for example when the script requests the next batch.
+"""The calls from a loader to the steps, for example when the script requests the next batch.
 
-Each `Batches`, `Stream` or `JobLoader` has its own `BatchHooks`. If the script has passed this
-object to `job.protect`, each request for a batch commits the last step. Otherwise the batches are
-for an evaluation, and commit nothing. `data.loader.LoaderHooks` describes the calls.
+Each loader has its own `BatchHooks`. If the script has passed the loader to `job.protect`, each
+request for a batch commits the last step. Otherwise the batches are for an evaluation, and commit
+nothing. `data.interfaces.Hooks` describes the calls.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
-from typing import Any
 
+from resilient.core.batches import GlobalBatch
+from resilient.data.loader import JobLoader
 from resilient.errors import ConfigError, Interrupted
 from resilient.imports import is_script_module
 from resilient.page import Page
@@ -24,20 +25,17 @@ from resilient.training.steps import StepPhase, Steps
 
 
 class BatchHooks:
-    """Connects one object that yields batches with the steps.
+    """Connects one loader with the steps.
 
     Attributes:
-        batches: this object.
-        protected: the script has passed it to `job.protect`.
-        trains: the script may train on these batches. If it has protected other batches, these are
-            for an evaluation, and there are no gradients.
+        name: the name of the loader in `job.protect`; "" if it is not protected.
 
     Args:
         at_first_request: is called when the script requests its first protected batch.
         verify: compares the state of the ranks, if the user has asked for that.
     """
 
-    batches: Any
+    loader: JobLoader
 
     def __init__(
         self,
@@ -47,10 +45,18 @@ class BatchHooks:
         at_first_request: Callable[[], None],
         verify: Callable[[], None],
     ) -> None:
-        self.protected, self.trains = False, True
+        self.name, self.trains = "", True
         self._steps, self._epochs, self._page = steps, epochs, page
         self._at_first_request, self._verify = at_first_request, verify
         self._place = ""  # the lines of the script that have begun the current pass
+
+    @property
+    def protected(self) -> bool:
+        return bool(self.name)
+
+    @property
+    def epoch(self) -> int:
+        return self._epochs.num_ended if self.protected else 0
 
     # ------------------------------------------------------------ a pass over a loader
 
@@ -61,7 +67,7 @@ class BatchHooks:
     def begin_pass(self) -> bool:
         if not self.protected:
             return True
-        if self._take_back() and not (self.batches.num_done and self._steps.has_committed):
+        if self._take_back() and not (self.loader.num_done and self._steps.has_committed):
             self._epochs.has_only_looked(self._place)
         frames = [its for its, _ in traceback.walk_stack(sys._getframe(1))]
         lines = [
@@ -73,6 +79,7 @@ class BatchHooks:
     def end_pass(self) -> None:
         if self.protected:
             self._steps.end_batches()
+            self._verify_state()
 
     def abandon_pass(self) -> None:
         steps = self._steps
@@ -81,38 +88,37 @@ class BatchHooks:
         if not _is_left_by_script(sys._getframe(1)):
             return
         self._take_back()
-        if not self.batches.num_done:
+        if not self.loader.num_done:
             self._epochs.has_only_looked(self._place)
             return
         # Python ignores exceptions while it closes a generator. The next call of a method of the
         # job raises the error again.
         with suppress(Interrupted, ConfigError, RuntimeError):
             steps.end_batches()
-            self.verify()
+            self._verify_state()
 
     def _take_back(self) -> bool:
         """Give the last batch back if no optimizer step has used it. Return whether this was so."""
         if not self.has_unused_batch or self._steps.is_after_batches:
             return False
         self._steps.take_back(self)
-        self.batches.take_back()
+        self.loader.take_back()
         return True
 
-    def verify(self) -> None:
+    def _verify_state(self) -> None:
         """Verify the state after the last batch, because scripts often save the model there."""
-        if self.protected:
-            self._steps.check()
-            self._verify()
+        self._steps.check()
+        self._verify()
 
     # ------------------------------------------------------------ batches
 
-    def ask(self) -> None:
+    def ask(self) -> bool:
         steps = self._steps
         if not self.protected:
             steps.begin_call()
             steps.check_in_evaluation()
             self._check_unprotected()
-            return
+            return True
         steps.end_step()
         if self in steps.pending and steps.is_after_batches:
             raise ConfigError(
@@ -123,6 +129,7 @@ class BatchHooks:
             steps.refuse_missing_step()
         self._at_first_request()
         steps.run_between_steps()
+        return not self._epochs.has_made(steps.step)
 
     def _check_unprotected(self) -> None:
         """Check that these batches are for an evaluation.
@@ -131,7 +138,7 @@ class BatchHooks:
             ConfigError: the script trains on them.
         """
         steps = self._steps
-        if self.trains and not steps.is_protected and steps.gradients.has_modules:
+        if self.trains and not steps.is_protected and steps.gradients.are_exchanged:
             raise ConfigError(
                 "job.protect(model=model, optimizer=optimizer, loader=loader) comes before the "
                 "loop. Otherwise the ranks start with different models, and a fault loses the "
@@ -140,69 +147,35 @@ class BatchHooks:
         if self.trains and steps.is_made:
             raise ConfigError(
                 "the batches of the training loop are not protected, so its steps are not saved. "
-                "Pass the loader or the batches to job.protect()"
+                "Pass the loader to job.protect()"
             )
 
-    def handed_out(self) -> None:
-        """Note that the loop receives a global batch now."""
+    def begin_step(self, batch: GlobalBatch) -> None:
         if self.protected:
-            loader, epochs = self.batches, self._epochs
-            is_last = loader in epochs.loaders and not loader.steps_until(epochs.num_ended + 1)
-            self._steps.begin_step(self, ends_epoch=is_last)
+            is_last = batch.is_last or self._epochs.has_made(self._steps.step + 1)
+            self._steps.begin_step(self, ends_epoch=is_last and self.loader in self._epochs.loaders)
 
-    def check_accumulating(self) -> None:
-        if self.protected and self._steps.is_made:
+    def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
+        if index and self.protected and self._steps.optimizers and self._steps.is_made:
             raise ConfigError(
                 "optimizer.step() was called too early, because more batches belong to this step: "
                 "write `if loader.step_due:` before optimizer.step() and optimizer.zero_grad()"
             )
+        if self.trains:
+            self._steps.gradients.begin_microbatch(batch, index)
 
     def loaded(self, began_ns: int, num_samples: int) -> None:
-        """Measure the time for loading data.
-
-        Args:
-            began_ns: `time.perf_counter_ns()` at the beginning.
-            num_samples: number of samples that were loaded.
-        """
         if self.protected:
             self._steps.clock.add_data(began_ns, num_samples)
 
     def check_interrupted(self) -> None:
-        """Raise Interrupted if the generation was aborted. Called again and again during a wait for
-        data."""
         if self.protected:
             self._steps.check()
         else:
             self._steps.check_in_evaluation()
 
     def progress(self) -> None:
-        """Show the agent that this rank does not hang, while it skips data."""
         self._page.progress()
-
-    # ------------------------------------------------------------ microbatches
-
-    def begin_microbatches(
-        self, num_microbatches: int, num_microbatches_here: int, ranks: list[int] | None = None
-    ) -> None:
-        if self.trains:
-            self._steps.gradients.begin_microbatches(num_microbatches, num_microbatches_here, ranks)
-
-    def microbatch(
-        self,
-        index: int,
-        is_last: bool,
-        num_samples: float,
-        num_total: float,
-        num_previous: float,
-        /,
-    ) -> None:
-        if self.trains:
-            self._steps.gradients.microbatch(index, is_last, num_samples, num_total, num_previous)
-
-    def end_microbatches(self) -> None:
-        """Handle the end of the loop over the microbatches of a batch."""
-        if self.trains:
-            self._steps.gradients.end_microbatches()
 
 
 def _is_left_by_script(frame: FrameType | None) -> bool:

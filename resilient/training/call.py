@@ -6,9 +6,8 @@ returned, and `close` in any case.
 
 from __future__ import annotations
 
-import functools
 import operator
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import torch
@@ -19,9 +18,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from resilient.core.parallel import Parallel
-from resilient.data.indexed import Batches
-from resilient.data.loader import FrameworkLoader, JobLoader
-from resilient.data.stream import Stream
+from resilient.data.loader import FrameworkLoader, JobLoader, LoaderContext
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
@@ -29,14 +26,12 @@ from resilient.frameworks import accelerate
 from resilient.gradients.pipeline import Pipeline
 from resilient.page import Activity
 from resilient.state.gather import make_own_group
-from resilient.state.protect import WHOLE, Shard
 from resilient.state.sharded import ShardedState
 from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, split_axis
 from resilient.torch_private.tensors import mark_as_stepped
 from resilient.training import epochs, sections
 from resilient.training.batch_hooks import BatchHooks
-from resilient.training.build import name_of
 from resilient.training.checks import ScriptChecks
 from resilient.training.context import ProcessContext
 from resilient.training.monitors import Monitors
@@ -65,13 +60,10 @@ class TrainCall:
         self._checks: ScriptChecks | None = None
         self._mesh: DeviceMesh | None = None
         self._data_mesh: DeviceMesh | None = None
-        self._shard = WHOLE
         self._batch_hooks: list[BatchHooks] = []
         self._has_requested_batch = False
         context.builds.begin_generation()
-        # With a mesh, DDP does nothing, because `protect` finds the modules to average.
-        add = self.average_gradients if generation_context.mesh is None else lambda module: None
-        ddp.replace_reducer(generation_context.replica[1], add)
+        ddp.replace_reducer(generation_context.replica[1], self._average_gradients)
         accelerate.begin_generation(device)
 
     @property
@@ -118,121 +110,55 @@ class TrainCall:
             )
         return module
 
-    def average_gradients(self, module: nn.Module) -> None:
-        """See `Job.data_parallel`."""
-        self._begin_building()
-        if self.generation_context.mesh is not None:
-            raise ConfigError(
-                "job.data_parallel() does not support parallel=: remove the call, because "
-                "job.protect() averages the gradients over the replicas"
-            )
-        self.steps.gradients.add(module, self.steps.others_may_commit)
+    def _average_gradients(self, module: nn.Module) -> None:
+        """Handle a module that DDP has wrapped. With a mesh, `protect` finds it instead."""
+        if self.generation_context.mesh is None:
+            self._begin_building()
+            self.steps.gradients.add(module, self.steps.others_may_commit)
 
     def pipeline(self, *arguments: Any) -> Pipeline:
         self.steps.check()
         parallel = self.context.parallel or Parallel()
         return Pipeline(*arguments, parallel=parallel, gradients=self.steps.gradients)
 
-    def set_shard(self, index: int, num_shards: int) -> None:
-        """See `Job.shard`."""
-        self.steps.check()
-        if self.generation_context.mesh is not None:
-            raise ConfigError("job.shard() does not support parallel=: remove the call")
-        if self.steps.is_protected:
-            raise ConfigError("job.shard() comes before job.protect()")
-        if not 0 <= index < num_shards:
-            raise ConfigError(f"job.shard({index}, {num_shards}): the index is 0 to num_shards - 1")
-        if num_shards > 1 and not dist.is_initialized():
-            raise ConfigError("call init_process_group() before job.shard()")
-        if num_shards > 1 and self.context.protected.verify_every:
-            raise ConfigError("--verify-every does not support job.shard(): remove the option")
-        self._shard = Shard(index, num_shards)
-
     # ------------------------------------------------------------ the data
-
-    def _new_hooks(self) -> BatchHooks:
-        self._begin_building()
-        hooks = BatchHooks(
-            self.steps, self.epochs, self.context.page, self._at_request, self.monitors.verify
-        )
-        hooks.trains = not any(other.protected for other in self._batch_hooks)
-        return hooks
-
-    def _connect(self, hooks: BatchHooks, batches: Any) -> Any:
-        hooks.batches = batches
-        self._batch_hooks.append(hooks)
-        return batches
 
     def loader(self, kind: type[Loader], *arguments: Any, **options: Any) -> Loader:
         """Create a loader of this class, and connect it with the steps."""
+        self._begin_building()
         context, generation_context = self.context, self.generation_context
-        hooks = self._new_hooks()
-        if context.exact:
-            raise ConfigError("job.loader() does not support exact=True: use job.batches()")
-        replica, num_replicas = generation_context.replica
-        checkpoints = context.checkpoints if generation_context.resume_point.step else None
-        loader = kind(
-            *arguments,
-            epochs=self.epochs,
-            first_world_size=context.first_world_size,
-            checkpoint_directory=checkpoints.directory if checkpoints else None,
-            job_hooks=hooks,
-            rank=replica,
-            world_size=num_replicas,
-            loaders=context.loaders,
-            **options,
+        hooks = BatchHooks(
+            self.steps, self.epochs, context.page, self._at_request, self.monitors.verify
         )
-        self._connect(hooks, loader)
+        hooks.trains = not any(other.protected for other in self._batch_hooks)
+        checkpoints = context.checkpoints if generation_context.resume_point.step else None
+        of_job = LoaderContext(
+            hooks,
+            generation_context.replica,
+            generation_context.is_first_of_replica,
+            context.exact,
+            context.first_world_size,
+            checkpoints.directory if checkpoints else None,
+            context.loaders,
+            lambda: context.streams.claim(hooks.name),
+        )
+        loader = hooks.loader = kind(of_job, *arguments, **options)
+        self._batch_hooks.append(hooks)
         return loader
 
-    def batches(self, dataset: Any, **options: Any) -> Batches:
-        context, hooks = self.context, self._new_hooks()
-        if self.generation_context.mesh is not None:
-            raise ConfigError("job.batches() does not support parallel=: use job.loader()")
-        batches = Batches(
-            dataset,
-            job_hooks=hooks,
-            rank=self.generation_context.rank,
-            world_size=self.generation_context.world_size,
-            default_num_microbatches=context.first_world_size,
-            loaders=context.loaders,
-            exact=context.exact,
-            **options,
-        )
-        self._connect(hooks, batches)
-        return batches
-
-    def stream(self, make: Callable[[int, int, int], Iterable[Any]], **options: Any) -> Stream:
-        context, generation_context = self.context, self.generation_context
-        hooks = self._new_hooks()
-        if generation_context.world_size > 1 and not dist.is_initialized():
-            raise ConfigError("call init_process_group() before job.stream()")
-        if generation_context.mesh is not None:
-            raise ConfigError("job.stream() does not support parallel=: use job.loader()")
-        stream = Stream(
-            make,
-            job_hooks=hooks,
-            rank=generation_context.rank,
-            world_size=generation_context.world_size,
-            default_num_microbatches=context.first_world_size,
-            claim=functools.partial(context.streams.claim, (name_of(make), len(self._batch_hooks))),
-            random_state=context.random_state,
-            exact=context.exact,
-            **options,
-        )
-        self._connect(hooks, stream)
-        return stream
-
-    def epoch_numbers(self, num_epochs: Any, line: int) -> Iterator[int]:
+    def epoch_numbers(self, num_epochs: Any, max_steps: Any, line: int) -> Iterator[int]:
         """See `Job.epochs`. `line` is the line of the call in the script."""
         self.steps.check()
         try:
-            num_epochs = None if num_epochs is None else operator.index(num_epochs)
+            limits = [
+                its if its is None else operator.index(its) for its in (num_epochs, max_steps)
+            ]
         except TypeError:
             raise ConfigError(
-                f"job.epochs({num_epochs!r}): the number of epochs must be a whole number"
+                f"job.epochs({num_epochs!r}, max_steps={max_steps!r}): the number of epochs or "
+                "steps must be a whole number"
             ) from None
-        return self.epochs.numbers(num_epochs, line)
+        return self.epochs.numbers(epochs.Limits(*limits), line)
 
     def _at_request(self) -> None:
         """Handle the first request for a protected batch.
@@ -244,9 +170,6 @@ class TrainCall:
             return
         self._has_requested_batch = True
         context = self.context
-        for hooks in self._batch_hooks:
-            if hooks.protected and isinstance(hooks.batches, Batches):
-                context.page.set_total_steps(hooks.batches.schedule.num_steps)
         is_first_call = self.generation_context.generation == 0 and not self.epochs.are_restored
         if is_first_call and not context.protected.is_untouched():
             raise ConfigError(
@@ -293,8 +216,7 @@ class TrainCall:
         for optimizer in steps.optimizers if step else ():
             mark_as_stepped(optimizer)
         self._checks = ScriptChecks(objects, self.generation_context, context.protected, steps)
-        trained = [hooks.batches for hooks in self._batch_hooks if hooks.trains]
-        self.monitors.attach([loader for loader in trained if isinstance(loader, JobLoader)])
+        self.monitors.attach([hooks.loader for hooks in self._batch_hooks if hooks.protected])
         steps.begin(step)
         steps.check()
 
@@ -320,17 +242,17 @@ class TrainCall:
 
     def _with_own_objects(self, objects: dict[str, Any]) -> dict[str, Any]:
         """Return the objects without their wrappers, and with those that the runtime needs."""
+        names = {id(value): name for name, value in objects.items()}
         for hooks in self._batch_hooks:
-            hooks.protected = any(value is hooks.batches for value in objects.values())
-        protected = [hooks.batches for hooks in self._batch_hooks if hooks.protected]
+            hooks.name = names.get(id(hooks.loader), "")
+        loaders = [hooks.loader for hooks in self._batch_hooks if hooks.protected]
         for hooks in self._batch_hooks:
-            hooks.trains = hooks.protected or not protected
-        loaders = [loader for loader in protected if isinstance(loader, JobLoader)]
+            hooks.trains = hooks.protected or not loaders
         # A framework has its own loop over the epochs.
         self.epochs.loaders = [its for its in loaders if not isinstance(its, FrameworkLoader)]
         num_ranks = self.context.first_world_size
         for loader in self.epochs.loaders:
-            loader.end_epoch(0)  # the script may have read batches from it
+            loader.end_epoch()  # the script may have read batches from it
             num_ranks = loader.first_world_size
         objects = {
             name: accelerate.unwrap(ddp.unwrap(value), num_ranks) for name, value in objects.items()
@@ -346,8 +268,6 @@ class TrainCall:
         """Prepare for a sharded state, if the job has a mesh or the script has used FSDP2."""
         context, steps = self.context, self.steps
         if is_fully_sharded(objects.values(), self.generation_context.world_size):
-            if any(isinstance(value, (Batches, Stream)) for value in objects.values()):
-                raise ConfigError("FSDP2 needs a backward pass on every rank: use job.loader()")
             ShardedState.convert(context.protected)
         if context.protected.HAS_MESH:
             context.builds.drop()  # a sharded module belongs to one generation
@@ -369,7 +289,6 @@ class TrainCall:
             generation=generation_context.generation,
             group=dist.group.WORLD if dist.is_initialized() else None,
             predecessor=generation_context.predecessor,
-            shard=self._shard,
         )
 
     # ------------------------------------------------------------ in the loop

@@ -14,7 +14,7 @@ repeats the last batch, too. steps.py explains how the end of an epoch is commit
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -22,14 +22,15 @@ from msgspec.structs import replace
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from resilient.core.batches import batch_seed
 from resilient.core.model import ResumeKind
-from resilient.data.loader import EpochCounter, JobLoader
+from resilient.data.loader import JobLoader
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.state.gather import gather_words
 from resilient.state.objects import Replicated
 from resilient.state.rank_state import EpochStart
-from resilient.state.rng import Generators
+from resilient.state.rng import Generators, set_seed
 from resilient.stderr import say
 from resilient.training.context import ProcessContext
 from resilient.training.steps import StepPhase, Steps
@@ -40,6 +41,13 @@ NAME = "job.epochs"
 
 class AlreadyReturned(BaseException):
     """Ends a call of the train function, which had returned None on every rank before."""
+
+
+class Limits(NamedTuple):
+    """The arguments of `job.epochs`."""
+
+    num_epochs: int | None
+    max_steps: int | None
 
 
 class EpochNumbers:
@@ -58,10 +66,11 @@ class EpochNumbers:
         return self._length
 
 
-class Epochs(EpochCounter, Replicated):
+class Epochs(Replicated):
     """The loops over `job.epochs` in one call of the train function. This is a protected object.
 
     Attributes:
+        num_ended: the number of epochs that have ended on every rank.
         loaders: the protected loaders.
         has_returned: the train function has returned on every rank after the committed step.
         repeated_step: while the code before the batches runs again, the value that `job.step` had
@@ -71,12 +80,13 @@ class Epochs(EpochCounter, Replicated):
     def __init__(
         self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
     ) -> None:
-        super().__init__()
+        self.num_ended = 0
         self.loaders: list[JobLoader] = []
         self.repeated_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected, self._rank_state = context.protected, context.protected.rank_state
         self._is_in_epoch = False
+        self._max_steps: int | None = None  # of the loop in which the current epoch began
         self._loop = 0  # the number of the current loop over `job.epochs`, counted from 1
         self._total: int | None = None  # the argument of the newest loop of the job
         self._lines: list[int] = []  # the line of each loop of the job in the script
@@ -95,25 +105,39 @@ class Epochs(EpochCounter, Replicated):
         """Whether the job has already trained on batches of the current epoch."""
         return any(loader.num_done for loader in self.loaders)
 
-    def numbers(self, num_epochs: int | None, line: int) -> Iterator[int]:
+    def has_made(self, num_steps: int) -> bool:
+        """Return whether the current loop over the epochs ends after this number of steps."""
+        return self._max_steps is not None and num_steps >= self._max_steps
+
+    @property
+    def _is_cut_short(self) -> bool:
+        """Whether `max_steps` has ended the current epoch, which continues in a later loop."""
+        is_whole = any(loader.is_at_end for loader in self.loaders)
+        return self.has_made(self._steps.step) and not is_whole
+
+    @property
+    def _next_epoch(self) -> int:
+        return self.num_ended + (self._is_in_epoch and not self._is_cut_short)
+
+    def numbers(self, limits: Limits, line: int) -> Iterator[int]:
         """Return the iterator of `job.epochs`.
 
         Args:
             line: the line of the call in the script.
         """
-        numbers = self._run(num_epochs, line)
-        if num_epochs is None:
+        numbers = self._run(limits, line)
+        if limits.num_epochs is None:
             return numbers
-        return EpochNumbers(numbers, max(0, num_epochs - self.num_ended - self._is_in_epoch))
+        return EpochNumbers(numbers, max(0, limits.num_epochs - self._next_epoch))
 
-    def _run(self, num_epochs: int | None, line: int) -> Iterator[int]:
+    def _run(self, limits: Limits, line: int) -> Iterator[int]:
         if not self.loaders:
             raise ConfigError(
                 "job.epochs() needs a protected loader: call job.protect(model=model, "
                 "optimizer=optimizer, loader=loader) before the loop, with a loader that "
                 "job.loader() returned"
             )
-        self._enter_loop(num_epochs, line)
+        self._enter_loop(limits.num_epochs, line)
         self._rank_state.set_anchor(f"loop {self._loop}")
         if self._loop <= self._restored_loop and not self._steps.has_committed:
             self._rewind()
@@ -125,13 +149,27 @@ class Epochs(EpochCounter, Replicated):
                 return
             if self._loop > 1:
                 self._warn_of_newer_model("between the loops over job.epochs()")
-        while num_epochs is None or self.num_ended + self._is_in_epoch < num_epochs:
+        while self._continues(limits):
             self._end()
-            if num_epochs is not None:
-                num_left = min(loader.steps_until(num_epochs) for loader in self.loaders)
-                self._context.page.set_total_steps(self._context.step + num_left)
+            self._max_steps = limits.max_steps
+            self._show_total(limits)
             self._begin()
             yield self.num_ended
+
+    def _continues(self, limits: Limits) -> bool:
+        num_steps = self._steps.step + self._steps.is_made
+        if limits.max_steps is not None and num_steps >= limits.max_steps:
+            return False
+        return limits.num_epochs is None or self._next_epoch < limits.num_epochs
+
+    def _show_total(self, limits: Limits) -> None:
+        """Tell the agent how many steps the job will have made after this loop, if possible."""
+        totals = [] if limits.max_steps is None else [limits.max_steps]
+        if limits.num_epochs is not None:
+            left = [loader.steps_until(limits.num_epochs) for loader in self.loaders]
+            totals += [self._context.step + its for its in left if its is not None]
+        if totals:
+            self._context.page.set_total_steps(min(totals))
 
     def _skip_the_rest(self) -> None:
         """End the train function, because it has returned on every rank before. A rank was lost
@@ -174,6 +212,8 @@ class Epochs(EpochCounter, Replicated):
         self._is_in_epoch, self.has_returned = True, False
         self._steps.begin_epoch()
         self._protected.begin_section()  # this code may change parameters, too
+        if self._context.exact:  # the generators are not a part of the state then
+            set_seed(batch_seed(self.loaders[0].seed, self.num_ended, -1))
         start = self._rank_state.epoch_start if self._is_within_batches else None
         if start is None:
             self._start = self._protected.read_epoch_start(self._context.step)
@@ -205,7 +245,7 @@ class Epochs(EpochCounter, Replicated):
                 "the loop over the protected loader must be in a loop over job.epochs(), so that "
                 "training continues with the right epoch after a fault: write `for epoch in "
                 "job.epochs(10):` instead of `for epoch in range(10):`. To train for a number of "
-                "steps, use job.epochs() without an argument, and leave both loops at that job.step"
+                "steps, write job.epochs(max_steps=1000)"
             )
         if self._steps.phase is StepPhase.LAST_STEP and self._steps.is_made:
             self._steps.end_batches()
@@ -223,7 +263,7 @@ class Epochs(EpochCounter, Replicated):
         """Handle the end of the code before the batches."""
         self.close()
         self._rank_state.set_anchor("batches")
-        if not self._is_within_batches:
+        if not self._is_within_batches or self._rank_state.epoch_start is None:
             now = self._context.random_state.read()
             drawn = (
                 b"" if old == new else old for old, new in zip(start.generators, now, strict=True)
@@ -246,11 +286,12 @@ class Epochs(EpochCounter, Replicated):
             return
 
         def advance() -> None:
+            if not self._is_cut_short:
+                self.num_ended += 1
+                for loader in self.loaders:
+                    loader.end_epoch()
             self._is_in_epoch, self.has_returned = False, has_returned
             self._rank_state.epoch_start = None
-            self.num_ended += 1
-            for loader in self.loaders:
-                loader.end_epoch(self.num_ended)
 
         self.close()
         self._steps.end_epoch(advance)

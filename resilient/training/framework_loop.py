@@ -44,10 +44,16 @@ class FrameworkLoop:
     def is_after_batches(self) -> bool:
         return self._steps.is_after_batches
 
-    def make_loader(self, dataset: Any, batch_size: int, **options: Any) -> FrameworkLoader:
+    def make_loader(
+        self, dataset: Any, batch_size: int, *, accumulate: int, seed: int, options: dict[str, Any]
+    ) -> FrameworkLoader:
         return self._call.loader(
-            FrameworkLoader, dataset, batch_size, False, max_batch_size=None, **options
+            FrameworkLoader, dataset, batch_size, accumulate=accumulate, seed=seed, **options
         )
+
+    def skip_to(self, loader: FrameworkLoader, epoch: int, num_steps: int) -> None:
+        self._call.epochs.num_ended = epoch
+        loader.skip_to(num_steps)
 
     def protect(self, objects: dict[str, Any]) -> None:
         self._call.protect(objects)
@@ -75,6 +81,6 @@ class FrameworkLoop:
 
         def advance() -> None:
             epochs.num_ended += 1
-            loader.end_epoch(epochs.num_ended)
+            loader.end_epoch()
 
         self._steps.end_epoch(advance, keeps_random=False)

@@ -10,16 +10,14 @@ made this step. So no step is lost that all ranks have made.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from resilient.data.indexed import Batches
 from resilient.data.loader import JobLoader
-from resilient.data.stream import Stream
 from resilient.gradients.pipeline import Pipeline
 from resilient.training.build import name_of
 from resilient.training.call import TrainCall
@@ -105,77 +103,17 @@ class Job:
         """
         return self._call.build(factory)  # type: ignore[return-value]
 
-    def data_parallel(self, module: Module) -> Module:
-        """Average the gradients of a module over all ranks, and return the module.
-
-        Use it with `batches` and `stream`. With `loader`, use `DistributedDataParallel`.
-
-        The ranks exchange the gradients during the backward pass, weighted by the number of
-        samples.
-
-        Raises:
-            ConfigError: the module, or one of its parameters, was already passed to this method.
-        """
-        self._call.average_gradients(module)
-        return module
-
-    def batches(
-        self,
-        dataset: Any,
-        global_batch_size: int,
-        num_microbatches: int | None = None,
-        epochs: int | None = 1,
-        max_steps: int | None = None,
-        shuffle: bool = True,
-        seed: int = 0,
-        drop_last: bool = True,
-        num_workers: int = 0,
-        collate_fn: Callable[[list[Any]], Any] | None = None,
-    ) -> Batches:
-        """Return an iterable of global batches. Each of them yields the microbatches of this rank.
-
-        Every sample is used once in each epoch. The order of the samples depends only on the seed
-        and the epoch. Pass the result to `protect`. The request for the next batch then commits the
-        step before.
-
-        Args:
-            dataset: data set with `__len__` and `__getitem__`.
-            global_batch_size: number of samples in one step, over all ranks. It must be divisible
-                by `num_microbatches`.
-            num_microbatches: number of microbatches in a global batch. It never changes, even if
-                the job is started again with another number of ranks. By default, it is the number
-                of ranks with which the job begins.
-            epochs: number of epochs. None means that `max_steps` ends the loop.
-            max_steps: number of global batches after which the loop ends.
-            shuffle: whether the order of the samples changes in each epoch.
-            seed: seed for the order of the samples, and with `exact=True` for all random numbers.
-            drop_last: whether to leave out the last batch of an epoch if it is too short.
-            num_workers: number of processes that load the data.
-            collate_fn: function that makes a microbatch from a list of samples, as for a
-                `DataLoader`.
-        """
-        return self._call.batches(
-            dataset,
-            global_batch_size=global_batch_size,
-            num_microbatches=num_microbatches,
-            epochs=epochs,
-            max_steps=max_steps,
-            shuffle=shuffle,
-            seed=seed,
-            drop_last=drop_last,
-            num_workers=num_workers,
-            collate_fn=collate_fn,
-        )
-
     def loader(
         self,
         dataset: Any,
-        batch_size: int = 1,
+        batch_size: int | None = 1,
         shuffle: bool = False,
         *,
         accumulate: int = 1,
         max_batch_size: int | None = None,
+        num_replicas: int | None = None,
         seed: int = 0,
+        state_every: int = 100,
         **options: Any,
     ) -> JobLoader:
         """Return a `torch.utils.data.DataLoader` that gives each rank its share of every batch.
@@ -187,16 +125,26 @@ class Job:
         With `parallel=`, a replica takes the place of a rank. All its ranks get the same batches.
 
         Args:
-            dataset: data set with `__len__` and `__getitem__`.
-            batch_size: number of samples in a batch on one rank, as long as the job has as many
-                ranks as at its beginning.
-            shuffle: whether the order of the samples changes in each epoch.
+            dataset: the whole data, which is the same on every rank. It is a map-style or an
+                iterable data set, or a DataLoader over an iterable one, whose arguments are then
+                used. It can also be a function `make(shard, num_shards, epoch)` that returns the
+                samples of one shard. Iterable data must give the same samples each time.
+            batch_size: number of samples in a batch on one rank, if the job has `num_replicas`
+                ranks. None means that each item of iterable data is a ready batch. Fewer ranks then
+                get more batches, so write `if loader.step_due:` before `optimizer.step()`.
+            shuffle: whether the order of a map-style data set changes in each epoch.
             accumulate: number of batches for each `optimizer.step()`. Divide the loss by this
                 number, as with `DistributedDataParallel`.
             max_batch_size: number of samples that fit into the memory of the GPU. If ranks are
                 lost, the other ranks then get more batches for each optimizer step, instead of
                 larger ones. Write `if loader.step_due:` before `optimizer.step()`.
-            seed: seed for the order of the samples. `generator=` also sets it.
+            num_replicas: the global batch has `batch_size * accumulate * num_replicas` samples, and
+                iterable data has this number of shards. By default, it is the number of ranks with
+                which the job began.
+            seed: seed for the order of the samples, and with `exact=True` for all random numbers.
+                `generator=` also sets it.
+            state_every: number of steps after which the ranks exchange the `state_dict()` of
+                iterable data. A rank that takes over a shard continues from there.
             options: other arguments of a `DataLoader`, except `batch_sampler`. If `sampler` is
                 random, it must use the global random number generators, or its attribute
                 `generator`.
@@ -208,11 +156,13 @@ class Job:
             JobLoader,
             dataset,
             batch_size,
-            shuffle,
+            shuffle=shuffle,
             accumulate=accumulate,
             max_batch_size=max_batch_size,
+            num_replicas=num_replicas,
             seed=seed,
-            options=options,
+            state_every=state_every,
+            **options,
         )
 
     def pipeline(
@@ -244,7 +194,9 @@ class Job:
         """
         adapt(self._call, trainer)
 
-    def epochs(self, num_epochs: int | None = None) -> Iterator[int]:
+    def epochs(
+        self, num_epochs: int | None = None, *, max_steps: int | None = None
+    ) -> Iterator[int]:
         """Return the numbers of the epochs that are left.
 
         The epochs have the numbers from 0 to `num_epochs` - 1. The code after the loop over the
@@ -254,72 +206,14 @@ class Job:
         with the small state that it began with, and the loader skips to the committed batch.
 
         Args:
-            num_epochs: number of epochs of the whole training. None means that the script leaves
-                the loop itself.
+            num_epochs: number of epochs of the whole training. None means that there is no limit.
+            max_steps: number of steps of the whole training. The loader and this loop end after
+                this step. If it is within an epoch, a later loop or job continues this epoch.
 
         Raises:
             ConfigError: no loader was passed to `protect`.
         """
-        return self._call.epoch_numbers(num_epochs, sys._getframe(1).f_lineno)
-
-    def stream(
-        self,
-        make: Callable[[int, int, int], Iterable[Any]],
-        *,
-        num_microbatches: int | None = None,
-        epochs: int | None = 1,
-        max_steps: int | None = None,
-        state_every: int = 100,
-        num_samples: Callable[[Any], int] | None = None,
-        seed: int = 0,
-    ) -> Stream:
-        """Return an iterable of global batches that are read from iterable data.
-
-        Use the result like that of `batches`. Each global batch has one microbatch from every shard
-        of the data.
-
-        Args:
-            make: function that is called as `make(shard, num_shards, epoch)`. It returns an
-                iterable of the microbatches of this shard, and must return the same ones each time.
-            num_microbatches: number of shards. It never changes. By default, it is the number of
-                ranks with which the job begins.
-            epochs: number of epochs. None means that `max_steps` ends the loop.
-            max_steps: number of global batches after which the loop ends.
-            state_every: number of global batches after which the ranks exchange the states of the
-                iterables, if these have `state_dict()` and `load_state_dict()`. A rank that takes
-                over a shard reads at most this many microbatches again.
-            num_samples: function that returns the number of samples in a microbatch. By default, it
-                is the first dimension of the first tensor.
-            seed: seed for random numbers that are drawn while this process reads a microbatch.
-        """
-        return self._call.stream(
-            make,
-            num_microbatches=num_microbatches,
-            epochs=epochs,
-            max_steps=max_steps,
-            state_every=state_every,
-            num_samples=num_samples,
-            seed=seed,
-        )
-
-    def shard(self, index: int, num_shards: int) -> None:
-        """Declare that this rank has only one part of the state.
-
-        Every rank calls this method before `protect`, in each call of the train function. Ranks
-        with the same index must have the same state, and every index must belong to a rank.
-
-        If an index belongs to a single rank, all ranks vote before the optimizer step, and copy
-        their state. So an error on one rank costs at most one step. If its process dies, all ranks
-        return to the newest checkpoint.
-
-        Args:
-            index: number of the part, from 0. It must depend only on the rank.
-            num_shards: number of parts. It is the same on every rank and for the whole job.
-
-        Raises:
-            ConfigError: the index is out of range, or `protect` was already called.
-        """
-        self._call.set_shard(index, num_shards)
+        return self._call.epoch_numbers(num_epochs, max_steps, sys._getframe(1).f_lineno)
 
     def protect(self, *unnamed: Any, **objects: Any) -> None:
         """Restore the state of these objects after a fault.
@@ -346,8 +240,8 @@ class Job:
     def commit(self) -> None:
         """Commit the step that a protected optimizer has made.
 
-        Call this method at the end of each step, in a loop that does not use `loader`, `batches` or
-        `stream`. If no optimizer is protected, each call counts as one step.
+        Call this method at the end of each step, in a loop that draws its own batches. If no
+        optimizer is protected, each call counts as one step.
         """
         self._call.commit()
 

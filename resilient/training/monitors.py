@@ -39,7 +39,7 @@ class Monitors:
         """Add the monitors to the steps, after the state was restored.
 
         Args:
-            loaders: those on which the script may train.
+            loaders: the protected loaders.
         """
         steps, self._loaders = self._steps, loaders
         steps.after_commit.append(self._record_fingerprints)

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from resilient.core.batches import stream_seed
+from resilient.core.batches import mix
 from resilient.core.model import ResumeKind
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
@@ -153,7 +153,7 @@ class Sections:
         for task in self.recurring.due(step):
             with self._section(task.name, task.timeout_s):
                 if self._context.exact:  # the task must always draw the same random numbers
-                    set_seed(stream_seed(0, step, -1, -1))
+                    set_seed(mix(step))
                 task.call()
                 self._votes.wait_for_all()
                 self.recurring.mark(task, step)

@@ -1,0 +1,151 @@
+"""The interfaces around a loader: its options, the source of its batches, and the job."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+from resilient.core.batches import GlobalBatch, Microbatch
+
+
+@dataclass(frozen=True)
+class Division:
+    """The numbers that divide the data into steps, and each step among the replicas.
+
+    Attributes:
+        batch_size, accumulate, max_batch_size, seed: see `Job.loader`.
+        global_batch_size: number of samples in a step. A ready batch counts as one sample.
+        replica: the number of the replica to which this rank belongs.
+        num_replicas: the number of replicas in this generation.
+        exact: the argument of `@resilient.train`.
+    """
+
+    batch_size: int | None
+    accumulate: int
+    max_batch_size: int | None
+    global_batch_size: int
+    seed: int
+    replica: int
+    num_replicas: int
+    exact: bool
+
+    @property
+    def num_shards(self) -> int:
+        """The number of replicas on which each local batch has `batch_size` samples."""
+        return self.global_batch_size // ((self.batch_size or 1) * self.accumulate)
+
+    @property
+    def needs_step_due(self) -> bool:
+        """Whether the number of local batches in a step depends on the number of replicas."""
+        return self.exact or self.batch_size is None or self.max_batch_size is not None
+
+
+class Position(NamedTuple):
+    """The place of a global batch in the data.
+
+    Attributes:
+        num_before: number of earlier global batches in the epoch.
+    """
+
+    epoch: int
+    num_before: int
+
+
+class Source(Protocol):
+    """The global batches of one data set: `Indexed` or `Stream`.
+
+    Attributes:
+        division: the loader replaces it when it continues from a saved position.
+    """
+
+    division: Division
+
+    @property
+    def num_per_step(self) -> int:
+        """Number of local batches in each step, on each rank."""
+
+    @property
+    def steps_per_epoch(self) -> int | None:
+        """Number of global batches in an epoch. None: it is not known in advance."""
+
+    def batch(self, position: Position) -> GlobalBatch | None:
+        """Return a global batch, or None after the last one. All ranks must call this together."""
+
+    def load(self, position: Position, microbatch: Microbatch) -> Any:
+        """Return the data of a microbatch of the newest global batch."""
+
+    def peek(self, epoch: int) -> Any:
+        """Return the data of this rank's first microbatch of an epoch, without a collective."""
+
+    def largest_batch(self, num_replicas: int) -> int:
+        """Return the number of samples in the largest local batch, with so many replicas."""
+
+    def rebalance(self, times_s: Sequence[float]) -> tuple[int, ...]:
+        """See `JobLoader.rebalance`."""
+
+    def end_epoch(self) -> None:
+        """Forget what belongs to the current epoch."""
+
+    def identity(self) -> dict[str, Any]:
+        """Return the values that must not change for a saved position to be valid."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what is needed besides the position to continue. It is equal on all ranks."""
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue from this state. It may have further keys."""
+
+
+class Hooks(Protocol):
+    """The calls from a loader and its source to the job.
+
+    Attributes:
+        trains: the script may train on the loader. If it has protected another loader, this one is
+            for an evaluation, and there are no gradients.
+    """
+
+    trains: bool
+
+    @property
+    def protected(self) -> bool:
+        """Whether the script has passed the loader to `job.protect`."""
+
+    @property
+    def epoch(self) -> int:
+        """The number of the epoch that the loader must read."""
+
+    @property
+    def has_unused_batch(self) -> bool:
+        """Whether the loop has received a global batch for which no step was made yet."""
+
+    def begin_pass(self) -> bool:
+        """Handle a new iterator. Return False if it may only show the first batch of the epoch."""
+
+    def ask(self) -> bool:
+        """Handle the request for the next global batch, which commits the last step.
+
+        Returns:
+            False if the job has made all its steps.
+        """
+
+    def begin_step(self, batch: GlobalBatch) -> None:
+        """Note that the loop receives the first local batch of a step now."""
+
+    def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
+        """Prepare the backward pass of the local batch with this index in `batch.microbatches`."""
+
+    def end_pass(self) -> None:
+        """Handle the end of an iterator that has no batch left."""
+
+    def abandon_pass(self) -> None:
+        """Handle the end of an iterator that the script has dropped, for example with `break`."""
+
+    def loaded(self, began_ns: int, num_samples: int) -> None:
+        """Note that samples were loaded since this value of `time.perf_counter_ns()`."""
+
+    def check_interrupted(self) -> None:
+        """Raise Interrupted if the generation was aborted. Call this often during a wait."""
+
+    def progress(self) -> None:
+        """Show the agent that this rank does not hang, while it skips data."""

@@ -1,0 +1,199 @@
+"""Divides iterable data into shards, and gives each shard a DataLoader.
+
+The script passes the whole data, or a function that returns one shard. A stream of `datasets` and a
+WebDataset are divided by their files. Any other data set is read completely for each shard, which
+keeps only its own batches. Nothing here imports these libraries.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import itertools
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from torch.utils.data import DataLoader, IterableDataset, default_collate
+
+from resilient.data.contents import checksum_of
+from resilient.errors import ConfigError
+
+WORKER_OPTIONS = (
+    "num_workers", "drop_last", "timeout", "worker_init_fn", "prefetch_factor",
+    "multiprocessing_context",
+)  # fmt: skip
+"""The arguments of a DataLoader that the DataLoader of each shard gets as they are."""
+
+
+def is_stream(dataset: Any) -> bool:
+    """Return whether the data can only be read forwards."""
+    return isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__")
+
+
+def is_stateful(source: Any) -> bool:
+    return hasattr(source, "state_dict") and hasattr(source, "load_state_dict")
+
+
+class ShardBatch(NamedTuple):
+    """A batch of one shard.
+
+    Attributes:
+        data: the result of `collate_fn`, or a list of samples that are not collated yet.
+        num_samples: a ready batch counts as one sample.
+        checksum: of the first and the last sample. None: the batch was ready.
+    """
+
+    data: Any
+    num_samples: int = 1
+    checksum: int | None = None
+
+
+class Cut(NamedTuple):
+    """The division of the data into shards and batches.
+
+    Attributes:
+        batch_size: None: each item of the data is a ready batch.
+        collates: False: the samples of a batch stay a list.
+    """
+
+    num_shards: int
+    batch_size: int | None
+    collates: bool
+
+
+class Splitter:
+    """Creates the sources of the shards.
+
+    Attributes:
+        collate_fn: makes a batch of a list of samples.
+
+    Args:
+        dataset: see `Job.loader`.
+        options: the other arguments of a DataLoader.
+        kind: the class of the DataLoader of a shard.
+
+    Raises:
+        ConfigError: the data cannot be read several times, or an option does not fit it.
+    """
+
+    def __init__(self, dataset: Any, options: dict[str, Any], kind: type[DataLoader]) -> None:
+        self._is_function = callable(dataset) and not hasattr(dataset, "__iter__")
+        is_iterable = hasattr(dataset, "__iter__") and not _is_iterator(dataset)
+        if not self._is_function and not is_iterable:
+            raise ConfigError(
+                f"job.loader() cannot read a {type(dataset).__name__} again after a fault: pass a "
+                "data set, or a function make(shard, num_shards, epoch) that returns the samples"
+            )
+        if options.get("shuffle") or options.get("sampler") is not None:
+            raise ConfigError(
+                "iterable data has its own order: remove shuffle= and sampler= from job.loader()"
+            )
+        self._dataset, self._kind = dataset, kind
+        self._options = {
+            key: options[key] for key in WORKER_OPTIONS if options.get(key) is not None
+        }
+        self._given_collate_fn = options.get("collate_fn")
+        self.collate_fn = self._given_collate_fn or default_collate
+
+    def open(self, shard: int, epoch: int, cut: Cut) -> tuple[Any, Any]:
+        """Create the source of a shard.
+
+        Returns:
+            An iterable of batches, and the object that has its position or None. The batches are
+            of the type `ShardBatch`, unless they were ready.
+        """
+        source = self._part(shard, epoch, cut)
+        if not hasattr(source, "__iter__"):
+            raise ConfigError(
+                f"the function of job.loader() returned {type(source).__name__} for shard {shard}: "
+                "return an iterable"
+            )
+        if isinstance(source, DataLoader) and cut.batch_size is not None:
+            raise ConfigError(
+                "the function of job.loader() returns a DataLoader, whose batches are ready: pass "
+                "batch_size=None, or return the data set"
+            )
+        has_workers, collate_fn = bool(self._options.get("num_workers")), self._given_collate_fn
+        if cut.batch_size is not None:
+            collate_fn = functools.partial(_describe, self.collate_fn if cut.collates else list)
+        elif collate_fn is None and not has_workers:
+            return source, source if is_stateful(source) else None
+        if not isinstance(source, IterableDataset):
+            source = _every_nth(source, 0, 1, 1)
+        loader = self._kind(source, cut.batch_size, collate_fn=collate_fn, **self._options)
+        # The position of a data set with data workers is in these processes.
+        owners = [loader] if has_workers else [loader, source]
+        return loader, next(filter(is_stateful, owners), None)
+
+    def _part(self, shard: int, epoch: int, cut: Cut) -> Any:
+        """Return the samples of a shard, in an object that no other shard uses."""
+        dataset, num_shards = self._dataset, cut.num_shards
+        if self._is_function:
+            return dataset(shard, num_shards, epoch)
+        datasets, webdataset = sys.modules.get("datasets"), sys.modules.get("webdataset")
+        if datasets is not None and isinstance(dataset, datasets.IterableDataset):
+            from datasets.distributed import split_dataset_by_node
+
+            # `shard` copies the objects in which the stream keeps its position.
+            part = split_dataset_by_node(dataset.shard(1, 0), shard, num_shards)
+            part.set_epoch(epoch)
+            return part
+        part = copy.copy(dataset)
+        if hasattr(part, "set_epoch"):
+            part.set_epoch(epoch)
+        if webdataset is not None and isinstance(part, webdataset.DataPipeline):
+            part.pipeline = stages = [copy.copy(stage) for stage in part.pipeline]
+            for stage in stages:
+                if isinstance(stage, webdataset.detshuffle):
+                    stage.epoch += epoch
+            for index, stage in enumerate(stages):
+                if stage in (webdataset.split_by_node, webdataset.single_node_only):
+                    stages[index] = functools.partial(_files_of, shard, num_shards)
+                    return part
+        return _every_nth(part, shard, num_shards, cut.batch_size or 1)
+
+
+def _is_iterator(dataset: Any) -> bool:
+    """Return whether the object is used up by reading it, as a generator or a file is."""
+    return isinstance(dataset, Iterator) and not isinstance(dataset, IterableDataset)
+
+
+def _describe(collate_fn: Callable[[list[Any]], Any], samples: list[Any]) -> ShardBatch:
+    checksum = checksum_of([samples[0], samples[-1]])  # `collate_fn` may change the samples
+    return ShardBatch(collate_fn(samples), len(samples), checksum)
+
+
+def _files_of(shard: int, num_shards: int, files: Iterable[Any]) -> Iterator[Any]:
+    return itertools.islice(files, shard, None, num_shards)
+
+
+def _every_nth(samples: Any, shard: int, num_shards: int, batch_size: int) -> IterableDataset:
+    kind = _StatefulPart if is_stateful(samples) else _Part
+    return kind(samples, shard, num_shards, batch_size)
+
+
+class _Part(IterableDataset):
+    """The samples of every `num_shards`-th batch, beginning with the batch `shard`."""
+
+    def __init__(self, samples: Any, shard: int, num_shards: int, batch_size: int) -> None:
+        self._samples, self._batch_size = samples, batch_size
+        self._shard, self._num_shards = shard, num_shards
+        self._num_read = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        for sample in self._samples:
+            batch, self._num_read = self._num_read // self._batch_size, self._num_read + 1
+            if batch % self._num_shards == self._shard:
+                yield sample
+
+
+class _StatefulPart(_Part):
+    """A `_Part` of samples that can save their position."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"samples": self._samples.state_dict(), "num_read": self._num_read}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._samples.load_state_dict(state["samples"])
+        self._num_read = state["num_read"]
