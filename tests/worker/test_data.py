@@ -1,4 +1,4 @@
-"""Batches: every sample once, from any cursor; data workers that die, linger or are interrupted."""
+"""Map-style data: every sample once, from any position, also if data workers die or hang."""
 
 from __future__ import annotations
 
@@ -11,35 +11,25 @@ import subprocess
 import sys
 import textwrap
 import time
-from collections.abc import Iterator
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 import torch
-from torch.utils.data import Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset
 
-from resilient.data.indexed import Batches
+from resilient.data.loader import JobLoader
 from resilient.data.workers import MAX_DEATHS, LoaderCache, Loading
 from resilient.errors import ConfigError, Interrupted
 from tests import waiting
+from tests.worker.loaders import Hooks, hand_over, joined, make_loader, steps_of
+
+ROOT = Path(__file__).parents[2]
 
 torch.set_num_threads(1)
-
-
-class Hooks:
-    """Records what it is told."""
-
-    def __init__(self) -> None:
-        self.calls: list[Any] = []
-
-    def ask(self) -> None:
-        self.calls.append("ask")
-
-    def microbatch(self, *what: Any) -> None:
-        self.calls.append(what)
 
 
 class Numbers(Dataset):
@@ -128,13 +118,19 @@ def children() -> set[int]:
     return {child.pid for child in psutil.Process().children()}
 
 
-def make(dataset: Any, hooks: Hooks | None = None, **options: Any) -> Batches:
-    options = {"rank": 0, "world_size": 1, "global_batch_size": 8, "collate_fn": as_list} | options
-    return Batches(dataset, job_hooks=hooks or Hooks(), **options)
+def make(
+    dataset: Any, hooks: Hooks | None = None, batch_size: int = 8, **options: Any
+) -> JobLoader:
+    options = {"shuffle": True, "collate_fn": as_list} | options
+    return make_loader(dataset, batch_size, hooks, **options)
 
 
-def flat(batches: Batches) -> list[Any]:
-    return [sample for batch in batches for microbatch in batch for sample in microbatch]
+def flat(loader: JobLoader, num_epochs: int = 1) -> list[Any]:
+    return [sample for step in steps_of(loader, num_epochs) for batch in step for sample in batch]
+
+
+def workers_of(loader: Any) -> Any:
+    return loader._source._workers
 
 
 wait_until = partial(waiting.wait_until, timeout_s=10.0)
@@ -154,49 +150,34 @@ def is_running(pid: int) -> bool:
 @pytest.mark.parametrize("num_workers", [0, 2])
 @pytest.mark.parametrize("drop_last", [True, False])
 def test_every_sample_once_an_epoch(cache, num_workers, drop_last):
-    batches = make(
-        Numbers(29), epochs=2, drop_last=drop_last, num_workers=num_workers, loaders=cache
-    )
-    samples = flat(batches)
+    loader = make(Numbers(29), drop_last=drop_last, num_workers=num_workers, loaders=cache)
+    samples = flat(loader, 2)
     per_epoch = 24 if drop_last else 29
     assert len(samples) == 2 * per_epoch
     for epoch in (samples[:per_epoch], samples[per_epoch:]):
         assert len(set(epoch)) == per_epoch
     assert samples[:per_epoch] != samples[per_epoch:]
-    assert len(batches) == (6 if drop_last else 8)
+    assert len(loader) == (3 if drop_last else 4)
 
 
+@pytest.mark.parametrize("exact", [False, True])
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_a_world_that_changes_sees_the_same_global_batches(cache, num_workers):
-    whole = [
-        sorted(sample for microbatch in batch for sample in microbatch)
-        for batch in make(Numbers(50), num_microbatches=4, epochs=2, drop_last=False)
-    ]
-    cursor, seen = 0, []
+def test_a_world_that_changes_sees_the_same_global_batches(cache, num_workers, exact):
+    def of_rank(rank: int, world_size: int, **options: Any) -> JobLoader:
+        options |= {"rank": rank, "world_size": world_size, "num_replicas": 4, "exact": exact}
+        return make(Numbers(50), batch_size=2, **options)
+
+    whole = [sorted(joined(step)) for step in steps_of(of_rank(0, 1), 2)]
+    last, seen = of_rank(0, 1), []
     for world_size, num_steps in ((4, 3), (3, 2), (1, 1), (5, 4), (2, 4)):
-        states = []
-        shares: list[list[Any]] = [[] for _ in range(num_steps)]
+        shares = []
         for rank in range(world_size):
-            batches = make(
-                Numbers(50),
-                rank=rank,
-                world_size=world_size,
-                num_microbatches=4,
-                epochs=2,
-                drop_last=False,
-                num_workers=num_workers,
-                loaders=cache,
-            )
-            batches.load_state_dict({**batches.state_dict(), "consumed": cursor})
-            for step, batch in zip(range(num_steps), batches, strict=False):
-                assert batch.step == cursor + step
-                shares[step] += [sample for microbatch in batch for sample in microbatch]
-            states.append(batches.state_dict()["consumed"])
+            loader = of_rank(rank, world_size, num_workers=num_workers, loaders=cache)
+            shares.append(list(islice(steps_of(hand_over(last, loader), 2), num_steps)))
             cache.close()
-        assert states == [cursor + num_steps] * world_size
-        cursor += num_steps
-        seen += [sorted(share) for share in shares]
-    assert seen == whole
+        last = loader
+        seen += [sorted(joined(joined(step))) for step in zip(*shares, strict=True)]
+    assert seen == whole and len(whole) == 14
 
 
 def test_order_without_shuffle_and_by_seed():
@@ -209,47 +190,16 @@ def test_the_default_order_is_the_one_it_always_was():
     assert flat(make(Numbers(8))) == FIRST_ORDER
 
 
-def test_what_the_hooks_are_told_and_when():
-    hooks = Hooks()
-    # 11 samples: one batch of 4 parts of 2, and a short one of parts of 2 and 1
-    batches = make(
-        Numbers(11), hooks, world_size=3, rank=0, num_microbatches=4, drop_last=False, epochs=1
-    )
-    for batch in batches:
-        for _ in batch:
-            hooks.calls.append("trained")
-    assert hooks.calls == [
-        "ask",
-        (0, False, 2, 8, 0),
-        "trained",
-        (1, True, 2, 8, 2),
-        "trained",
-        "ask",
-        (0, True, 2, 3, 0),
-        "trained",
-        "ask",
-    ]
-    hooks = Hooks()
-    for batch in make(
-        Numbers(11), hooks, world_size=3, rank=2, num_microbatches=4, drop_last=False, epochs=1
-    ):
-        assert len(list(batch)) == len(batch)
-    assert hooks.calls == ["ask", (0, True, 2, 8, 0), "ask", (0, True, 0, 3, 0), "ask"]
+def test_batches_of_a_fixed_size_are_padded():
+    """The 11 samples make a step of four batches of 2, and a step of batches of 2 and 1."""
 
+    def weights(rank: int) -> list[tuple[float, bool]]:
+        options = {"rank": rank, "world_size": 3, "num_replicas": 4, "exact": True}
+        loader = make(Numbers(11), batch_size=2, **options)
+        return [(loader.batch_weight, loader.step_due) for batch in loader if batch]
 
-def test_a_batch_can_be_iterated_again_and_gives_the_same():
-    hooks = Hooks()
-    batches = make(Random(32), hooks, num_microbatches=2)
-    for batch in batches:
-        hooks.calls.clear()
-        first, second = list(batch), list(batch)
-        assert len(batch) == 2 and batch.num_samples == 8
-        assert all(
-            a is b
-            for one, two in zip(first, second, strict=True)
-            for a, b in zip(one, two, strict=True)
-        )
-        assert hooks.calls == 2 * [(0, False, 4, 8, 0), (1, True, 4, 8, 4)]
+    assert weights(0) == [(2, False), (2, True), (2, False), (1, True)]
+    assert weights(2) == [(2, False), (0, True), (0, False), (0, True)]
 
 
 def test_default_collate_and_getitems():
@@ -258,28 +208,14 @@ def test_default_collate_and_getitems():
             return [-index for index in indices]
 
     [batch] = list(make(Many(8), shuffle=False, collate_fn=None))
-    assert [microbatch.tolist() for microbatch in batch] == [[0, -1, -2, -3, -4, -5, -6, -7]]
+    assert batch.tolist() == [0, -1, -2, -3, -4, -5, -6, -7]
 
 
-def test_a_batch_that_is_not_looked_at_is_passed_over(cache):
-    batches = make(Numbers(32), shuffle=False, num_workers=2, loaders=cache)
-    got = []
-    for batch in batches:
-        if batch.step != 1:
-            got += [sample for microbatch in batch for sample in microbatch]
-    assert got == [*range(8), *range(16, 32)]
-
-
-def test_the_cursor_counts_batches_handed_out_when_asked_for_the_next():
-    states = []
-
-    class Asking(Hooks):
-        def ask(self) -> None:
-            states.append(batches.state_dict()["consumed"])
-
-    batches = make(Numbers(24), Asking())
-    flat(batches)
-    assert states == [0, 1, 2, 3]
+def test_data_workers_follow_a_position_that_jumps(cache):
+    loader = make(Numbers(32), shuffle=False, num_workers=2, loaders=cache)
+    assert next(iter(loader)) == list(range(8))
+    loader.load_state_dict({**loader.state_dict(), "num_taken": 2})
+    assert flat(loader) == list(range(16, 32))
 
 
 @pytest.mark.parametrize(
@@ -287,8 +223,9 @@ def test_the_cursor_counts_batches_handed_out_when_asked_for_the_next():
     [
         ({"seed": 1}, "seed"),
         ({"shuffle": False}, "shuffle"),
-        ({"global_batch_size": 4}, "global_batch_size"),
-        ({"drop_last": False}, "drop_last"),
+        ({"batch_size": 4}, "batch_size"),
+        ({"num_replicas": 2}, "global_batch_size"),
+        ({"drop_last": True}, "drop_last"),
     ],
 )
 def test_a_cursor_of_another_order_is_refused(change, word):
@@ -299,20 +236,27 @@ def test_a_cursor_of_another_order_is_refused(change, word):
         make(Numbers(25)).load_state_dict(state)
 
 
-def test_what_is_no_map_style_data_set_is_refused():
-    class Stream(IterableDataset):
-        def __iter__(self):
-            return iter(range(3))
+class NoLength(Dataset):
+    def __getitem__(self, index: int) -> int:
+        return index
 
-    class NoLength(Dataset):
-        def __getitem__(self, index: int) -> int:
-            return index
 
-    for dataset, words in ((Stream(), "map-style"), (NoLength(), "no length")):
-        with pytest.raises(ConfigError, match=words):
-            make(dataset)
-    with pytest.raises(ConfigError, match="num_workers"):
-        make(Numbers(8), num_workers=-1)
+@pytest.mark.parametrize(
+    ("dataset", "options", "words"),
+    [
+        (NoLength(), {}, "NoLength has no length"),
+        (Numbers(0), {}, "the data set is empty"),
+        (Numbers(7), {"drop_last": True}, "7 samples, fewer than one global batch of 8"),
+        (Numbers(8), {"num_workers": -1}, "num_workers must be 0 or more"),
+        (Numbers(8), {"num_replicas": 0}, "num_replicas must be a whole number"),
+        (Numbers(8), {"batch_size": 8.0}, "batch_size must be a whole number"),
+        (Numbers(8), {"batch_size": None}, "batch_size=None needs iterable data"),
+        (DataLoader(Numbers(8)), {}, "pass its data set and its arguments"),
+    ],
+)
+def test_what_cannot_be_loaded_is_refused(dataset, options, words):
+    with pytest.raises(ConfigError, match=words):
+        make(dataset, **options)
 
 
 # ---------------------------------------------------------------- data workers
@@ -327,7 +271,7 @@ def test_tensors_and_messages_larger_than_the_pipe_arrive_whole(cache):
 
 def test_what_is_drawn_in_data_workers_depends_on_the_microbatch_only(cache):
     def drawn(**options: Any) -> list[Any]:
-        batches = make(Random(32), num_microbatches=4, loaders=cache, **options)
+        batches = make(Random(32), None, 2, num_replicas=4, exact=True, loaders=cache, **options)
         samples = [tuple(sample.tolist()) for sample in flat(batches)]
         cache.close()
         return sorted(samples)
@@ -344,8 +288,8 @@ def test_what_is_drawn_in_data_workers_depends_on_the_microbatch_only(cache):
 def test_a_rank_loads_its_data_itself_if_no_data_worker_can_be_started(cache, capfd):
     """The samples are the same, and data workers are started as soon as that is possible."""
 
-    def rows(microbatches: Iterator[Any]) -> list[list[int]]:
-        return [row.tolist() for microbatch in microbatches for row in microbatch]
+    def rows(batch: list[Any]) -> list[list[int]]:
+        return [row.tolist() for row in batch]
 
     torch.manual_seed(3)
     expected = [rows(batch) for batch in make(Random(32), num_workers=2, loaders=cache)]
@@ -353,16 +297,16 @@ def test_a_rank_loads_its_data_itself_if_no_data_worker_can_be_started(cache, ca
     cache.close()
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     torch.manual_seed(3)
-    batches = make(Random(32), num_workers=2, loaders=cache)
-    found = []
-    for batch in batches:
-        if not found:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
-        try:
-            found.append(rows(batch))
-        finally:
-            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-        assert bool(batches._loader.pids) is (len(found) > 1)
+    loader = make(Random(32), num_workers=2, loaders=cache)
+    batches = iter(loader)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        found = [rows(next(batches))]
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert not workers_of(loader).pids
+    found += map(rows, batches)
+    assert workers_of(loader).pids
     assert found == expected and torch.equal(torch.rand(3), after)
     assert capfd.readouterr().err.count("data workers cannot load the data") == 1
 
@@ -391,29 +335,32 @@ def test_data_workers_leave_the_random_numbers_of_the_training_alone(cache):
 def test_data_workers_are_used_again_by_the_next_generation(cache):
     dataset = Numbers(64)
     batches = make(dataset, num_workers=2, loaders=cache)
-    next(iter(next(batches)))
-    pids = batches._loader.pids
+    next(iter(batches))
+    pids = workers_of(batches).pids
     state = batches.state_dict()
     del batches
-    again = make(dataset, num_workers=2, loaders=cache, world_size=2, rank=1, num_microbatches=4)
+    again = make(dataset, num_workers=2, loaders=cache, world_size=2, rank=1, batch_size=4)
     again.load_state_dict(state)
-    expected = make(dataset, world_size=2, rank=1, num_microbatches=4)
+    expected = make(dataset, world_size=2, rank=1, batch_size=4)
     expected.load_state_dict(state)
     assert flat(again) == flat(expected)
-    assert again._loader.pids == pids
+    assert workers_of(again).pids == pids
     assert len(set(pids)) == 2
 
     held = again  # something still holds it; the generation is over all the same
     other = make(dataset, num_workers=2, loaders=cache)
-    assert other._loader is not held._loader
+    assert workers_of(other) is not workers_of(held)
     cache.reclaim()
-    assert make(dataset, num_workers=2, loaders=cache)._loader in (held._loader, other._loader)
+    assert workers_of(make(dataset, num_workers=2, loaders=cache)) in (
+        workers_of(held),
+        workers_of(other),
+    )
 
 
 def test_a_new_data_set_ends_the_data_workers_of_the_old_one(cache):
     batches = make(Numbers(64), num_workers=2, loaders=cache)
-    next(iter(next(batches)))
-    pids = batches._loader.pids
+    next(iter(batches))
+    pids = workers_of(batches).pids
     del batches
     batches = make(Numbers(64), num_workers=2, loaders=cache)
     assert not any(is_running(pid) for pid in pids)
@@ -425,8 +372,8 @@ def test_nothing_of_a_generation_is_held_by_the_loader(cache):
 
     hooks = Hooks()
     dataset = Numbers(64)
-    batches = make(dataset, hooks, num_workers=1, loaders=cache, check_interrupted=hooks.calls.copy)
-    next(iter(next(batches)))
+    batches = make(dataset, hooks, num_workers=1, loaders=cache)
+    next(iter(batches))
     gone = weakref.ref(batches), weakref.ref(hooks)
     del batches, hooks
     assert [ref() for ref in gone] == [None, None]  # by reference counts alone
@@ -439,7 +386,7 @@ def test_a_dead_data_worker_is_replaced_at_the_cursor(cache, tmp_path, how, capl
     counter.touch()
     before = signal.getsignal(signal.SIGCHLD)
     batches = make(
-        Deadly(64, counter, 1, how), shuffle=False, num_microbatches=4, num_workers=2, loaders=cache
+        Deadly(64, counter, 1, how), None, 2, shuffle=False, num_workers=2, loaders=cache
     )
     assert flat(batches) == list(range(64))
     assert counter.read_bytes() == b"x"
@@ -450,26 +397,25 @@ def test_a_dead_data_worker_is_replaced_at_the_cursor(cache, tmp_path, how, capl
 def test_idle_data_workers_that_are_killed_are_replaced(cache):
     batches = make(Numbers(640), shuffle=False, num_workers=2, loaders=cache)
     samples = []
-    for batch in batches:
-        samples += [sample for microbatch in batch for sample in microbatch]
-        if batch.step in (3, 7):
-            for pid in batches._loader.pids:
+    for step, batch in enumerate(batches):
+        samples += batch
+        if step in (3, 7):
+            for pid in workers_of(batches).pids:
                 os.kill(pid, signal.SIGKILL)
     assert samples == list(range(640))
 
 
 def test_a_data_worker_killed_half_way_through_a_message_is_replaced(cache):
     """It holds the lock of the pipe then, and the message never ends."""
-    batches = make(BigTexts(64), shuffle=False, num_microbatches=8, num_workers=2, loaders=cache)
+    batches = make(BigTexts(64), None, 1, shuffle=False, num_workers=2, loaders=cache)
     seen = []
-    for batch in batches:
-        for microbatch in batch:
-            seen += [int(text.split(":")[0]) for text in microbatch]
-        if batch.step == 1:
+    for step, batch in enumerate(batches):
+        seen += [int(text.split(":")[0]) for text in batch]
+        if step == 15:
             # The next ones are on their way and fill the pipe; nobody reads.
-            fd = batches._loader._stream._result_fd
+            fd = workers_of(batches)._stream._result_fd
             wait_until(lambda fd=fd: waiting_bytes(fd) >= 60_000, "the pipe is full")
-            for pid in batches._loader.pids:
+            for pid in workers_of(batches).pids:
                 os.kill(pid, signal.SIGKILL)
     assert seen == list(range(64))
 
@@ -527,31 +473,21 @@ def test_what_cannot_be_pickled_is_an_error_and_no_hang(cache):
 
 @pytest.mark.usefixtures("torch_never_looks")
 def test_an_abort_ends_the_wait_for_data_and_the_loader_lives_on(cache):
-    dataset = Waiting(64, slow=16)
-    aborted = False
-
-    def check() -> None:
-        if aborted:
-            raise Interrupted
-
-    batches = make(dataset, shuffle=False, num_workers=1, loaders=cache, check_interrupted=check)
-    assert list(next(batches)) == [list(range(8))]
-    assert list(next(batches)) == [list(range(8, 16))]
-    stuck = next(batches)
-    aborted = True
+    dataset, hooks = Waiting(64, slow=16), Hooks()
+    loader = make(dataset, hooks, shuffle=False, num_workers=1, loaders=cache)
+    batches = iter(loader)
+    assert [next(batches), next(batches)] == [list(range(8)), list(range(8, 16))]
+    hooks.is_aborted = True
     with pytest.raises(Interrupted):
-        list(stuck)
+        next(batches)
     # The next generation waits for what the worker is busy with, and can be aborted there too.
-    again = make(
-        dataset, shuffle=False, num_workers=1, loaders=cache, check_interrupted=check, rank=0
-    )
     cache.reclaim()
-    again._loader = batches._loader
+    again = make(dataset, hooks, shuffle=False, num_workers=1, loaders=cache)
+    assert workers_of(again) is workers_of(loader)
     with pytest.raises(Interrupted):
-        list(next(again))
-    aborted = False
+        next(iter(again))
     third = make(Numbers(64), shuffle=False, num_workers=1, loaders=cache)
-    assert list(next(third)) == [list(range(8))]
+    assert next(iter(third)) == list(range(8))
 
 
 def test_sigchld_is_as_it_was_and_a_users_handler_still_works(cache):
@@ -563,9 +499,9 @@ def test_sigchld_is_as_it_was_and_a_users_handler_still_works(cache):
     before = signal.signal(signal.SIGCHLD, handler)
     try:
         batches = make(Numbers(64), num_workers=2, loaders=cache)
-        next(iter(next(batches)))
+        next(iter(batches))
         assert signal.getsignal(signal.SIGCHLD) is handler
-        for pid in batches._loader.pids:
+        for pid in workers_of(batches).pids:
             os.kill(pid, signal.SIGKILL)
         wait_until(lambda: len(seen) > 0, "the handler was called")
     finally:
@@ -581,10 +517,9 @@ def test_no_descriptors_threads_or_processes_are_left_behind():
     first = None
     for _ in range(4):
         batches = make(Random(64), num_workers=2, loaders=cache, collate_fn=None)
-        for batch in batches:
-            list(batch)
-            if batch.step == 2:
-                os.kill(batches._loader.pids[0], signal.SIGKILL)
+        for step, batch in enumerate(batches):
+            if step == 2 and len(batch):
+                os.kill(workers_of(batches).pids[0], signal.SIGKILL)
         del batch, batches
         cache.close()
         gc.collect()
@@ -598,23 +533,16 @@ def test_no_descriptors_threads_or_processes_are_left_behind():
 def test_data_workers_die_with_their_rank():
     script = textwrap.dedent(
         """
-        import os, sys, time, torch
-        from resilient.data.indexed import Batches
-        class Numbers:
-            def __len__(self): return 64
-            def __getitem__(self, index): return index
-        class Hooks:
-            def ask(self): pass
-            def microbatch(self, *what): pass
-        batches = Batches(Numbers(), job_hooks=Hooks(), rank=0, world_size=1, global_batch_size=8,
-                          num_workers=2)
-        list(next(batches))
-        print(*batches._loader.pids, flush=True)
+        import time
+        from tests.worker.loaders import make_loader
+        loader = make_loader(range(64), 8, num_workers=2)
+        next(iter(loader))
+        print(*loader._source._workers.pids, flush=True)
         time.sleep(60)
         """
     )
     with subprocess.Popen(
-        [sys.executable, "-c", script], stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", script], stdout=subprocess.PIPE, text=True, cwd=ROOT
     ) as rank:
         assert rank.stdout is not None
         pids = [int(pid) for pid in rank.stdout.readline().split()]
@@ -655,22 +583,23 @@ def hang():
 def test_a_script_ends_at_once_though_its_data_workers_hang():
     script = PATIENT + textwrap.dedent(
         """
-        from resilient.data.indexed import Batches
+        from tests.worker.loaders import make_loader
         class Numbers:
             def __len__(self): return 64
             def __getitem__(self, index):
                 return index if index < 8 else hang()  # beyond the first batch: read ahead
-        class Hooks:
-            def ask(self): pass
-            def microbatch(self, *what): pass
-        batches = Batches(Numbers(), job_hooks=Hooks(), rank=0, world_size=1, global_batch_size=8,
-                          num_workers=2, shuffle=False)
-        list(next(batches))
-        print(*batches._loader.pids, flush=True)
+        loader = make_loader(Numbers(), 8, num_workers=2)
+        next(iter(loader))
+        print(*loader._source._workers.pids, flush=True)
         """
     )
     done = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, timeout=110, check=False
+        [sys.executable, "-c", script],
+        capture_output=True,
+        text=True,
+        timeout=110,
+        check=False,
+        cwd=ROOT,
     )
     assert done.returncode == 0, done.stderr
     assert done.stderr == ""

@@ -19,6 +19,7 @@ from torch.utils.data import (
     BatchSampler,
     DataLoader,
     DistributedSampler,
+    IterableDataset,
     RandomSampler,
     TensorDataset,
 )
@@ -174,7 +175,7 @@ class BuildsTheWrapper(Script):
 
 MISTAKES: dict[Callable[[], Script], str] = {
     ReadsADataLoader: "Read the training data from a protected job.loader()",
-    PassesABatchSampler: "remove batch_sampler=BatchSampler(...), and pass sampler=",
+    PassesABatchSampler: "does not support batch_sampler: pass sampler=",
     MisspellsAnArgument: "job.loader() has no argument shufle=",
     CountsEpochsItself: "write `for epoch in job.epochs(10):` instead of",
     ProtectsNothing: "job.protect(model=model, optimizer=optimizer, loader=loader) comes before",
@@ -186,7 +187,7 @@ MISTAKES: dict[Callable[[], Script], str] = {
     ForgetsTheScheduler: "a fault would reset the StepLR, because it is not protected",
     ForgetsTheAverage: "a fault would reset the AveragedModel, because it is not protected",
     ForgetsTheNames: "write job.protect(model=model, optimizer=optimizer, loader=loader)",
-    CountsInText: "job.epochs('2'): the number of epochs must be a whole number",
+    CountsInText: "the number of epochs or steps must be a whole number",
     ExitsItself: "Use `return` to end the function",
     CompressesGradients: "does not support register_comm_hook()",
     JoinsUnevenInputs: "does not support join()",
@@ -357,6 +358,34 @@ def test_each_way_to_read_the_loader_trains_on_every_sample_once():
     for epoch, indexes in enumerate(seen):
         assert indexes == order_of_epoch(64, 0, epoch)[: len(indexes)].tolist()
     assert all(len(set(epoch)) == len(epoch) for epoch in seen)
+
+
+class Numbers(IterableDataset):
+    def __iter__(self):
+        return ((DATA.tensors[0][index], index) for index in range(64))
+
+
+@pytest.mark.parametrize("data", [list(Numbers()), Numbers()], ids=["map-style", "iterable"])
+def test_max_steps_ends_a_loop_and_the_next_loop_continues_its_epoch(data):
+    seen = []
+
+    @resilient.train
+    def main(job):
+        model = DDP(nn.Linear(4, 2))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        loader = job.loader(data, 8)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for num_epochs, max_steps in ((None, 3), (None, 3), (1, 8), (None, 11), (2, 100)):
+            for epoch in job.epochs(num_epochs, max_steps=max_steps):
+                seen.append((epoch, []))
+                for x, indexes in loader:
+                    seen[-1][1].append(int(indexes[0]) // 8)
+                    model(x).sum().backward()
+                    optimizer.step()
+        return job.step
+
+    assert main() == 16
+    assert seen == [(0, [0, 1, 2]), (0, [3, 4, 5, 6, 7]), (1, [0, 1, 2]), (1, [3, 4, 5, 6, 7])]
 
 
 @pytest.mark.parametrize("script", MISTAKES, ids=lambda script: script.__name__)

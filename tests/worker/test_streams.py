@@ -1,4 +1,4 @@
-"""Streams: each item of each shard once, from any place, however the shard gets there."""
+"""Iterable data: each item of each shard once, from any position, however the shard gets there."""
 
 from __future__ import annotations
 
@@ -8,23 +8,35 @@ import signal
 import subprocess
 import sys
 import textwrap
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, UserDict
+from collections.abc import Callable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 import torch
+from torch.utils.data import DataLoader, IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
 
-from resilient.data import sources as shards_module
-from resilient.data.sources import MAX_DEATHS, Shards, decode_state, encode_state
-from resilient.data.stream import Stream
+from resilient.data import sources as sources_module
+from resilient.data.loader import JobLoader
+from resilient.data.sources import MAX_DEATHS, Shards
 from resilient.errors import ConfigError, Interrupted
 from tests.forms import slow
+from tests.worker.loaders import Hooks, hand_over, joined, make_loader, steps_of
 from tests.worker.ranks import run_ranks
-from tests.worker.sources import KINDS, KINDS_WITH_WORKERS, MICROBATCH, make_source, num_items
-from tests.worker.test_data import PATIENT, is_running, wait_until
+from tests.worker.sources import (
+    KINDS,
+    KINDS_WITH_WORKERS,
+    MICROBATCH,
+    Items,
+    StatefulItems,
+    make_source,
+    num_items,
+)
+from tests.worker.test_data import PATIENT, ROOT, is_running, wait_until
 
 torch.set_num_threads(1)
 pytestmark = [
@@ -33,69 +45,40 @@ pytestmark = [
 ]
 
 
-class Hooks:
-    """Of a protected stream; records what it is told."""
-
-    protected = True
-
-    def __init__(self) -> None:
-        self.calls: list[Any] = []
-        self.passed = 0
-        self.aborted = False
-
-    def ask(self) -> None:
-        self.calls.append("ask")
-
-    def microbatch(self, *what: Any) -> None:
-        self.calls.append(what)
-
-    def begin_microbatches(self, *what: Any) -> None:
-        self.calls.append(("begin", *what))
-
-    def progress(self) -> None:
-        self.passed += 1
-
-    def check_interrupted(self) -> None:
-        if self.aborted:
-            raise Interrupted
-
-
 class Making:
-    """make() of a kind of source, which counts its calls and keeps what it made."""
+    """The function that returns a shard of one kind. It counts its calls."""
 
     def __init__(self, kind: str = "generator", harm: Any = None) -> None:
         self.kind, self.harm = kind, harm
-        self.made: list[Any] = []
+        self.num_calls = 0
 
     def __call__(self, shard: int, num_shards: int, epoch: int) -> Any:
-        source = make_source(self.kind, shard, epoch, self.harm)
-        self.made.append(source)
-        return source
+        self.num_calls += 1
+        return make_source(self.kind, shard, epoch, self.harm)
 
 
-def stream(making: Any, hooks: Hooks | None = None, **options: Any) -> Stream:
-    shards = options.pop("shards", None) or Shards()
-    options = {
-        "rank": 0,
-        "world_size": 1,
-        "num_microbatches": 3,
-        "epochs": 2,
-        "state_every": 4,
-    } | options
-    return Stream(making, job_hooks=hooks or Hooks(), claim=lambda: shards, **options)
+def stream(data: Any, hooks: Hooks | None = None, **options: Any) -> JobLoader:
+    options = {"batch_size": None, "num_replicas": 3, "state_every": 4} | options
+    return make_loader(data, hooks=hooks, **options)
 
 
-def as_lists(batches: Stream, num_steps: int | None = None) -> list[list[Any]]:
-    """By step: its parts, of this rank."""
-    seen: list[list[Any]] = []
-    while num_steps is None or len(seen) < num_steps:
-        batch = next(batches, None)
-        if batch is None:
-            break
-        microbatches = [microbatch.tolist() for microbatch in batch]
-        assert len(microbatches) == len(batch)
-        seen.append(microbatches)
-    return seen
+def as_lists(loader: JobLoader, num_steps: int | None = None, epochs: int = 2) -> list[list[Any]]:
+    """Return the batches of this rank in each of the next steps."""
+    steps = islice(steps_of(loader, epochs), num_steps)
+    return [[batch.tolist() for batch in step] for step in steps]
+
+
+def items_of(steps: list[list[Any]]) -> Counter[Any]:
+    return Counter(tuple(item) for step in steps for batch in step for item in batch)
+
+
+def every_item(num_shards: int, epochs: int = 2) -> Counter[Any]:
+    return Counter(
+        (shard, epoch, number)
+        for shard in range(num_shards)
+        for epoch in range(epochs)
+        for number in range(num_items(shard, epoch))
+    )
 
 
 OTHERS: set[int] = set()  # processes that were there before the test: servers of other tests
@@ -123,7 +106,7 @@ def expected() -> list[list[Any]]:
 # ---------------------------------------------------------------- order and ends
 
 
-def test_microbatch_p_is_what_shard_p_gives_next(expected):
+def test_batch_p_is_what_shard_p_gives_next(expected):
     """Three shards of 14, 9 and 11 items: the second ends after five parts, in both epochs."""
     lengths = [
         [-(-num_items(shard, epoch) // MICROBATCH) for shard in range(3)] for epoch in (0, 1)
@@ -137,57 +120,89 @@ def test_microbatch_p_is_what_shard_p_gives_next(expected):
                 [s, epoch, MICROBATCH * index] for s in there
             ]
             step += 1
-    items = Counter(
-        tuple(item)
-        for microbatches in expected
-        for microbatch in microbatches
-        for item in microbatch
-    )
-    assert set(items.values()) == {1}
-    assert len(items) == sum(num_items(s, e) for s in range(3) for e in (0, 1))
+    assert items_of(expected) == every_item(3)
 
 
-def test_what_a_batch_says_and_the_hooks_are_told():
+def test_a_shard_that_has_ended_gives_varied_padding_and_the_last_step_is_announced():
     hooks = Hooks()
-    batches = stream(Making(), hooks, epochs=1)
-    seen = [(batch.step, len(batch), batch.num_samples, len(list(batch))) for batch in batches]
-    # 14, 9 and 11 items in parts of 2
-    assert seen == [
-        *[(step, 3, 6, 3) for step in range(4)],
-        (4, 3, 5, 3),
-        (5, 2, 3, 2),
-        (6, 1, 2, 1),
-    ]
-    sixth = hooks.calls[hooks.calls.index((2, True, 1, 3, 2)) - 2 :][:3]
-    assert sixth == [("begin", 3, 2, [0]), (0, False, 2, 3, 0), (2, True, 1, 3, 2)]
-
-
-def test_a_batch_can_be_iterated_again_and_gives_the_same():
-    for batch in stream(Making(), epochs=1):
-        assert all(a is b for a, b in zip(batch, batch, strict=True))
-
-
-def test_max_steps_and_a_stream_without_end(expected):
-    assert as_lists(stream(Making(), max_steps=5)) == expected[:5]
-    assert as_lists(stream(Making(), epochs=None, max_steps=15))[:9] == expected[:9]
-    with pytest.raises(ConfigError, match="max_steps"):
-        stream(Making(), epochs=None)
+    loader = stream(Making(), hooks)
+    assert loader.step_due  # a loader with ready batches insists that the script reads this
+    seen = [(batch[0].tolist(), loader.batch_weight) for batch in loader]
+    assert seen[15:] == [
+        ([0, 0, 10], 1), ([1, 0, 0], 0), ([2, 0, 10], 1),
+        ([0, 0, 12], 1), ([1, 0, 2], 0), ([2, 0, 0], 0),
+    ]  # fmt: skip
+    assert [batch.num_samples for batch in hooks.batches] == [3, 3, 3, 3, 3, 2, 1]
+    assert [batch.is_last for batch in hooks.batches] == [False] * 6 + [True]
 
 
 @pytest.mark.parametrize("kind", [*KINDS[1:-1], "stateful-2"])
 def test_every_kind_of_source_gives_the_same(kind, expected):
-    if kind == "stateful-2":  # two data workers take turns with their own items
-        seen = as_lists(stream(Making(kind)))
-        items = Counter(
-            tuple(item)
-            for microbatches in seen
-            for microbatch in microbatches
-            for item in microbatch
-        )
-        assert set(items.values()) == {1}
-        assert len(items) == sum(num_items(s, e) for s in range(3) for e in (0, 1))
-    else:
-        assert as_lists(stream(Making(kind))) == expected
+    seen = as_lists(stream(Making(kind)))
+    assert items_of(seen) == every_item(3)
+    assert seen == expected or kind == "stateful-2"  # two data workers take turns
+
+
+def samples(shard: int, num_shards: int, epoch: int) -> Any:
+    return StatefulItems(shard, epoch)
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_the_samples_of_several_shards_are_collated_together(accumulate, expected):
+    """So the script needs no `step_due`, and a `collate_fn` that pads sees the whole batch."""
+    hooks = Hooks()
+    loader = stream(samples, hooks, batch_size=MICROBATCH, accumulate=accumulate)
+    seen = [(batch.tolist(), loader.batch_weight) for batch in loader]
+    assert seen[:7] == [(batch, len(batch)) for batch in map(joined, expected[:7])]
+    assert [weight for _, weight in seen[7:]] == [0] * (accumulate - 1)
+    assert accumulate * sum(batch.num_samples for batch in hooks.batches) == 14 + 9 + 11
+
+
+class Count(IterableDataset):
+    """A data set that knows nothing of shards."""
+
+    epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(100 * self.epoch, 100 * self.epoch + 11))
+
+    def __len__(self) -> int:
+        return 11
+
+
+def test_a_whole_data_set_is_divided_by_batches():
+    loader = stream(Count(), batch_size=2, max_batch_size=2)
+    assert len(loader) == 6
+    assert as_lists(loader) == [
+        [[0, 1], [2, 3], [4, 5]], [[6, 7], [8, 9], [10]],
+        [[100, 101], [102, 103], [104, 105]], [[106, 107], [108, 109], [110]],
+    ]  # fmt: skip
+    with pytest.raises(TypeError):
+        len(stream(Making()))
+
+
+@pytest.mark.parametrize(
+    ("make", "has_state"),
+    [
+        (lambda: StatefulItems(0, 40), True),
+        (lambda: DataLoader(Items(0, 40), 2), False),
+        (lambda: StatefulDataLoader(StatefulItems(0, 40), 2), True),
+        slow(lambda: StatefulDataLoader(StatefulItems(0, 40), 2, num_workers=2), True),
+    ],
+)
+def test_a_whole_data_set_continues_from_its_state(make, has_state):
+    def loader(hooks: Hooks | None = None) -> JobLoader:
+        return stream(make(), hooks, batch_size=2, state_every=2)
+
+    whole = as_lists(loader(), epochs=1)
+    assert items_of(whole) == Counter((0, 40, number) for number in range(54))
+    first, hooks = loader(), Hooks()
+    as_lists(first, 5)
+    assert as_lists(hand_over(first, loader(hooks)), epochs=1) == whole[5:]
+    assert hooks.num_skipped == 3 * (1 if has_state else 5)
 
 
 # ---------------------------------------------------------------- from any place
@@ -195,176 +210,163 @@ def test_every_kind_of_source_gives_the_same(kind, expected):
 
 @pytest.mark.parametrize("state_every", [slow(1), 3, slow(100)])
 @pytest.mark.parametrize("kind", KINDS)
-def test_another_process_goes_on_from_any_step(kind, state_every, expected):
-    """With a state the sources are loaded, without one they are read from their beginning."""
-    options: dict[str, Any] = {"state_every": state_every}
-    if kind == "ready-0":
-        expected = as_lists(stream(Making(kind), **options))
-    for stop in range(len(expected) + 1):
-        first = stream(Making(kind), **options)
-        assert as_lists(first, stop) == expected[:stop]
-        hooks = Hooks()
-        again = stream(Making(kind), hooks, **options)
-        again.load_state_dict(decode_state(encode_state(first.state_dict(), "stream")))
-        assert as_lists(again) == expected[stop:]
-        if state_every == 1 and kind in ("object", "stateful-0"):
-            assert hooks.passed <= 3  # nothing but the last part, of each shard
+def test_another_process_goes_on_from_any_step(kind, state_every, caplog):
+    """Sources with a state load it, and the others are read from their beginning."""
+    whole = as_lists(stream(Making(kind)))
+    for stop in range(len(whole) + 1):
+        first, hooks = stream(Making(kind), state_every=state_every), Hooks()
+        assert as_lists(first, stop) == whole[:stop]
+        again = hand_over(first, stream(Making(kind), hooks, state_every=state_every))
+        assert as_lists(again, 1) == whole[stop : stop + 1]
+        if kind in ("object", "stateful-0") and stop < 5:  # later, the padding is read, too
+            assert hooks.num_skipped <= 3 * state_every
+        assert as_lists(again) == whole[stop + 1 :]
+    assert "gives other samples" not in caplog.text
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("state_every", [1, slow(100)])
-@pytest.mark.parametrize("kind", [KINDS_WITH_WORKERS[0], *map(slow, KINDS_WITH_WORKERS[1:])])
+@pytest.mark.parametrize("state_every", [1, 100])
+@pytest.mark.parametrize("kind", KINDS_WITH_WORKERS)
 def test_another_process_goes_on_with_data_workers(kind, state_every):
-    """Two shards; the data workers of each end one after the other, and their data sets go back to
-    their beginning then."""
-    options: dict[str, Any] = {"state_every": state_every, "num_microbatches": 2, "epochs": 1}
-    whole = as_lists(stream(Making(kind), **options))
-    items = Counter(
-        tuple(item) for microbatches in whole for microbatch in microbatches for item in microbatch
-    )
-    assert set(items.values()) == {1}
-    assert len(items) == num_items(0, 0) + num_items(1, 0)
+    """The data workers of a shard end one after the other, and their data sets then go back to
+    their beginning."""
+    options: dict[str, Any] = {"state_every": state_every, "num_replicas": 2}
+    whole = as_lists(stream(Making(kind), **options), epochs=1)
+    assert items_of(whole) == every_item(2, epochs=1)
     for stop in range(1, len(whole) + 1):
         first = stream(Making(kind), **options)
         assert as_lists(first, stop) == whole[:stop]
-        again = stream(Making(kind), **options)
-        again.load_state_dict(first.state_dict())
-        assert as_lists(again) == whole[stop:]
+        assert as_lists(hand_over(first, stream(Making(kind), **options)), epochs=1) == whole[stop:]
 
 
+@pytest.mark.parametrize("num_back", [1, 2])
 @pytest.mark.parametrize("kind", [*KINDS, slow("stateful-2")])
-def test_a_survivor_keeps_its_sources_and_the_microbatch_that_was_not_committed(kind):
-    """Committed up to some step, one more batch handed out: that one is given again."""
+def test_a_survivor_keeps_its_sources_and_the_batches_that_were_not_committed(kind, num_back):
     whole = as_lists(stream(Making(kind)))
-    for stop in (1, 5, 7, 12):
-        making, shards = Making(kind), Shards()
-        batches = stream(making, shards=shards)
-        as_lists(batches, stop)
-        state = batches.state_dict()
-        assert as_lists(batches, 1) == whole[stop : stop + 1]
-        made = len(making.made)
-        again = stream(making, shards=shards)
-        again.load_state_dict(state)
-        assert as_lists(again, 1) == whole[stop : stop + 1]
-        if stop not in (5, 7):  # where a shard ends, or an epoch begins
-            assert len(making.made) == made
-        assert as_lists(again) == whole[stop + 1 :]
+    making, shards = Making(kind), Shards()
+    loader = stream(making, shards=shards)
+    as_lists(loader, 2)
+    again = hand_over(loader, stream(making, shards=shards))
+    as_lists(loader, num_back)
+    num_calls = making.num_calls
+    assert as_lists(again, 3) == whole[2:5]
+    assert making.num_calls == num_calls
+    assert as_lists(again) == whole[5:]
 
 
 def test_a_survivor_that_was_left_behind_reads_on(expected):
     making, shards = Making(), Shards()
-    batches = stream(making, shards=shards)
-    as_lists(batches, 2)
-    ahead = stream(Making())
+    as_lists(stream(making, shards=shards), 1)
+    ahead, num_calls = stream(Making()), making.num_calls
     as_lists(ahead, 4)
-    again = stream(making, shards=shards)
-    again.load_state_dict(ahead.state_dict())
-    assert as_lists(again, 1) == expected[4:5]
-    assert len(making.made) == 3
+    assert as_lists(hand_over(ahead, stream(making, shards=shards)), 1) == expected[4:5]
+    assert making.num_calls == num_calls
 
 
-def test_a_fault_in_the_first_step_of_an_epoch_reads_nothing_again(expected):
-    making, shards = Making(), Shards()
-    batches = stream(making, shards=shards)
-    as_lists(batches, 7)
-    state = batches.state_dict()
-    as_lists(batches, 1)
-    made = len(making.made)
-    again = stream(making, shards=shards)
-    again.load_state_dict(state)
-    assert as_lists(again) == expected[7:]
-    assert len(making.made) == made
+def write(batch: Any) -> None:
+    batch["x"].add_(1)
 
 
-def microbatches_of_dicts(shard: int, num_shards: int, epoch: int) -> Any:
-    for number in range(6):
-        yield {"x": torch.tensor([[float(number)], [shard]]), "name": f"{shard}:{number}"}
+def take_out(batch: Any) -> None:
+    batch.pop("name")
 
 
-def write(microbatch: dict[str, Any]) -> None:
-    microbatch["x"].add_(1)
+def want_gradient(batch: Any) -> None:
+    batch["x"].requires_grad_()
+    batch["x"].sum().backward()
 
 
-def take_out(microbatch: dict[str, Any]) -> None:
-    microbatch.pop("name")
-
-
-def want_gradient(microbatch: dict[str, Any]) -> None:
-    microbatch["x"].requires_grad_()
-    microbatch["x"].sum().backward()
-
-
+@pytest.mark.parametrize("kind", [dict, UserDict])
 @pytest.mark.parametrize("change", [write, take_out, want_gradient])
-def test_a_microbatch_that_the_loop_has_changed_is_given_again_as_it_was(change):
-    shards = Shards()
-    batches = stream(microbatches_of_dicts, shards=shards, num_microbatches=2)
-    for _ in range(3):
-        next(batches)
-    state = batches.state_dict()
-    for microbatch in next(batches):
-        change(microbatch)
-    again = stream(microbatches_of_dicts, shards=shards, num_microbatches=2)
-    again.load_state_dict(state)
-    for shard, microbatch in enumerate(next(again)):
-        assert microbatch["x"].tolist() == [[3.0], [shard]] and microbatch["name"] == f"{shard}:3"
-        assert not microbatch["x"].requires_grad and microbatch["x"].grad is None
+def test_a_batch_that_the_loop_has_changed_is_given_again_as_it_was(change, kind):
+    opened = []
 
-
-def test_an_unprotected_one_begins_anew():
-    class Unprotected(Hooks):
-        protected = False
+    def make(shard: int, num_shards: int, epoch: int) -> Any:
+        opened.append(shard)
+        for number in range(6):
+            yield kind(x=torch.tensor([[float(number)], [shard]]), name=f"{shard}:{number}")
 
     shards = Shards()
-    seen = [as_lists(stream(Making(), Unprotected(), shards=shards), 4) for _ in range(2)]
-    assert seen[0] == seen[1]
+    loader = stream(make, shards=shards, num_replicas=2)
+    steps = steps_of(loader)
+    list(islice(steps, 3))
+    again = hand_over(loader, stream(make, shards=shards, num_replicas=2))
+    for batch in next(steps):
+        change(batch)
+    opened.clear()
+    for shard, batch in enumerate(next(steps_of(again))):
+        assert batch["x"].tolist() == [[3.0], [shard]] and batch["name"] == f"{shard}:3"
+        assert not batch["x"].requires_grad and batch["x"].grad is None
+    assert opened == ([0, 1] if change is write else [])
+
+
+def test_each_pass_of_an_evaluation_reads_everything():
+    hooks = Hooks()
+    hooks.protected = False
+    loader = stream(samples, hooks, batch_size=2)
+    next(iter(loader))
+    for _ in range(2):
+        assert items_of([[batch.tolist() for batch in loader]]) == every_item(3, epochs=1)
+
+
+class Shuffled(StatefulItems):
+    """Its state lacks its buffer, like that of a shuffled stream of `datasets`."""
+
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        items = super().__iter__()
+        while buffer := list(islice(items, 5)):
+            yield from reversed(buffer)
+
+
+def test_a_state_that_is_incomplete_is_not_used(caplog):
+    def loader() -> JobLoader:
+        return stream(lambda shard, _, epoch: Shuffled(shard, epoch), batch_size=1, state_every=2)
+
+    whole, first = as_lists(loader()), loader()
+    as_lists(first, 4)
+    assert as_lists(hand_over(first, loader())) == whole[4:]
+    assert "shard 0 gives other samples after load_state_dict()" in caplog.text
 
 
 # ---------------------------------------------------------------- several ranks
 
 
-def of_rank(rank: int, world_size: int, kind: str, state: Any, num_steps: int | None) -> Any:
-    """(by step: the parts of this rank, by number; the state)"""
-    batches = stream(Making(kind), rank=rank, world_size=world_size, num_microbatches=4)
-    if state is not None:
-        batches.load_state_dict(state)
-    seen = []
-    while num_steps is None or len(seen) < num_steps:
-        batch = next(batches, None)
-        if batch is None:
-            break
-        numbers = [microbatch.number for microbatch in batch.microbatches]
-        seen.append(
-            (batch.num_samples, dict(zip(numbers, (p.tolist() for p in batch), strict=True)))
-        )
-    return seen, batches.state_dict()
+def of_rank(rank: int, world_size: int, kind: str, start: Any, num_steps: int | None) -> Any:
+    """Return the batches of this rank in each step, and what must be equal on all ranks."""
+    hooks, data = Hooks(), samples if kind == "samples" else Making(kind)
+    options = {"num_replicas": 4, "batch_size": MICROBATCH if kind == "samples" else None}
+    loader = stream(data, hooks, rank=rank, world_size=world_size, **options)
+    if start is not None:
+        hooks.epoch = start[0]
+        loader.load_state_dict(start[1])
+    steps = as_lists(loader, num_steps)
+    told = [(len(its.microbatches), its.num_samples, its.is_last) for its in hooks.batches]
+    return steps, ((hooks.epoch, loader.state_dict()), told)
 
 
-def together(answers: list[Any]) -> tuple[list[Any], Any]:
-    """All ranks' parts of each step; they agree on all else."""
-    steps = []
-    for of_ranks in zip(*(seen for seen, _ in answers), strict=True):
-        sizes, microbatches = zip(*of_ranks, strict=True)
-        assert len(set(sizes)) == 1
-        merged = {
-            number: microbatch for of_rank in microbatches for number, microbatch in of_rank.items()
-        }
-        assert len(merged) == sum(map(len, microbatches))
-        assert sum(map(len, merged.values())) == sizes[0]
-        steps.append([merged[number] for number in sorted(merged)])
-    assert all(state == answers[0][1] for _, state in answers)
-    return steps, answers[0][1]
-
-
-@pytest.mark.parametrize("kind", ["generator", "stateful-0"])
+@pytest.mark.parametrize("kind", ["generator", "stateful-0", "samples"])
 def test_worlds_that_change_see_the_same(tmp_path, kind):
-    whole = as_lists(stream(Making(kind), num_microbatches=4))
-    state, seen = None, []
+    whole = [joined(step) for step in as_lists(stream(Making(), num_replicas=4))]
+    start, seen = None, []
     for world_size, num_steps in ((4, 5), (3, 2), (2, 1), (1, 3), (5, 2), (4, None)):
-        answers = run_ranks(tmp_path, world_size, of_rank, world_size, kind, state, num_steps)
-        steps, state = together(answers)
-        seen += steps
+        answers = run_ranks(tmp_path, world_size, of_rank, world_size, kind, start, num_steps)
+        shares, common = zip(*answers, strict=True)
+        assert all(its == common[0] for its in common)
+        start = common[0][0]
+        seen += [joined(joined(step)) for step in zip(*shares, strict=True)]
     assert seen == whole
-    assert state["consumed"] == len(whole)
+
+
+def split_by_rank(rank: int) -> str:
+    with pytest.raises(ConfigError) as raised:
+        next(iter(stream(Items(rank, 0), batch_size=2, rank=rank, world_size=3)))
+    torch.distributed.barrier()
+    return str(raised.value)
+
+
+def test_data_that_depends_on_the_rank_is_refused_at_the_first_batch(tmp_path):
+    for line in run_ranks(tmp_path, 3, split_by_rank):
+        assert "Pass all data instead of the part of one rank" in line
 
 
 # ---------------------------------------------------------------- random numbers
@@ -375,7 +377,7 @@ def draws(shard: int, num_shards: int, epoch: int) -> Any:
         yield torch.tensor([[shard, number, torch.rand(()), random.random()]])
 
 
-def test_what_is_drawn_depends_on_the_microbatch_and_the_training_is_left_alone():
+def test_what_is_drawn_depends_on_the_batch_and_the_training_is_left_alone():
     torch.manual_seed(3)
     random.seed(3)
     expected = torch.rand(2).tolist(), random.random()
@@ -385,20 +387,17 @@ def test_what_is_drawn_depends_on_the_microbatch_and_the_training_is_left_alone(
     assert (torch.rand(2).tolist(), random.random()) == expected
     first = stream(draws)
     as_lists(first, 4)
-    again = stream(draws)
-    again.load_state_dict(first.state_dict())
-    assert as_lists(again) == whole[4:]
-    drawn = {
-        value
-        for microbatches in whole
-        for microbatch in microbatches
-        for value in microbatch[0][2:]
-    }
-    assert len(drawn) == 2 * 2 * 3 * 6
+    assert as_lists(hand_over(first, stream(draws))) == whole[4:]
+    assert len({value for item in items_of(whole) for value in item[2:]}) == 2 * 2 * 3 * 6
     assert as_lists(stream(draws, seed=1)) != whole
 
 
 # ---------------------------------------------------------------- data workers
+
+
+def harmed(kind: str, *harm: Any) -> Making:
+    """Return a source whose seventh item does harm; see `do_harm`."""
+    return Making(kind, (harm[0], str(harm[1]), harm[2]))
 
 
 @pytest.mark.usefixtures("torch_never_looks")
@@ -406,108 +405,96 @@ def test_what_is_drawn_depends_on_the_microbatch_and_the_training_is_left_alone(
 @pytest.mark.parametrize("how", ["kill", "exit"])
 def test_a_dead_data_worker_is_replaced(kind, how, tmp_path, caplog):
     handler = signal.getsignal(signal.SIGCHLD)
-    whole = as_lists(stream(Making(kind), num_microbatches=2))
-    marker = str(tmp_path / "deaths")
-    assert as_lists(stream(Making(kind, (how, marker, 1)), num_microbatches=2)) == whole
+    whole = as_lists(stream(Making(kind), num_replicas=2))
+    making = harmed(kind, how, tmp_path / "deaths", 1)
+
+    def make(shard: int, *others: int) -> Any:
+        return (making if shard else Making(kind))(shard, *others)
+
+    assert as_lists(stream(make, num_replicas=2)) == whole
     assert ("signal 9" if how == "kill" else "exit code 3") in caplog.text
     assert signal.getsignal(signal.SIGCHLD) is handler
 
 
-def test_a_dead_data_worker_of_a_loader_without_state_is_an_error_after_some(tmp_path):
-    batches = stream(
-        Making("loader-1", ("kill", str(tmp_path / "deaths"), 1000)), num_microbatches=1
-    )
-    with pytest.raises(RuntimeError, match=f"died {MAX_DEATHS} times at microbatch .* of epoch 0"):
-        as_lists(batches)
-    # What it had loaded ahead may go with it: then it has also died over earlier parts.
+def test_data_workers_that_die_again_and_again_are_an_error(tmp_path):
+    loader = stream(harmed("loader-1", "kill", tmp_path / "deaths", 1000), num_replicas=1)
+    with pytest.raises(RuntimeError, match=f"died {MAX_DEATHS} times at batch .* of epoch 0"):
+        as_lists(loader)
+    # What it had loaded ahead may go with it: then it has also died over earlier batches.
     assert MAX_DEATHS <= len(list(tmp_path.glob("deaths-*"))) <= 4 * MAX_DEATHS
 
 
-@pytest.mark.parametrize("kind", ["loader-0", "loader-2", "stateful-2"])
+@pytest.mark.parametrize("kind", ["loader-0", "loader-1", "stateful-1"])
 def test_an_exception_of_the_data_set_arrives(kind, tmp_path):
-    making = Making(kind, ("raise", str(tmp_path / "raised"), 1))
-    batches = stream(making, num_microbatches=1)
+    making, shards = harmed(kind, "raise", tmp_path / "raised", 1), Shards()
+    loader = stream(making, shards=shards, num_replicas=1)
     with pytest.raises(ValueError, match="a bad item"):
-        as_lists(batches)
-    again = stream(making, num_microbatches=1)  # as the next entry would: nothing of it is left
-    again.load_state_dict(batches.state_dict())
-    whole = as_lists(stream(Making(kind), num_microbatches=1))
-    assert as_lists(again) == whole[batches.state_dict()["consumed"] :]
+        as_lists(loader)
+    again = hand_over(loader, stream(making, shards=shards, num_replicas=1))
+    assert as_lists(again) == as_lists(stream(Making(kind), num_replicas=1))[2:]
 
 
 @pytest.mark.usefixtures("torch_never_looks")
 @pytest.mark.parametrize("kind", ["loader-1", "stateful-1"])
 def test_an_abort_ends_the_wait_for_data_and_the_loader_lives_on(kind, tmp_path, monkeypatch):
-    monkeypatch.setattr(shards_module, "_HANGS_S", 1000.0)  # no wait is long
-    marker = str(tmp_path / "hangs")
-    making, shards, hooks = Making(kind, ("hang until told", marker, 1)), Shards(), Hooks()
-    whole = as_lists(stream(Making(kind), num_microbatches=1))
-    batches = stream(making, hooks, shards=shards, num_microbatches=1)
-    assert as_lists(batches, 3) == whole[:3]
-    state = batches.state_dict()
-    hooks.aborted = True
+    monkeypatch.setattr(sources_module, "_HANGS_S", 1000.0)  # no wait is long
+    making, shards, hooks = harmed(kind, "hang until told", tmp_path / "m", 1), Shards(), Hooks()
+    whole = as_lists(stream(Making(kind), num_replicas=1), epochs=1)
+    loader = stream(making, hooks, shards=shards, num_replicas=1)
+    assert as_lists(loader, 2) == whole[:2]
+    hooks.is_aborted, num_calls = True, making.num_calls
     with pytest.raises(Interrupted):
-        next(batches)
-    Path(marker + "-go").touch()
-    again = stream(making, shards=shards, num_microbatches=1)
-    again.load_state_dict(state)
-    assert as_lists(again) == whole[3:]
-    assert len(making.made) == 2  # one an epoch
+        as_lists(loader)
+    Path(tmp_path / "m-go").touch()
+    again = hand_over(loader, stream(making, shards=shards, num_replicas=1))
+    assert as_lists(again, epochs=1) == whole[2:]
+    assert making.num_calls == num_calls
 
 
 @pytest.mark.usefixtures("torch_never_looks")
 def test_a_data_worker_that_hangs_is_ended_at_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(shards_module, "_HANGS_S", 1000.0)
-    making, shards, hooks = Making("loader-2", ("hang", str(tmp_path / "m"), 9)), Shards(), Hooks()
-    batches = stream(making, hooks, shards=shards, num_microbatches=1)
-    as_lists(batches, 2)
-    hooks.aborted = True
+    monkeypatch.setattr(sources_module, "_HANGS_S", 1000.0)
+    shards, hooks = Shards(), Hooks()
+    making = harmed("loader-2", "hang", tmp_path / "m", 9)
+    loader = stream(making, hooks, shards=shards, num_replicas=1)
+    as_lists(loader, 1)
+    hooks.is_aborted = True
     with pytest.raises(Interrupted):
-        as_lists(batches)
-    assert len(children()) == 2  # it was waited for only for a moment
-    [pid, other] = [child.pid for child in children()]
-    shards.close_all()
+        as_lists(loader)
+    [pid, other] = [child.pid for child in children()]  # it was waited for only for a moment
+    shards[0].close()
     assert not is_running(pid) and not is_running(other)
 
 
 def test_what_was_waited_for_long_is_made_anew(tmp_path, monkeypatch):
-    monkeypatch.setattr(shards_module, "_HANGS_S", 0.0)  # every wait is long
-    hung = tmp_path / "m-0"
-    making, shards = Making("loader-1", ("hang", str(tmp_path / "m"), 1)), Shards()
-    whole = as_lists(stream(Making("loader-1"), num_microbatches=1))
-    hooks = Hooks()
-    batches = stream(making, hooks, shards=shards, num_microbatches=1)
-    as_lists(batches, 3)
-    state = batches.state_dict()
-    wait_until(hung.exists, "the data worker hangs")
-    hooks.aborted = True
+    monkeypatch.setattr(sources_module, "_HANGS_S", 0.0)  # every wait is long
+    making, shards, hooks = harmed("loader-1", "hang", tmp_path / "m", 1), Shards(), Hooks()
+    whole = as_lists(stream(Making("loader-1"), num_replicas=1), epochs=1)
+    loader = stream(making, hooks, shards=shards, num_replicas=1)
+    as_lists(loader, 2)
+    wait_until((tmp_path / "m-0").exists, "the data worker hangs")
+    hooks.is_aborted, num_calls = True, making.num_calls
     with pytest.raises(Interrupted):
-        next(batches)
-    again = stream(making, shards=shards, num_microbatches=1)
-    again.load_state_dict(state)
-    assert as_lists(again) == whole[3:]
-    assert len(making.made) == 3
+        as_lists(loader)
+    again = hand_over(loader, stream(making, shards=shards, num_replicas=1))
+    assert as_lists(again, epochs=1) == whole[2:]
+    assert making.num_calls == num_calls + 1
 
 
 def test_shards_of_other_ranks_are_closed():
     shards = Shards()
-    batches = stream(Making("loader-1"), shards=shards, num_microbatches=2)
-    as_lists(batches, 2)
+    as_lists(stream(Making("loader-1"), shards=shards, num_replicas=2), 2)
     assert len(children()) == 2
-    shards.keep_only(range(1))
+    as_lists(stream(Making("loader-1"), shards=shards, num_replicas=1), 2)
     assert len(children()) == 1
 
 
 def test_one_loader_for_every_epoch_keeps_its_data_workers():
     dataset = [torch.tensor([number]) for number in range(8)]
-    loader = torch.utils.data.DataLoader(
-        dataset, batch_size=2, num_workers=1, persistent_workers=True, generator=torch.Generator()
-    )
-    batches = stream(lambda shard, num_shards, epoch: loader, num_microbatches=1)
-    pids = set()
-    seen = []
-    for batch in batches:
-        seen += [microbatch.flatten().tolist() for microbatch in batch]
+    own = DataLoader(dataset, 2, num_workers=1, persistent_workers=True)
+    pids, seen = set(), []
+    for [batch] in steps_of(stream(lambda shard, num_shards, epoch: own, num_replicas=1), 2):
+        seen.append(batch.flatten().tolist())
         pids |= {child.pid for child in children()}
     assert seen == 2 * [[0, 1], [2, 3], [4, 5], [6, 7]]
     assert len(pids) == 1
@@ -517,21 +504,17 @@ def test_one_loader_for_every_epoch_keeps_its_data_workers():
 def test_a_script_ends_at_once_though_its_data_workers_hang():
     script = PATIENT + textwrap.dedent(
         """
-        import torch
-        from tests.worker.test_streams import stream
-        class Numbers(torch.utils.data.Dataset):
-            def __len__(self): return 64
-            def __getitem__(self, index):
-                return index if index < 2 else hang()  # beyond the first part: read ahead
+        from tests.worker.loaders import make_loader
         def make(shard, num_shards, epoch):
-            return torch.utils.data.DataLoader(Numbers(), batch_size=2, num_workers=2)
-        batches = stream(make, num_microbatches=2)
-        next(batches)
+            yield from range(4)
+            hang()  # this is only read ahead
+        loader = make_loader(make, 2, num_replicas=2, num_workers=1)
+        next(iter(loader))
         """
     )
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", script],
-        capture_output=True, text=True, timeout=110, check=False, cwd=Path(__file__).parents[2],
+        capture_output=True, text=True, timeout=110, check=False, cwd=ROOT,
     )  # fmt: skip
     assert done.returncode == 0 and done.stderr == "", done.stderr
 
@@ -539,79 +522,49 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
 # ---------------------------------------------------------------- refused
 
 
-def test_a_state_that_is_not_this_streams_is_refused_in_one_line():
+def test_a_position_in_other_data_is_refused_in_one_line():
     state = stream(Making()).state_dict()
-    with pytest.raises(
-        ConfigError, match=r"num_microbatches was 3 and is 4, .* use num_microbatches=3"
-    ) as told:
-        stream(Making(), num_microbatches=4).load_state_dict(state)
+    with pytest.raises(ConfigError, match="global_batch_size was 3 and is 4") as told:
+        stream(Making(), num_replicas=4).load_state_dict(state)
     assert "\n" not in str(told.value)
     with pytest.raises(ConfigError, match="seed was 0 and is 1"):
         stream(Making(), seed=1).load_state_dict(state)
-    with pytest.raises(ConfigError, match="not a stream's"):
-        stream(Making()).load_state_dict({"consumed": 3, "num_parts": 3})
-    adopts = stream(Making(), num_microbatches=None, default_num_microbatches=8)
+    with pytest.raises(ConfigError, match="num_samples was 9 and is None"):
+        stream(Count(), batch_size=1).load_state_dict(make_loader(range(9), 1).state_dict())
+    adopts = stream(Making(), num_replicas=None)
     adopts.load_state_dict(state)
-    assert adopts.num_microbatches == 3
+    assert adopts.first_world_size == 3
 
 
-def give(*microbatches: Any) -> Callable[..., Any]:
-    return lambda shard, num_shards, epoch: iter(list(microbatches))
+def give(*batches: Any) -> Callable[..., Any]:
+    return lambda shard, num_shards, epoch: iter(batches)
+
+
+USED_UP = iter(range(100))
 
 
 @pytest.mark.parametrize(
-    ("make", "words"),
+    ("data", "options", "words"),
     [
-        (lambda shard, num_shards, epoch: 7, "gave int for shard 0"),
-        (give(), "no shard gave a microbatch in epoch 0"),
-        (give({"x": 3}), "pass num_samples="),
-        (give(torch.tensor(3.0)), "pass num_samples="),
-        (give(torch.ones(0, 3)), "a microbatch of 0 samples"),
-        (3, "needs make"),
+        (lambda *_: 7, {}, "returned int for shard 0"),
+        (give(), {}, "is empty in epoch 0"),
+        (3, {}, "cannot read a int again"),
+        (iter([1]), {}, "cannot read a list_iterator again"),
+        (Count(), {"shuffle": True}, "remove shuffle="),
+        (Making("loader-0"), {"batch_size": 2}, "pass batch_size=None"),
+        (lambda *_: USED_UP, {}, "gives other samples each time"),
+        (lambda *_: [random.SystemRandom().random()], {}, "Give its shuffling a fixed seed"),
     ],
 )
-def test_what_cannot_be_a_stream_is_refused(make, words):
+def test_what_cannot_be_a_stream_is_refused(data, options, words):
     with pytest.raises(ConfigError, match=words):
-        next(stream(make))
+        next(iter(stream(data, **options)))
 
 
-def test_one_object_for_two_shards_is_refused():
-    source = iter([torch.ones(1)])
-    with pytest.raises(ConfigError, match="the same object for shards 0 and 1"):
-        next(stream(lambda shard, num_shards, epoch: source))
-
-
-def test_a_source_that_gives_less_than_before_is_an_error():
-    batches = stream(Making(), num_microbatches=1)
-    as_lists(batches, 5)
-    again = stream(lambda *_: iter([torch.ones(1)] * 2), num_microbatches=1)
-    again.load_state_dict(batches.state_dict())
-    with pytest.raises(
-        RuntimeError, match="ended after 2 microbatches of epoch 0, but gave 5 before"
-    ):
-        next(again)
-
-
-def test_samples_are_counted_as_the_user_says():
-    batches = stream(
-        give({"texts": ["a", "b"]}), num_samples=lambda microbatch: len(microbatch["texts"])
-    )
-    assert next(batches).num_samples == 6
-
-
-def test_states_come_back_in_type_and_bits():
-    shared = torch.arange(3)
-    state = {
-        "numbers": (1, 2.5, 1 << 70), 3: {"nested": [None, True, b"x"]},
-        "tensors": [shared, shared, torch.ones(2, 2, dtype=torch.bfloat16), torch.tensor(4)],
-        "empty": torch.ones(0, 2),
-        "python": random.Random(1).getstate(),
-    }  # fmt: skip
-    back = decode_state(encode_state(state, "state"))
-    assert back.keys() == state.keys() and back["numbers"] == state["numbers"]
-    assert back["python"] == state["python"] and back[3] == state[3]
-    assert back["empty"].shape == (0, 2)
-    for a, b in zip(back["tensors"], state["tensors"], strict=True):
-        assert a.dtype == b.dtype and a.shape == b.shape and torch.equal(a, b)
-    with pytest.raises(ConfigError, match=r"state\.x \(builtins.object\)"):
-        encode_state({"x": object()}, "state")
+@pytest.mark.parametrize("length", [2, 9])
+def test_a_source_that_gives_other_samples_after_a_fault_is_an_error(length):
+    first = stream(Making(), num_replicas=1)
+    as_lists(first, 5)
+    again = hand_over(first, stream(give(*[torch.ones(1)] * length), num_replicas=1))
+    with pytest.raises(ConfigError, match="shard 0 gives other samples than before the fault"):
+        as_lists(again)
