@@ -642,7 +642,7 @@ class WorkerPool:
                 sharding_id=its.sharding_id,
             )
             for its in found
-            # With `job.shard`, the leader does not know which shard a new rank will ask for.
+            # A shard without a sharding id is a copy that is meant only for the disk.
             if its.num_shards == 1 or its.sharding_id
         )
         if state_copies != self._reported_checkpoints:

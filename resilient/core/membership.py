@@ -198,7 +198,7 @@ class _Draft:
             held & waiting
             for held, what in self.state.roster.state_copies
             # One shard of a mesh is of no use without the others.
-            if held & waiting and any(h.num_shards == 1 or not h.sharding_id for h in what)
+            if held & waiting and any(h.num_shards == 1 for h in what)
         ]
         first = min((held & -held for held in source_ranks), default=0)
         dropped = self.dropped & ~first
@@ -398,12 +398,6 @@ def members_of(state: JobState, chosen: Membership) -> tuple[Member, ...]:
     return tuple(members)
 
 
-def whatever_the_rank(what: tuple[StateCopy, ...]) -> tuple[StateCopy, ...]:
-    """Return the copies that a worker can use with any rank. Without sharding metadata, another
-    rank has another shard, as far as can be known here."""
-    return tuple(h for h in what if h.sharding_id or h.num_shards == 1)
-
-
 def memory_checkpoints_for(state: JobState, chosen: Membership) -> list[Group]:
     """Return the checkpoints that the ranks of the next generation can read from the memory of
     their nodes.
@@ -435,7 +429,7 @@ def held_by(state: JobState, chosen: Membership) -> list[Group]:
         moved = from_ranks([new for new, old in chosen.moves.items() if has(held, old)])
         if not chosen.waiting:
             held &= full(chosen.world_size)
-        groups += [(held, what), (moved, whatever_the_rank(what))]
+        groups.append((held | moved, what))
     new_rank = {old: new for new, old in chosen.moves.items()}
     for rank, worker in chosen.substitutes.items():
         groups.append((bit(new_rank.get(rank, rank)), state.unranked[worker].state_copies))

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 
 from resilient.core.layout import Mesh, MeshLayout, Refusal, choose, fastest
-from resilient.core.membership import Membership, whatever_the_rank
+from resilient.core.membership import Membership
 from resilient.core.model import (
     Group,
     JobState,
@@ -339,21 +339,19 @@ def _held_by(
     groups: list[Group] = []
     others: list[tuple[Worker, tuple[StateCopy, ...]]] = []
     for ranks, what in state.roster.state_copies:
-        same: list[int] = []
-        moved: list[int] = []
+        placed: list[int] = []
         for old in iterate(ranks & stay):
             rank = new.get(members[old].worker)
             if rank is None:
                 others.append((members[old].worker, what))
             else:
-                (same if rank == old else moved).append(rank)
-        groups.append((from_ranks(same), what))
-        groups.append((from_ranks(moved), whatever_the_rank(what)))
+                placed.append(rank)
+        groups.append((from_ranks(placed), what))
     for worker in {*chosen.substitutes.values(), *chosen.idle.values()}:
         rank, what = new.get(worker), unranked[worker].state_copies
         if rank is None:
             others.append((worker, what))
         else:
-            groups.append((bit(rank), whatever_the_rank(what)))
+            groups.append((bit(rank), what))
     others = sorted(one for one in others if one[1])
     return sorted((ranks, what) for ranks, what in groups if ranks and what), others

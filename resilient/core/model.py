@@ -376,8 +376,8 @@ class StateCopy:
         shard, num_shards: which part of the state the copy has. Ranks with the same part are
             replicas.
         sharding_id: identifies the sharding metadata (state/sharding.py) that says which elements
-            each shard has. Only shards with the same metadata make a complete state. 0: there is
-            none, and then the copy is useless for a rank that gets another shard.
+            each shard has. Only shards with the same metadata make a complete state. 0: the job
+            has no mesh, and the copy has the whole state.
     """
 
     step: int

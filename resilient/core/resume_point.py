@@ -12,11 +12,11 @@ its rollback copy.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import cycle
 from typing import NamedTuple
 
 from resilient.core.model import INTERRUPTED, Group, ResumeKind, ResumePoint, StateCopy
 from resilient.core.ranks import Ranks, bit, iterate, union
-from resilient.errors import CheckpointMissing
 
 
 class Whole(NamedTuple):
@@ -166,43 +166,10 @@ def _by_step(held: Iterable[Group], *, interrupted: bool = False) -> _ByStep:
 # ---------------------------------------------------------------- who gives it to whom
 
 
-def sources(
-    resume_point: ResumePoint, wanted: Sequence[int], held: Sequence[int]
-) -> dict[int, int]:
-    """Return the sender for each rank that lacks its shard of the resume point.
+def sources(resume_point: ResumePoint, world_size: int) -> dict[int, int]:
+    """Return the sender for each rank that lacks the state of the resume point, without a mesh.
 
-    In a plain data-parallel job, every rank has the shard 0.
-
-    Args:
-        wanted: for each rank, the shard that it must have.
-        held: for each rank, the shard that it has a copy of. The entries of ranks that are
-            not source ranks are ignored.
-
-    Returns:
-        The receivers of a shard are in ascending order, and divided evenly among the ranks that
-        have it.
-
-    Raises:
-        CheckpointMissing: a rank needs a shard that no rank with the same shard has.
+    The receivers are in ascending order, and divided evenly among the source ranks.
     """
-    complete = {rank for rank in resume_point.source_ranks if held[rank] == wanted[rank]}
-    givers: dict[int, list[int]] = {}
-    for rank in sorted(complete):
-        givers.setdefault(wanted[rank], []).append(rank)
-    states: dict[int, int] = {}
-    num_receivers: dict[int, int] = {}
-    for rank, shard in enumerate(wanted):
-        if rank in complete:
-            continue
-        if shard not in givers:
-            raise CheckpointMissing(
-                f"rank {rank} needs shard {shard}, but no rank with this shard has the state of "
-                f"step {resume_point.step}: each surviving rank must declare the same shard as "
-                "before",
-                rank=rank,
-                step=resume_point.step,
-            )
-        number = num_receivers.get(shard, 0)
-        num_receivers[shard] = number + 1
-        states[rank] = givers[shard][number % len(givers[shard])]
-    return states
+    receivers = sorted(set(range(world_size)).difference(resume_point.source_ranks))
+    return dict(zip(receivers, cycle(resume_point.source_ranks)))

@@ -238,8 +238,7 @@ class Cluster:
 
     def sources(self, plan: Plan) -> dict[int, int]:
         if self._sources[0] != plan.generation:
-            shards = [0] * plan.world_size
-            self._sources = (plan.generation, sources(plan.resume_point, shards, shards))
+            self._sources = (plan.generation, sources(plan.resume_point, plan.world_size))
         return self._sources[1]
 
     # ------------------------------------------------------------ the disk

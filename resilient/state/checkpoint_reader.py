@@ -249,7 +249,7 @@ def _snapshot_of(path: Path, step: int, tensors: Mapping[str, Any]) -> StateSnap
 
 
 def load(
-    directory: str | os.PathLike[str], step: int, rank: int, shard: int = 0, num_shards: int = 1
+    directory: str | os.PathLike[str], step: int, rank: int, shard: int = 0
 ) -> tuple[StateSnapshot, bytes | None]:
     """Read one shard of a checkpoint. The world size may differ from that of the writing job.
 
@@ -260,19 +260,12 @@ def load(
     Raises:
         CheckpointMissing: there is no checkpoint of this step.
         CheckpointCorrupt: the checkpoint is damaged.
-        ConfigError: the checkpoint has another number of shards.
     """
     path = step_dir(directory, step)
     if not path.is_dir():
         raise CheckpointMissing(f"there is no checkpoint {path}", step=step)
-    of = f"{shard_dir(path, shard, num_shards).name}/" if num_shards > 1 else ""
-    found = check(path, of=of).num_shards
-    if found != num_shards:
-        raise ConfigError(
-            f"checkpoint {path.name} has {found} shards, but the job has {num_shards} "
-            f"(job.shard): start the job with {found} shards"
-        )
-    part = shard_dir(path, shard, num_shards)
+    part = shard_dir(path, shard, check_files(path).num_shards)
+    check(path, of="" if part == path else f"{part.name}/")
     return _snapshot_of(part, step, read_tensors(part)), read_record(directory, step, rank)
 
 

@@ -80,8 +80,6 @@ def read_module(path: Path, name: str = "") -> tuple[str, Tensors]:
     num_shards = check(path, thorough=False).num_shards
     shards = [shard_dir(path, shard, num_shards) for shard in range(num_shards)]
     trees = [read_tree(shard) for shard in shards]
-    if num_shards > 1 and PLACEMENT_KEY not in trees[0]:
-        raise ConfigError(f"{path} has shards of job.shard(), which only your script can combine")
     modules: dict[str, dict[str, str]] = {}
     for tree in trees:  # a pipeline stage has a part of the module's names
         for module, names in tree.get(NAMES, {}).items():

@@ -4,9 +4,9 @@ There is one `Protected` object in each process. After a fault, the train functi
 and creates new modules and optimizers. `Protected` restores the state of the last committed step
 into them.
 
-Each rank has one *shard* of the state, and ranks with the same shard are *replicas* of each other.
-A plain data-parallel job is the case with a single shard. A rank that lacks its shard receives it
-from a replica. Only a job with a mesh can be resharded; see sharded.py.
+Every rank has the whole state, and a rank that lacks it receives it from another one. In a job with
+a mesh, each rank has only one *shard* of the state. The subclass in sharded.py restores such a
+state, and uses this class to keep it and to copy it.
 
 The tensor state (parameters and optimizer state) is kept by reference, with a rollback copy if one
 may be needed; see rollback.py. The metadata, such as buffers, schedulers and the position in the
@@ -20,10 +20,9 @@ import math
 import os
 import time
 import weakref
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from operator import is_
 from typing import Any, NamedTuple
 
@@ -80,6 +79,7 @@ class _Metadata(NamedTuple):
 @dataclass(frozen=True)
 class Shard:
     """The part of the state that a rank has. Ranks with the same shard are replicas of each other.
+    Without a mesh, the whole state is the only shard.
 
     Attributes:
         sharding_id: identifies the sharding metadata of a mesh; see `StateCopy`.
@@ -94,24 +94,15 @@ class Shard:
         return StateCopy(step, source, generation, self.index, self.num_shards, self.sharding_id)
 
 
-WHOLE = Shard()
-"""The shard of every rank in a plain data-parallel job, whose state has only one shard."""
-
-
 class _RankConfig(NamedTuple):
     """The values that each rank sends to all other ranks when a generation begins.
 
     Attributes:
-        shard, num_shards: the shard that the rank protects in this generation.
-        old_shard, old_num_shards: the shard that the rank has protected before.
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         rebalances, verify_every: the options with which the process was started.
     """
 
     shard: int
-    num_shards: int
-    old_shard: int
-    old_num_shards: int
     num_optimizers: int
     node: int
     checkpoint_every: int
@@ -202,7 +193,6 @@ class Protected:
         generation: int = -1,
         group: Any = None,
         predecessor: Page | None = None,
-        shard: Shard = WHOLE,
     ) -> int:
         """Restore the objects to the resume point of a new generation. All ranks of the group call
         this.
@@ -213,7 +203,6 @@ class Protected:
             generation: the new generation. The state that is kept from now on belongs to it.
             group: the process group of all ranks, or None if there is only one rank.
             predecessor: the progress page of the process that had this rank before.
-            shard: the part of the state that these objects have.
 
         Returns:
             The number of committed steps.
@@ -236,7 +225,7 @@ class Protected:
         self.rank_state.attach(
             modules | registry.of_rank, registry.replicated(), rank, self._layout
         )
-        self._restore(registry, resume_point, generation, predecessor, shard)
+        self._restore(registry, resume_point, generation, predecessor)
         return resume_point.step
 
     def _settle(self, resume_point: ResumePoint) -> None:
@@ -260,31 +249,25 @@ class Protected:
         resume_point: ResumePoint,
         generation: int,
         predecessor: Page | None,
-        shard: Shard,
     ) -> None:
-        """Restore this rank's shard: from its own memory, from a replica or from the disk."""
+        """Restore the state: from this rank's own memory, from another rank or from the disk."""
         rank, step, group = self._rank, resume_point.step, self._group()
-        configs = self._gather_configs(registry, shard)
-        _check_shards(configs, resume_point)
-        self._agree_on_options(
-            configs, step, generation, predecessor, supports_options=shard.num_shards == 1
-        )
-        shards = [its.shard for its in configs]
+        configs = self._gather_configs(registry)
+        _check_optimizers(configs)
+        self._agree_on_options(configs, step, generation, predecessor)
         senders: dict[int, int] = {}
         checkpoint: StateSnapshot | None = None
         restored: StateSnapshot | None = None
         if resume_point.kind is ResumeKind.INITIAL:
-            self._shard = shard
-            self._begin(registry, group, shards)
+            self._begin(registry, group)
         elif resume_point.kind is ResumeKind.DISK:
-            self._shard = shard
             restored = self._load(registry, step)
         else:
-            senders = sources(resume_point, shards, [its.old_shard for its in configs])
+            senders = sources(resume_point, self._world_size)
             if rank in senders:
                 restored = self._receive(registry, senders[rank], group)
             else:
-                if not self.has_step(step) and shard.num_shards == 1:
+                if not self.has_step(step):
                     checkpoint = self._read_memory_checkpoint(registry, step)
                 restored = self._keep_own(registry, step)
         if restored is not None:
@@ -292,36 +275,26 @@ class Protected:
             if resume_point.kind is ResumeKind.MEMORY:
                 own = self.rank_state.find(step, predecessor, num_sections_in(restored.tree))
             self.rank_state.restore(restored, own or self._record_on_disk(step))
-        self._generation, self._shard = generation, shard
-        self._tensor_state.votes = shard.num_shards > 1 and 1 in Counter(shards).values()
+        self._generation = generation
         # With `verify_every`, the ranks write the checkpoint of this step again, so it cannot be
         # borrowed.
         checkpoints = self._memory_checkpoints
         can_borrow = checkpoints is not None and checkpoints.can_borrow and not self.verify_every
-        self._adopt(registry, resume_point, shards, checkpoint if can_borrow else None)
+        self._adopt(
+            registry, resume_point, [0] * self._world_size, checkpoint if can_borrow else None
+        )
         if receivers := [other for other, sender in senders.items() if sender == rank]:
             snapshot = self._snapshot(step)
             # The new process runs the same script.
             snapshot.tree = {**snapshot.tree, _IS_SPLIT: self._tensor_state.is_split}
             transfer.send(snapshot, receivers, group, self._progress)
         self._settle(resume_point)
-        if self.votes and self._writes and not self._tensor_state.is_split:
-            self._note(
-                "some shards belong to only one rank, so the ranks vote before each step, and copy "
-                f"their state before it: {self._num_tensor_bytes(registry) / 2**20:.1f} MiB for "
-                f"shard {shard.index} of {shard.num_shards}"
-            )
 
-    def _gather_configs(
-        self, registry: ProtectedObjects, shard: Shard, copy_every: int = 0
-    ) -> list[_RankConfig]:
+    def _gather_configs(self, registry: ProtectedObjects, copy_every: int = 0) -> list[_RankConfig]:
         """Return the configs of all ranks, in the order of the ranks. Collective."""
         checkpoints = self._memory_checkpoints
         own = _RankConfig(
-            shard.index,
-            shard.num_shards,
             self._shard.index,
-            self._shard.num_shards,
             len(registry.hooked),
             self._node,
             0 if checkpoints is None else checkpoints.every,
@@ -335,11 +308,6 @@ class Protected:
     def _node(self) -> int:
         """The number of this node in the current generation."""
         return int(os.environ.get("GROUP_RANK", "0"))
-
-    @property
-    def votes(self) -> bool:
-        """Whether the ranks vote before each step, because some shard has no replica."""
-        return self._tensor_state.votes
 
     @property
     def shard_name(self) -> str:
@@ -359,13 +327,9 @@ class Protected:
         self._tensor_cache = None
         self._tensor_state.stop_borrowing()
 
-    def _begin(self, registry: ProtectedObjects, group: Any, shards: list[int]) -> None:
-        """Begin at step 0. All replicas of a shard take the parameters and buffers of the first
-        one, because each may have initialised them with another seed.
-
-        Args:
-            shards: the shard of each rank.
-        """
+    def _begin(self, registry: ProtectedObjects, group: Any) -> None:
+        """Begin at step 0. All ranks take the parameters and buffers of rank 0, because each may
+        have initialised them with another seed."""
         self._tensor_state.drop()
         # Keep the small state before anything is sent. If the generation ends during the transfer,
         # some ranks have the state of step 0. This rank then gets their state, but no other rank
@@ -373,14 +337,13 @@ class Protected:
         self.rank_state.begin()
         if self._world_size == 1:
             return
-        first, *others = [r for r, index in enumerate(shards) if index == shards[self._rank]]
-        if self._rank == first:
+        if self._rank == 0:
             buffers = registry.read_buffers()
             orders: dict[str, Node] = {entry.name: entry.order for entry in registry.optimizers}
             snapshot = StateSnapshot(0, orders, registry.parameters, buffers)
-            transfer.send(snapshot, others, group, self._progress)
+            transfer.send(snapshot, range(1, self._world_size), group, self._progress)
         else:
-            snapshot = transfer.receive(first, registry.memory_for, group, self._progress)
+            snapshot = transfer.receive(0, registry.memory_for, group, self._progress)
             registry.restore(snapshot, modules_only=True)
             for entry in registry.optimizers:
                 entry.check_order(snapshot.tree.get(entry.name, entry.order))
@@ -390,11 +353,7 @@ class Protected:
         if self.checkpoint_directory is None:
             raise CheckpointMissing("resuming from disk needs a checkpoint directory", step=step)
         self._tensor_state.drop()
-        checkpoint_writer = disk_module()
-        shard = self._shard
-        snapshot, _ = checkpoint_writer.load(
-            self.checkpoint_directory, step, self._rank, shard.index, shard.num_shards
-        )
+        snapshot, _ = disk_module().load(self.checkpoint_directory, step, self._rank)
         if PLACEMENT_KEY in snapshot.tree:
             raise ConfigError(
                 f"the checkpoint of step {step} was written by a job with parallel= or FSDP2: use "
@@ -478,15 +437,14 @@ class Protected:
             return None, {}
         snapshot = self._snapshot(step if step in held else held[0])
         record = self.rank_state.by_step.get(snapshot.step)
-        node = [snapshot.step, snapshot.tree, self._extra(), record, [*astuple(self._shard)]]
+        node = [snapshot.step, snapshot.tree, self._extra(), record]
         return node, {key: tensor.detach().cpu() for key, tensor in snapshot.flatten().items()}
 
     def put_in(self, node: Node, tensors: Tensors) -> None:
         """Keep the state that `take_out` has returned in another process."""
         if not node:
             return
-        step, tree, extra, record, shard = node
-        self._shard = Shard(*shard)
+        step, tree, extra, record = node
         self._hold(StateSnapshot.unflatten(step, tree, tensors), extra)
         if record is not None:
             self.rank_state.by_step[step] = record
@@ -973,27 +931,20 @@ class Protected:
         step: int,
         generation: int,
         predecessor: Page | None,
-        *,
-        supports_options: bool = True,
     ) -> None:
         """Choose the options of this generation, and prepare its memory checkpoints.
 
         The nodes may have been started with different options. Memory checkpoints and rebalancing
         are on only if every rank has them. The largest `verify_every` applies to all ranks.
-
-        Args:
-            supports_options: False turns all these options off.
         """
-        self.rebalances = supports_options and all(its.rebalances for its in configs)
-        self.verify_every = max(its.verify_every for its in configs) if supports_options else 0
+        self.rebalances = all(its.rebalances for its in configs)
+        self.verify_every = max(its.verify_every for its in configs)
         checkpoints = self._memory_checkpoints
         if checkpoints is None:
             return
         checkpoints.erase_after(step)
         places = [(its.node, its.shard) for its in configs]
-        every = (
-            _common_interval([its.checkpoint_every for its in configs]) if supports_options else 0
-        )
+        every = _common_interval([its.checkpoint_every for its in configs])
         if self.verify_every and every:
             # With an interval of 1, each call of `checkpoint_in_memory` makes a checkpoint.
             checkpoints.enter(step - 1, 1, self._rank, places, generation)
@@ -1207,10 +1158,7 @@ class Protected:
         self, order: WriteCheckpoint, request: DiskRequest
     ) -> Iterator[tuple[DiskRequest, StateSnapshot]]:
         """Yield the request and the snapshot for each shard that `persist_last` must write."""
-        request = request._replace(
-            world_size=self._world_size, shard=self._shard.index, num_shards=self._shard.num_shards
-        )
-        yield request, self._snapshot_to_write(order.step)
+        yield request._replace(world_size=self._world_size), self._snapshot_to_write(order.step)
 
     def _progress(self) -> None:
         """Tell the agent that this rank still makes progress."""
@@ -1218,32 +1166,15 @@ class Protected:
             self.page.progress()
 
 
-def _check_shards(configs: Sequence[_RankConfig], resume_point: ResumePoint) -> None:
-    """Raise ConfigError if the shards of the ranks do not fit each other, or the resume point."""
-    num_shards, num_optimizers = configs[0].num_shards, configs[0].num_optimizers
+def _check_optimizers(configs: Sequence[_RankConfig]) -> None:
+    """Raise ConfigError if the ranks protect different numbers of optimizers."""
+    num_optimizers = configs[0].num_optimizers
     for rank, its in enumerate(configs):
-        if its.num_shards != num_shards:
-            raise ConfigError(
-                f"the number of shards is {num_shards} on rank 0 and {its.num_shards} on rank "
-                f"{rank}: call job.shard() with the same number of shards on every rank"
-            )
         if its.num_optimizers != num_optimizers:
             raise ConfigError(
                 f"the number of protected optimizers is {num_optimizers} on rank 0 and "
                 f"{its.num_optimizers} on rank {rank}: protect the same objects on every rank"
             )
-    for rank in resume_point.source_ranks:
-        if configs[rank].old_num_shards != num_shards:
-            raise ConfigError(
-                f"the number of shards has changed from {configs[rank].old_num_shards} to "
-                f"{num_shards}: call job.shard() with the same number of shards each time the "
-                "train function is called"
-            )
-    if absent := set(range(num_shards)) - {its.shard for its in configs}:
-        raise ConfigError(
-            f"no rank has shard {min(absent)} of {num_shards}: each index from 0 to "
-            f"{num_shards - 1} must be passed to job.shard() by one of the {len(configs)} ranks"
-        )
 
 
 def _common_interval(intervals: Sequence[int]) -> int:

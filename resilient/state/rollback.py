@@ -90,7 +90,6 @@ class RollbackState:
         rollback: the rollback copy, of the same step or of the one before.
         is_dirty: an optimizer has begun to step since the commit.
         num_commits: the number of commits in this generation.
-        votes: the ranks vote before each step, because some shard has no replica.
         is_sharded: the state is sharded, so a step is useful only if other ranks have it, too.
         is_split: a collective or an evaluation may come between the first optimizer step and the
             commit. Once this was found, it stays set in later generations. The same is true for the
@@ -104,7 +103,6 @@ class RollbackState:
         self.rollback: TensorState | None = None
         self.is_dirty = False
         self.num_commits = 0
-        self.votes = False
         self.is_sharded = False
         self.is_split = False
         self.is_moved_early = False
@@ -189,12 +187,12 @@ class RollbackState:
         if self.is_early:
             static = [] if self.is_static_moved else registry.static
             self._checksums = {key: checksum(live.parameters[key]) for key in static}
-        # If the ranks vote, or the state is sharded, other ranks may not have committed this step.
-        # Then the copy of the step before may still be needed, and must not be replaced now.
+        # If the state is sharded, other ranks may not have committed this step. Then the copy of
+        # the step before may still be needed, and must not be replaced now.
         copies_at_commit = self.num_commits < (1 if self.is_sharded else self._num_early_steps)
         if self._borrowed is not None:
             self.rollback, self._memory = self._borrowed, Copies()
-        elif self.is_moved_early or (copies_at_commit and not self.votes):
+        elif self.is_moved_early or copies_at_commit:
             self._take_rollback(registry)
         if self.rollback is not None and self.rollback.step < live.step - 1:
             self.drop_rollback()

@@ -175,11 +175,8 @@ class ShardedState(Protected):
         resume_point: ResumePoint,
         generation: int,
         predecessor: Page | None,
-        shard: Shard,
     ) -> None:
         """Fill the objects with this rank's part of the resume point. Collective.
-
-        `shard` is ignored, because the shard of a rank follows from its tensors.
 
         Raises:
             ConfigError: an object cannot be sharded, or has other names or shapes than before.
@@ -205,7 +202,7 @@ class ShardedState(Protected):
         self._param_names = {e.name: registry.param_names(e) for e in registry.optimizers}
         self._aliases = dict(registry.aliases)
         self._adopt(registry, resume_point, shards)
-        configs = self._gather_configs(registry, self._shard, self._copy_every)
+        configs = self._gather_configs(registry, self._copy_every)
         self._agree_on_options(configs, resume_point.step, generation, predecessor)
         self._settle(resume_point)
         self._begin_copies(resume_point, group)
@@ -621,7 +618,7 @@ class ShardedState(Protected):
         for shard in range(num_shards):
             rank = classes.index(shard) if shard in classes else shard
             if rank % self._world_size == self._rank:
-                snapshot, _ = disk.load(directory, resume_point.step, rank, shard, num_shards)
+                snapshot, _ = disk.load(directory, resume_point.step, rank, shard)
                 parts[rank] = _HeldPart(
                     replace(old, rank=rank, shard=shard), resume_point.step, -1, part_of(snapshot)
                 )

@@ -252,7 +252,6 @@ class Steps:
         """Begin to train, because the state of this step is restored."""
         self._context.step = step
         self._context.page.set_step(step)
-        self.votes.in_each_step |= self._protected.votes
         self.votes.watch_scalers(self.optimizers)
         if not self.gradients.are_exchanged and self._generation_context.world_size > 1:
             self._hook_foreign_exchange()
@@ -477,9 +476,7 @@ class Steps:
         self.gradients.settle()
         self._protected.end_step()
         self.pending.clear()
-        # The agent replaces slow ranks. It must not replace one with the only copy of its shard.
-        if self._protected.HAS_MESH or not self._protected.shard_name:
-            self.clock.commit(self._context.step + 1)
+        self.clock.commit(self._context.step + 1)
 
     def _commit(self) -> None:
         context, step = self._context, self._context.step + 1

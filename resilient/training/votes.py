@@ -8,9 +8,7 @@ and checks that it has not begun an abort. So if a vote ends on any rank, no ran
 the collectives before this vote. **A result becomes part of the committed state only after a vote
 has confirmed it.** The section "Aborted collectives" in docs/design.md has the whole argument.
 
-On CPUs, a broken collective raises an error. There the ranks vote only if a shard has no replica.
-The vote then keeps each rank from getting two steps ahead of another one, because each rank has
-only one rollback copy.
+On CPUs, a broken collective raises an error. So there the ranks do not vote in each step.
 """
 
 from __future__ import annotations

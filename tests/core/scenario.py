@@ -213,6 +213,7 @@ def _state_copies(line: Line, step: int) -> tuple[StateCopy, ...]:
     """The state of that step, unless the line says otherwise."""
     shard, _, num_shards = line.options.get("shard", "0/1").partition("/")
     part = {"shard": int(shard), "num_shards": int(num_shards)}
+    part["sharding_id"] = int("shard" in line.options)
     return tuple(replace(state_copy, **part) for state_copy in _copies(line, step))
 
 

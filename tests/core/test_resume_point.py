@@ -10,7 +10,6 @@ import pytest
 from resilient.core import resume_point
 from resilient.core.model import INTERRUPTED, Group, ResumeKind, ResumePoint, StateCopy
 from resilient.core.ranks import bit
-from resilient.errors import CheckpointMissing
 
 
 def held(*told: str) -> list[Group]:
@@ -74,41 +73,22 @@ def test_a_shard_that_is_a_step_behind_is_not_lost() -> None:
     assert resume_point.lost_shards(held("0/3:39", "1/3:41", "2/3:41,40")) == ((0,), 3)
 
 
-@pytest.mark.parametrize(
-    ("source_ranks", "wanted", "mine", "senders"),
-    [
-        ((0, 1), [0, 1], [0, 1], {}),
-        ((0, 1), [0, 1, 0, 0], [0, 1, -1, -1], {2: 0, 3: 0}),
-        ((0, 1, 2), [0, 1, 0, 0, 0], [0, 1, 0, -1, -1], {3: 0, 4: 2}),
-    ],
-)
-def test_each_rank_gets_its_shard_from_a_replica(source_ranks, wanted, mine, senders) -> None:
-    point = ResumePoint(ResumeKind.MEMORY, 5, source_ranks)
-    assert resume_point.sources(point, wanted, mine) == senders
-
-
 def test_replicas_are_served_evenly_by_all_ranks_that_have_the_state() -> None:
     for world_size in range(1, 9):
-        shards = [0] * world_size
         for mask in range(1, 2**world_size):
             source_ranks = tuple(rank for rank in range(world_size) if mask >> rank & 1)
             point = ResumePoint(ResumeKind.MEMORY, 3, source_ranks)
-            senders = resume_point.sources(point, shards, shards)
+            senders = resume_point.sources(point, world_size)
             assert sorted([*senders, *source_ranks]) == list(range(world_size))
             loads = [list(senders.values()).count(rank) for rank in source_ranks]
             assert sum(loads) == len(senders) and max(loads) - min(loads) <= 1
 
 
-def test_a_shard_that_is_wanted_elsewhere_is_not_there() -> None:
-    with pytest.raises(CheckpointMissing, match="shard 1"):
-        resume_point.sources(ResumePoint(ResumeKind.MEMORY, 5, (0, 1)), [1, 0], [0, 1])
-
-
 class Protocol:
-    """Ranks of one shard each that vote and step, cut short anywhere.
+    """Ranks of one shard each that compute and step, and are interrupted anywhere.
 
-    A rank moves from "computes" to "has voted" (its word is out), past the vote once every word is
-    out, and to the commit. It keeps the state before a step until it makes the next one.
+    A rank moves from "computes" to "has sent" its gradients, to the optimizer step when all ranks
+    have sent theirs, and to the commit. It keeps the state before a step until it makes the next.
     """
 
     def __init__(self, num_ranks: int) -> None:
@@ -119,7 +99,7 @@ class Protocol:
     def may_move(self, rank: int) -> bool:
         if self.stage[rank] == "computes":  # its collectives need that nobody is behind
             return min(self.step) == self.step[rank]
-        if self.stage[rank] == "voted":
+        if self.stage[rank] == "has sent":
             return all(
                 step > self.step[rank] or stage != "computes"
                 for step, stage in zip(self.step, self.stage, strict=True)
@@ -127,7 +107,7 @@ class Protocol:
         return True
 
     def move(self, rank: int) -> None:
-        after = {"computes": "voted", "voted": "steps", "steps": "computes"}
+        after = {"computes": "has sent", "has sent": "steps", "steps": "computes"}
         self.stage[rank] = after[self.stage[rank]]
         if self.stage[rank] == "computes":
             self.step[rank] += 1

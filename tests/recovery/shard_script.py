@@ -1,7 +1,6 @@
-"""A toy in tensor-parallel: each rank owns a slice of two layers, with an optimizer of its own.
+"""A small model under FSDP2, with dropout from the random numbers of each rank, and a scheduler.
 
-Collectives in forward and backward, dropout and an optimizer that draw from each rank's own random
-numbers, a scheduler. Each --fault says what goes wrong, where, on which rank and in which step.
+Each --fault says what goes wrong, where, on which rank and in which step.
 """
 
 from __future__ import annotations
@@ -14,106 +13,40 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
 
 import resilient
 from tests.waiting import wait_at_most
 
-WIDTH, HIDDEN = 12, 24
+WIDTH, HIDDEN, BATCH_SIZE, NUM_STEPS = 12, 24, 4, 14
 
 
-class SumForward(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, x: Tensor) -> Tensor:
-        total = x.clone()
-        dist.all_reduce(total, group=GROUP)
-        return total
-
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Tensor:
-        return grad
-
-
-class SumBackward(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, x: Tensor) -> Tensor:
-        return x.view_as(x)
-
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Tensor:
-        total = grad.clone()
-        dist.all_reduce(total, group=GROUP)
-        return total
-
-
-class Slice(nn.Module):
-    """Two layers of which this rank has HIDDEN / num_shards units."""
-
-    def __init__(self, index: int, num_shards: int) -> None:
-        super().__init__()
-        draw = torch.Generator().manual_seed(100 + index)
-        units = HIDDEN // num_shards
-        for number in range(2):
-            up, down = (
-                torch.randn(units, WIDTH, generator=draw),
-                torch.randn(WIDTH, units, generator=draw),
-            )
-            self.register_parameter(f"up{number}", nn.Parameter(up / 4))
-            self.register_parameter(f"down{number}", nn.Parameter(down / 4))
-        self.register_buffer("seen", torch.zeros(()))
-
-    def forward(self, x: Tensor) -> Tensor:
-        self.seen += 1
-        for up, down in ((self.up0, self.down0), (self.up1, self.down1)):
-            hidden = nn.functional.dropout(torch.relu(SumBackward.apply(x) @ up.T), 0.2)
-            x = x + SumForward.apply(hidden @ down.T)
-        return x
-
-
-class Noisy(torch.optim.Optimizer):
-    """Momentum and a little noise; can be cut in its middle."""
+class Momentum(torch.optim.Optimizer):
+    """SGD with momentum, which calls `in_the_middle` when it has changed some parameters."""
 
     def __init__(self, params: Any, lr: float) -> None:
         super().__init__(params, {"lr": lr})
-        self.resume_point = lambda: None
+        self.in_the_middle = lambda: None
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:
         for group in self.param_groups:
             for index, param in enumerate(group["params"]):
                 if index == 2:
-                    self.resume_point()
+                    self.in_the_middle()
                 state = self.state[param]
                 if not state:
                     state["momentum"] = torch.zeros_like(param)
                 state["momentum"].mul_(0.9).add_(param.grad)
-                param.add_(state["momentum"] + 1e-3 * torch.randn_like(param), alpha=-group["lr"])
-
-
-class Average:
-    """Of this rank's shard: nothing that another rank has, or that an optimizer makes."""
-
-    def __init__(self, module: nn.Module) -> None:
-        self.module, self.values = module, [p.detach().clone() for p in module.parameters()]
-
-    def update(self) -> None:
-        for value, param in zip(self.values, self.module.parameters(), strict=True):
-            value.lerp_(param.detach(), 0.1)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"values": self.values}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.values = [
-            new.to(old, copy=True) for old, new in zip(self.values, state["values"], strict=True)
-        ]
+                param.add_(state["momentum"], alpha=-group["lr"])
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--out", type=Path, required=True)
-    parser.add_argument("--steps", type=int, default=14)
-    parser.add_argument("--shards", type=int, default=2)
+    parser.add_argument("--replicas", choices=["ddp", "hsdp"], help="by default there are none")
     parser.add_argument("--fault", action="append", default=[], help="KIND:AT:RANK:STEP")
     parser.add_argument("--average", action="store_true")
     parser.add_argument("--skip", type=int, help="this step has no optimizer step")
@@ -122,8 +55,8 @@ def parse() -> argparse.Namespace:
 
 ARGS = parse()
 FAULTS = [fault.split(":") for fault in ARGS.fault]
-DATA = torch.randn(512, WIDTH, generator=torch.Generator().manual_seed(3))
-GROUP: Any = None
+# Without copies in memory, a rank needs no other one between its backward pass and the next batch.
+PARALLEL = resilient.Parallel(shard_data=2 if ARGS.replicas else True, copy_every=0)
 ASIDE: Any = None
 
 
@@ -143,15 +76,14 @@ def fault(job: resilient.Job, at: str) -> None:
 
 
 def strike(job: resilient.Job, kind: str, at: str) -> None:
-    if kind == "late-kill":  # once the others have committed this step
-        others = [ARGS.out / f"begun-{rank}" for rank in (1, 2)]
+    if kind.startswith("late-"):  # once the ranks without a fault have committed this step
+        healthy = set(map(str, range(job.world_size))) - {rank for _, _, rank, _ in FAULTS}
+        others = [ARGS.out / f"begun-{rank}" for rank in healthy]
         wait_at_most(60, lambda: all(f"{job.step + 1}\n" in o.read_text() for o in others))
     if kind in ("raise", "collective"):  # once every rank has committed the step before
         begun = [ARGS.out / f"begun-{rank}" for rank in range(job.world_size)]
         line = f"{job.step}\n"
         wait_at_most(60, lambda: all(path.exists() and line in path.read_text() for path in begun))
-    if kind == "saved-kill":  # once there is a checkpoint
-        wait_at_most(60, lambda: list(ARGS.out.parent.glob("checkpoints/step-*")))
     if kind.endswith("kill"):
         os.kill(os.getpid(), signal.SIGKILL)
     elif kind == "stall":  # until the generation has ended; what comes next finds that out
@@ -165,66 +97,54 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
     raise OSError(f"struck {at}")
 
 
-def skip(job: resilient.Job) -> None:
-    """Skip the step. A fault can strike between the vote and the commit."""
-    vote = job._call.steps.votes.wait_for_all
-    job._call.steps.votes.wait_for_all = lambda *place: (vote(*place), fault(job, "voted"))
-    job.skip()
-    del job._call.steps.votes.wait_for_all
+def build(job: resilient.Job) -> nn.Module:
+    torch.manual_seed(0)
+    layers = nn.Linear(WIDTH, HIDDEN), nn.Dropout(0.2), nn.Tanh(), nn.Linear(HIDDEN, WIDTH)
+    model = nn.Sequential(*layers).to(job.device)
+    if ARGS.replicas == "ddp":
+        return DistributedDataParallel(model)
+    return fully_shard(model, mesh=job.data_mesh)
 
 
-@resilient.train
+@resilient.train(parallel=None if ARGS.replicas == "ddp" else PARALLEL)
 def main(job: resilient.Job) -> None:
-    global GROUP, ASIDE
-    torch.set_num_threads(1)
-    index = job.rank % ARGS.shards
-    groups = [
-        dist.new_group(list(range(first, first + ARGS.shards)))
-        for first in range(0, job.world_size, ARGS.shards)
-    ]
-    GROUP = groups[job.rank // ARGS.shards]
+    global ASIDE
     ASIDE = dist.new_group()
-    job.shard(index, ARGS.shards)
-    net = job.build(lambda: Slice(index, ARGS.shards))
-    optimizer = Noisy(net.parameters(), lr=0.05)
+    modules = {"model": build(job)} | ({"average": build(job)} if ARGS.average else {})
+    model = modules["model"]
+    optimizer = Momentum(model.parameters(), lr=0.05)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.8)
-    batches = job.batches(DATA, 16, num_microbatches=1, epochs=None, max_steps=ARGS.steps)
-    more = {"average": Average(net)} if ARGS.average else {}
+    loader = job.loader(torch.randn(NUM_STEPS * BATCH_SIZE * job.world_size, WIDTH), BATCH_SIZE)
     if job.generation == 0:
-        torch.manual_seed(50 + index)
-    job.protect(model=net, optimizer=optimizer, scheduler=scheduler, batches=batches, **more)
-    optimizer.register_step_pre_hook(lambda *_: fault(job, "voted"))
-    optimizer.resume_point = lambda: fault(job, "middle")
-    note(f"entries-{job.rank}", f"{job.generation} {job.step}")
-    before = dist.group.WORLD._get_sequence_number_for_group()
-    for batch in batches:
-        note(f"begun-{job.rank}", f"{job.step}")
-        fault(job, "batch")
-        microbatches = list(batch)
-        x = microbatches[0] if microbatches else torch.empty(0, WIDTH)
-        whole = torch.zeros(16, WIDTH, device=job.device)
-        whole[: len(x)] = x
-        dist.broadcast(whole, 0)
-        loss = (net(whole) - whole.roll(1, 1)).square().mean()
-        loss.backward()
-        note(f"steps-{job.rank}", f"{job.generation} {job.step} {loss.item().hex()}")
-        fault(job, "before")
-        if job.step == ARGS.skip:
+        torch.manual_seed(50 + job.rank)
+    job.protect(**modules, optimizer=optimizer, scheduler=scheduler, loader=loader)
+    optimizer.register_step_pre_hook(lambda *_: fault(job, "copied"))
+    optimizer.in_the_middle = lambda: fault(job, "middle")
+    for _ in job.epochs(1):
+        for x in loader:
+            note(f"begun-{job.rank}", f"{job.step}")
+            fault(job, "batch")
+            x = x.to(job.device)
+            (model(x) - x.roll(1, 1)).square().mean().backward()
+            fault(job, "before")
+            if job.step == ARGS.skip:
+                optimizer.zero_grad()
+                job.skip()
+                continue
+            optimizer.step()
+            fault(job, "after")
+            scheduler.step()
             optimizer.zero_grad()
-            skip(job)
-            continue
-        optimizer.step()
-        fault(job, "after")
-        scheduler.step()
-        optimizer.zero_grad()
-        if ARGS.average:
-            more["average"].update()
-        fault(job, "end")
-    made = dist.group.WORLD._get_sequence_number_for_group() - before
-    note(f"collectives-{job.rank}", str(made))
-    state = {"net": net.state_dict(), "optimizer": optimizer.state_dict()}
-    state["scheduler"] = scheduler.state_dict()
-    torch.save(state, ARGS.out / f"final-{job.rank}.pt")
+            if ARGS.average:
+                with torch.no_grad():
+                    pairs = zip(modules["average"].parameters(), model.parameters(), strict=True)
+                    for average, param in pairs:
+                        average.lerp_(param, 0.1)
+            fault(job, "end")
+    tensors = nn.ModuleDict(modules).state_dict()
+    tensors |= {f"momentum {i}": its["momentum"] for i, its in enumerate(optimizer.state.values())}
+    state = {name: getattr(its, "to_local", its.detach)() for name, its in tensors.items()}
+    torch.save({**state, "scheduler": scheduler.state_dict()}, ARGS.out / f"final-{job.rank}.pt")
 
 
 main()

@@ -19,7 +19,7 @@ from resilient.core.resume_point import sources
 from resilient.errors import ConfigError
 from resilient.page import Page
 from resilient.state import checkpoint_writer, transfer
-from resilient.state.protect import WHOLE, Protected, Shard
+from resilient.state.protect import Protected
 from resilient.state.rollback import STEPS_WITH_ROLLBACK
 from resilient.state.snapshot import StateSnapshot
 from tests.waiting import wait_until
@@ -66,7 +66,7 @@ def every_kind_of_tensor(rank: int, world_size: int, directory: Path) -> None:
     """Two holders, five receivers, messages of 100 kB: each tensor arrives bit by bit."""
     transfer.CHUNK_BYTES, transfer.SMALL_BYTES = 100_000, 10_000
     resume_point = ResumePoint(ResumeKind.MEMORY, 5, (1, 4))
-    senders = sources(resume_point, [0] * world_size, [0] * world_size)
+    senders = sources(resume_point, world_size)
     tensors = _odd_tensors()
     progress = []
     if rank in resume_point.source_ranks:
@@ -400,28 +400,14 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
     del protected
 
 
-def shards_that_do_not_fit(rank: int, world_size: int, directory: Path) -> None:
-    """Each mistake raises the same ConfigError on both ranks, so that no rank waits for ever."""
-
-    def enter(protected: Protected, shard: Shard, kind=ResumeKind.INITIAL, **more: Any) -> None:
-        protected.protect(
+def other_numbers_of_optimizers(rank: int, world_size: int, directory: Path) -> None:
+    """Both ranks raise the same ConfigError, so that no rank waits for ever."""
+    more = {"second": torch.optim.SGD(Net().parameters())} if rank else {}
+    with pytest.raises(ConfigError, match="optimizers is 1 on rank 0 and 2 on rank 1"):
+        Protected().protect(
             {**_build(), **more},
-            resume_point=ResumePoint(kind, 0, (0, 1) if kind is ResumeKind.MEMORY else ()),
+            resume_point=ResumePoint(ResumeKind.INITIAL, 0),
             rank=rank,
             world_size=world_size,
             group=dist.group.WORLD,
-            shard=shard,
         )
-
-    with pytest.raises(ConfigError, match="number of shards is 1 on rank 0 and 2 on rank 1"):
-        enter(Protected(), Shard(1, 2) if rank else WHOLE)
-    with pytest.raises(ConfigError, match="no rank has shard 1 of 2"):
-        enter(Protected(), Shard(0, 2))
-    more = {"second": torch.optim.SGD(Net().parameters())} if rank else {}
-    with pytest.raises(ConfigError, match="optimizers is 1 on rank 0 and 2 on rank 1"):
-        enter(Protected(), WHOLE, **more)
-    protected = Protected()
-    enter(protected, Shard(rank, 2))
-    protected.state_copies()
-    with pytest.raises(ConfigError, match="number of shards has changed from 2 to 1"):
-        enter(protected, WHOLE, ResumeKind.MEMORY)

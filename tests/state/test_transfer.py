@@ -23,7 +23,7 @@ from tests.worker.ranks import run_ranks
         ("late_collective", 2),
         ("a_source_dies_in_the_middle", 2),
         ("generators_come_late", 3),
-        ("shards_that_do_not_fit", 2),
+        ("other_numbers_of_optimizers", 2),
     ],
 )
 def test_on_ranks(check, world_size, tmp_path):
