@@ -53,7 +53,7 @@ def main(base: Path) -> None:
     command += [f"--checkpoint-dir={trained}", "--checkpoint-every=10", "--checkpoint-keep=20"]
     command += [str(SCRIPT), f"--steps={NUM_STEPS}", "--width=256", "--layers=2", "--batch=2"]
     subprocess.run([*command, "--max-replicas=1"], check=True, stdout=subprocess.DEVNULL)
-    snapshot, _ = checkpoint_reader.load(trained, NUM_STEPS, 0)
+    snapshot = checkpoint_reader.load(trained, NUM_STEPS)
 
     def written_size(name: str, compress: bool) -> int:
         checkpoint_writer.write_record(base / name, NUM_STEPS, 0, b"")

@@ -248,14 +248,8 @@ def _snapshot_of(path: Path, step: int, tensors: Mapping[str, Any]) -> StateSnap
     return snapshot
 
 
-def load(
-    directory: str | os.PathLike[str], step: int, rank: int, shard: int = 0
-) -> tuple[StateSnapshot, bytes | None]:
-    """Read one shard of a checkpoint. The world size may differ from that of the writing job.
-
-    Returns:
-        The snapshot, on the CPU, and the small state of this rank. The latter is None
-        if the checkpoint does not have it, for example because it was written by fewer ranks.
+def load(directory: str | os.PathLike[str], step: int, shard: int = 0) -> StateSnapshot:
+    """Read one shard of a checkpoint into the memory of the CPU.
 
     Raises:
         CheckpointMissing: there is no checkpoint of this step.
@@ -266,7 +260,7 @@ def load(
         raise CheckpointMissing(f"there is no checkpoint {path}", step=step)
     part = shard_dir(path, shard, check_files(path).num_shards)
     check(path, of="" if part == path else f"{part.name}/")
-    return _snapshot_of(part, step, read_tensors(part)), read_record(directory, step, rank)
+    return _snapshot_of(part, step, read_tensors(part))
 
 
 def load_placement(directory: str | os.PathLike[str], step: int) -> tuple[Any, int]:

@@ -353,7 +353,7 @@ class Protected:
         if self.checkpoint_directory is None:
             raise CheckpointMissing("resuming from disk needs a checkpoint directory", step=step)
         self._tensor_state.drop()
-        snapshot, _ = disk_module().load(self.checkpoint_directory, step, self._rank)
+        snapshot: StateSnapshot = disk_module().load(self.checkpoint_directory, step)
         if PLACEMENT_KEY in snapshot.tree:
             raise ConfigError(
                 f"the checkpoint of step {step} was written by a job with parallel= or FSDP2: use "

@@ -618,7 +618,7 @@ class ShardedState(Protected):
         for shard in range(num_shards):
             rank = classes.index(shard) if shard in classes else shard
             if rank % self._world_size == self._rank:
-                snapshot, _ = disk.load(directory, resume_point.step, rank, shard)
+                snapshot = disk.load(directory, resume_point.step, shard)
                 parts[rank] = _HeldPart(
                     replace(old, rank=rank, shard=shard), resume_point.step, -1, part_of(snapshot)
                 )

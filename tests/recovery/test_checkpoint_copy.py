@@ -112,7 +112,7 @@ def downloaded_step(url: str, directory: Path) -> int | None:
     Storage(url, KEEP).download(directory)
     step = checkpoint_writer.newest_complete(directory)
     if step is not None:
-        snapshot, _ = checkpoint_writer.load(directory, step, 0)
+        snapshot = checkpoint_writer.load(directory, step)
         assert torch.equal(snapshot.parameters["weight"], torch.full((100, 100), float(step)))
     return step
 

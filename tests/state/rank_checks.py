@@ -341,7 +341,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     if rank == 0:
         assert checkpoint_writer.newest_complete(target) == 2
         for other, (rng, _) in enumerate(everyones):
-            assert checkpoint_writer.load(target, 2, other)[1] == rng
+            assert checkpoint_writer.read_record(target, 2, other) == rng
         checkpoint_writer.prune(target, 2)
         assert os.listdir(target) == ["step-00000002"]
 

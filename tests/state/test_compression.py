@@ -33,7 +33,7 @@ def path(tmp_path: Path) -> Path:
 
 def test_both_readers_get_the_same_bits(path: Path) -> None:
     assert (path / DATA).stat().st_size < TENSORS["random"].nbytes
-    snapshot, _ = checkpoint_reader.load(path.parent, 5, 0)
+    snapshot = checkpoint_reader.load(path.parent, 5)
     of_dcp = {name: torch.ones_like(tensor) for name, tensor in TENSORS.items()}
     dcp.load(of_dcp, checkpoint_id=path, no_dist=True)
     for tensors in (snapshot.parameters, of_dcp):

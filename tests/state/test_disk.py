@@ -90,7 +90,7 @@ def test_a_checkpoint_with_other_weights_replaces_the_one_of_the_same_step(
     assert [path.name for path in tmp_path.iterdir() if "rank" not in path.name] == [
         "step-00000005"
     ]
-    snapshot, _ = checkpoint_reader.load(tmp_path, 5, 0)
+    snapshot = checkpoint_reader.load(tmp_path, 5)
     assert snapshot.parameters["model.weight"].tolist() == [1, 1, 1]
 
 
@@ -107,7 +107,8 @@ def test_every_kind_of_tensor_comes_back(tmp_path, through_memory):
     else:
         save(tmp_path, 7, 3, snapshot)
     assert checkpoint_writer.newest_complete(tmp_path) == 7
-    back, record = checkpoint_writer.load(tmp_path, 7, 2)
+    back = checkpoint_writer.load(tmp_path, 7)
+    record = checkpoint_writer.read_record(tmp_path, 7, 2)
     assert record == b"generators 2" and back.step == 7 and back.tree == snapshot.tree
     for section in SECTIONS:
         assert list(back.section(section)) == list(snapshot.section(section))
@@ -115,7 +116,7 @@ def test_every_kind_of_tensor_comes_back(tmp_path, through_memory):
             got = back.section(section)[key]
             assert got.dtype == tensor.dtype and got.shape == tensor.shape, key
             assert _bits(got) == _bits(tensor), key
-    assert checkpoint_writer.load(tmp_path, 7, 5)[1] is None, "a larger world: that rank has none"
+    assert checkpoint_writer.read_record(tmp_path, 7, 5) is None, "a rank of a larger world"
     checkpoint_writer.prune(tmp_path, 2)
     assert os.listdir(tmp_path) == ["step-00000007"]
 
@@ -131,7 +132,7 @@ def test_not_there(tmp_path):
     assert checkpoint_writer.newest_complete(tmp_path / "nowhere") is None
     assert checkpoint_writer.newest_complete(tmp_path) is None
     with pytest.raises(CheckpointMissing):
-        checkpoint_writer.load(tmp_path, 3, 0)
+        checkpoint_writer.load(tmp_path, 3)
 
 
 # ---------------------------------------------------------------- damage
@@ -177,7 +178,7 @@ def test_damage_is_found_and_the_older_one_used(tmp_path, name, harm, word):
     assert checkpoint_writer.newest_complete(tmp_path, notes.append) == 10
     assert len(notes) == 1 and "step-00000020" in notes[0] and word in notes[0]
     with pytest.raises(CheckpointCorrupt):
-        checkpoint_writer.load(tmp_path, 20, 0)
+        checkpoint_writer.load(tmp_path, 20)
     assert checkpoint_writer.newest_complete(tmp_path) == 10, "asked again, in a recovery"
     save(tmp_path, 20, 2)
     assert checkpoint_writer.newest_complete(tmp_path) == 20, "written anew"
@@ -223,7 +224,7 @@ def test_a_malicious_metadata_file_is_never_unpickled(tmp_path):
     path = save(tmp_path / "c", 20)
     replace_file(path, ".metadata", pickle.dumps(RunsCode(touched)))
     assert checkpoint_writer.newest_complete(tmp_path / "c") == 20
-    snapshot, _ = checkpoint_writer.load(tmp_path / "c", 20, 0)
+    snapshot = checkpoint_writer.load(tmp_path / "c", 20)
     assert checkpoint_writer.load_placement(tmp_path / "c", 20) == (None, 1)
     assert torch.equal(snapshot.parameters["model.weight"], torch.full((300, 40), 20.0))
     assert not touched.exists()
@@ -255,7 +256,7 @@ def test_an_index_that_points_elsewhere_is_refused(tmp_path, place):
     replace_file(path, "tensors.json", json.dumps({**index, "model.weight": place}).encode())
     assert checkpoint_writer.newest_complete(tmp_path) == 10
     with pytest.raises(CheckpointCorrupt, match=r"tensors\.json|dtype"):
-        checkpoint_writer.load(tmp_path, 20, 0)
+        checkpoint_writer.load(tmp_path, 20)
 
 
 def test_a_small_file_cannot_fill_the_memory(tmp_path):
@@ -288,7 +289,7 @@ def test_a_state_that_cannot_be_loaded_is_not_chosen(tmp_path, state):
     replace_file(path, "tensors.json", json.dumps(index).encode())
     assert checkpoint_writer.newest_complete(tmp_path) == 10
     with pytest.raises(CheckpointCorrupt):
-        checkpoint_writer.load(tmp_path, 20, 0)
+        checkpoint_writer.load(tmp_path, 20)
 
 
 @pytest.mark.security
@@ -461,7 +462,8 @@ def test_killed_at_any_time_one_is_always_whole(tmp_path):
             newest = checkpoint_writer.newest_complete(tmp_path, notes.append)
             assert newest in (announced, announced + 1), (newest, announced)
             assert notes == [], "what is visible is whole"
-            snapshot, record = checkpoint_writer.load(tmp_path, newest, 2)
+            snapshot = checkpoint_writer.load(tmp_path, newest)
+            record = checkpoint_writer.read_record(tmp_path, newest, 2)
             assert record == b"2 of %d" % newest
             assert all(bool((t == newest).all()) for t in snapshot.parameters.values())
             announced = newest

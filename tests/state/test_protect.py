@@ -1019,7 +1019,7 @@ def test_the_last_checkpoint_has_the_weights_with_which_the_function_has_ended(t
     protected.end_function()
     assert page.read().persisted_step is None
     protected.persist_last(WriteCheckpoint(3), DiskRequest(str(tmp_path)))
-    snapshot, _ = checkpoint_writer.load(tmp_path, 3, 0)
+    snapshot = checkpoint_writer.load(tmp_path, 3)
     assert (snapshot.parameters["model.weight"] == 7).all()
     assert page.read().persisted_step == 3
     page.close()
