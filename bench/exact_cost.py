@@ -29,8 +29,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from resilient.core.batches import GlobalBatch, Microbatch
+from resilient.gradients.allreduce import AllreduceReducer
 from resilient.gradients.exact import DeterministicReducer
-from resilient.gradients.reducers import Reducers
 
 NUM_LAYERS = 8
 SIZES = {"1M": 360, "20M": 1600}  # width of the layers
@@ -65,6 +66,13 @@ class Net(nn.Module):
         return x
 
 
+def batch_of(num_microbatches: int, world_size: int) -> GlobalBatch:
+    """Return a global batch of which each rank has this number of microbatches of one sample."""
+    microbatches = tuple(Microbatch(index, index, index + 1) for index in range(num_microbatches))
+    runs = (num_microbatches,) * world_size
+    return GlobalBatch(microbatches, sum(runs), is_last=False, seed=0, runs=runs)
+
+
 class Way:
     """One way to train the same net."""
 
@@ -72,35 +80,32 @@ class Way:
         self.net = Net(width)
         self.world_size = world_size
         self.model: nn.Module = self.net
-        self.exchanges: Reducers | None = None
+        self.reducer: AllreduceReducer | DeterministicReducer | None = None
+        group = dist.group.WORLD
         if name == "DDP":
             self.model = DistributedDataParallel(self.net)
-        else:
-            self.exchanges = Reducers(
-                group=None, world_size=world_size, rank=rank, exact=name == "exact"
+        elif name == "exact":
+            self.reducer = DeterministicReducer(
+                self.net, group=group, rank=rank, world_size=world_size
             )
-            self.exchanges.add(self.net)
+        else:
+            self.reducer = AllreduceReducer(self.net, group=group, world_size=world_size)
         self.optimizer = torch.optim.SGD(self.net.parameters(), lr=1e-3)
         self.x = torch.randn(1, width)
 
     def step(self, compute_s: float, num_microbatches: int) -> None:
         """Run one step, in which this rank computes `num_microbatches` microbatches."""
         self.net.seconds[0] = compute_s / NUM_LAYERS / num_microbatches
-        if self.exchanges is not None:
-            self.exchanges.begin_microbatches(num_microbatches * self.world_size, num_microbatches)
-        for microbatch in range(num_microbatches):
-            is_last = microbatch == num_microbatches - 1
-            if self.exchanges is not None:
-                self.exchanges.microbatch(
-                    microbatch, is_last, 1, num_microbatches * self.world_size, microbatch and 1
-                )
-                self.model(self.x).square().mean().backward()
+        batch = batch_of(num_microbatches, self.world_size)
+        for index in range(num_microbatches):
+            if self.reducer is not None:
+                self.reducer.begin_microbatch(batch, index)
             else:
+                is_last = index == num_microbatches - 1
                 self.model.require_backward_grad_sync = is_last  # type: ignore[assignment]
-                self.model(self.x).square().mean().backward()
-        if self.exchanges is not None:
-            self.exchanges.end_microbatches()
-            self.exchanges.flush(self.optimizer)
+            self.model(self.x).square().mean().backward()
+        if self.reducer is not None:
+            self.reducer.flush(self.optimizer)
         self.optimizer.step()
         self.optimizer.zero_grad()
 
@@ -141,7 +146,7 @@ def order_free_sum(grad: torch.Tensor, num_microbatches: int, total: torch.Tenso
 
 def exchange_alone(rank: int, world_size: int, width: int, num_rounds: int) -> dict[str, float]:
     net = Net(width)
-    exact = DeterministicReducer(net, group=None, rank=rank, world_size=world_size)
+    exact = DeterministicReducer(net, group=dist.group.WORLD, rank=rank, world_size=world_size)
     sizes = [sum(p.numel() for p in bucket.params) for bucket in exact._buckets]
     flats = [torch.randn(size) * 1e-3 for size in sizes]
     totals = [torch.empty(size, dtype=torch.int64) for size in sizes]
@@ -154,10 +159,8 @@ def exchange_alone(rank: int, world_size: int, width: int, num_rounds: int) -> d
             flat.mul_(1 / world_size)
 
     def ordered() -> None:
-        exact.begin_microbatches(world_size)
-        exact.microbatch(0, True, 1, world_size, 0)
-        exact.exchange_now()
-        exact.end_microbatches()
+        exact.begin_microbatch(batch_of(1, world_size), 0)
+        exact.flush()
         net.zero_grad()
 
     def order_free() -> None:

@@ -104,7 +104,7 @@ def main() -> None:
         out = Path(directory, "run")
         out.mkdir()
         command = [*command_of("resilient-run"), f"--nproc-per-node={NUM_RANKS}"]
-        command += [f"--log-dir={out / 'logs'}", str(WORKLOAD), "--mode=managed"]
+        command += [f"--log-dir={out / 'logs'}", str(WORKLOAD), "--mode=ddp"]
         command += [f"--out={out}", "--steps=100000", "--pause-ms=20"]
         process = subprocess.Popen(
             command, env=environment(), stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL

@@ -95,9 +95,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30, help="for each pause (default: 30)")
     parser.add_argument(
         "--loop",
-        choices=("ddp", "managed", "trainer", "plain"),
+        choices=("ddp", "trainer", "plain"),
         default="ddp",
-        help="as in a DDP script (default), with microbatches, or with the Trainer. `plain` "
+        help="as in a DDP script (default), or with the Trainer. `plain` "
         "compares torchrun with itself, which shows the error of this benchmark",
     )
     parser.add_argument("options", nargs="*", help="for resilient-run, after --")

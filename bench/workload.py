@@ -1,7 +1,6 @@
 """The training that the benchmarks run. All modes have the same model, data and optimizer.
 
-* "managed" is a managed script for resilient-run.
-* "ddp" is a managed script with the loop of an ordinary DDP script.
+* "ddp" is a managed script for resilient-run, with the loop of an ordinary DDP script.
 * "plain" is a DDP script for torchrun. If it must survive a fault, it writes a checkpoint at every
   step, and loads it at the start.
 
@@ -29,7 +28,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 parser = argparse.ArgumentParser()
-MODES = ("managed", "ddp", "plain", "trainer", "plain-trainer")
+MODES = ("ddp", "plain", "trainer", "plain-trainer")
 parser.add_argument("--mode", choices=MODES, required=True)
 parser.add_argument("--out", type=Path, required=True, help="a directory for this run")
 parser.add_argument("--steps", type=int, default=80)
@@ -123,33 +122,6 @@ def maybe_die(rank: int, step: int) -> None:
     time.sleep(args.kill_delay_s)
     os.write(fd, f"{time.monotonic_ns()}\n".encode())
     os.kill(os.getpid(), signal.SIGKILL)
-
-
-def run_managed() -> None:
-    import resilient
-
-    @resilient.train
-    def main(job: resilient.Job) -> None:
-        log = Log(job.rank)
-        model = job.data_parallel(job.build(build))
-        optimizer = torch.optim.AdamW(model.parameters())
-        batches = job.batches(
-            data, global_batch_size=GLOBAL_BATCH, epochs=None, max_steps=args.steps
-        )
-        job.protect(model=model, optimizer=optimizer, batches=batches)
-        for batch in batches:
-            step = job.step
-            if step:
-                log.committed(step, job.generation)
-            maybe_die(job.rank, step)
-            for inputs, targets in batch:
-                F.cross_entropy(model(inputs), targets).backward()
-            pause(step)
-            optimizer.step()
-            optimizer.zero_grad()
-        log.committed(args.steps, job.generation)
-
-    main()
 
 
 def run_ddp() -> None:
@@ -271,5 +243,5 @@ def run_trainer() -> None:
 
 
 if __name__ == "__main__":
-    loops = {"managed": run_managed, "ddp": run_ddp, "plain": run_plain}
+    loops = {"ddp": run_ddp, "plain": run_plain}
     loops.get(args.mode, run_trainer)()

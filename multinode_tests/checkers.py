@@ -15,7 +15,7 @@ from multinode_tests.history import History
 NUM_SAMPLES = 480  # of train_script.py, which cannot be imported
 TOLERANCE = 1e-4
 """Of parameters and optimizer state where the world has changed its size: gradients are summed in
-another order then. Losses of single parts are compared within ten times that."""
+another order then. Losses of single samples are compared within ten times that."""
 
 
 def every_step_once(history: History, num_steps: int) -> None:
@@ -76,7 +76,7 @@ def one_rank_each(history: History) -> None:
 
 
 def same_losses(history: History, unbroken: History, *, exact: bool) -> None:
-    """The same parts of the same steps, with the same losses."""
+    """The same samples in the same steps, with the same losses."""
     got, expected = history.microbatches(), unbroken.microbatches()
     assert got.keys() == expected.keys()
     for step, microbatches in expected.items():

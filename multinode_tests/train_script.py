@@ -4,11 +4,12 @@ Each process appends to a file of its own what it has done, at once and with the
 that all hosts share (CLOCK_REALTIME; the monotonic one may be shifted):
 
     enter   NS GENERATION RANK STEP WORLD_SIZE     the function begins, and resumes from that step
-    used    NS GENERATION RANK STEP LOSS INDEX...  one part was computed; LOSS in hexadecimal
+    used    NS GENERATION RANK STEP LOSS INDEX     one sample was computed; LOSS in hexadecimal
     commit  NS GENERATION RANK STEP                the step counts
     left    NS GENERATION RANK STEP                the function has returned
 
-A step may count without its "commit" line: a process can be killed or interrupted in between.
+A step may count without its "commit" line: a process can be killed or interrupted in between. The
+last step has no such line, because it is committed when the function has returned.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ from pathlib import Path
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
 from tests.waiting import pause
 
 NUM_SAMPLES, NUM_FEATURES, NUM_CLASSES = 480, 20, 5
-GLOBAL_BATCH, NUM_MICROBATCHES = 48, 12
+BATCH_SIZE, NUM_REPLICAS = 4, 12
 
 
 class Samples(torch.utils.data.Dataset):
@@ -93,39 +95,30 @@ DIARY = Diary()
 @resilient.train
 def main(job: resilient.Job) -> None:
     torch.set_num_threads(1)
-    model = job.data_parallel(job.build(build_net))
+    model = DDP(job.build(build_net))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=7, gamma=0.97)
-    batches = job.batches(
-        SAMPLES,
-        global_batch_size=GLOBAL_BATCH,
-        num_microbatches=NUM_MICROBATCHES,
-        epochs=None,
-        max_steps=ARGS.steps,
-    )
+    loader = job.loader(SAMPLES, BATCH_SIZE, shuffle=True, num_replicas=NUM_REPLICAS)
     torch.manual_seed(100 + job.rank)
-    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, batches=batches)
-    DIARY.write("enter", job.generation, job.rank, job.step, job.world_size)
-    before = None
-    for batch in batches:
-        step = job.step
-        if before is not None:
-            DIARY.write("commit", job.generation, job.rank, before)
-        before = step
-        if step == ARGS.raise_at:
-            raise ValueError("a bug in the user's code")
-        for inputs, targets, indexes in batch:
-            loss = functional.cross_entropy(model(inputs), targets)
-            used = (loss.item().hex(), *indexes.tolist())
-            DIARY.write("used", job.generation, job.rank, step, *used)
-            loss.backward()
-        optimizer.step()
-        scheduler.step()
-        optimizer.zero_grad()
-        if ARGS.pause_s:
-            pause(ARGS.out, ARGS.pause_s, ARGS.steps - 1 - step)
-    if before is not None:
-        DIARY.write("commit", job.generation, job.rank, before)
+    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
+    first_step = job.step
+    DIARY.write("enter", job.generation, job.rank, first_step, job.world_size)
+    for _ in job.epochs(max_steps=ARGS.steps):
+        for inputs, targets, indexes in loader:
+            step = job.step
+            if step > first_step:
+                DIARY.write("commit", job.generation, job.rank, step - 1)
+            if step == ARGS.raise_at:
+                raise ValueError("a bug in the user's code")
+            losses = functional.cross_entropy(model(inputs), targets, reduction="none")
+            for loss, index in zip(losses.tolist(), indexes.tolist(), strict=True):
+                DIARY.write("used", job.generation, job.rank, step, loss.hex(), index)
+            losses.mean().backward()
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+            if ARGS.pause_s:
+                pause(ARGS.out, ARGS.pause_s, ARGS.steps - 1 - step)
     state = {"net": model.state_dict(), "optimizer": optimizer.state_dict(), "rank": job.rank}
     torch.save(state, ARGS.out / f"final-{job.rank}.new")
     os.replace(ARGS.out / f"final-{job.rank}.new", ARGS.out / f"final-{job.rank}.pt")

@@ -141,7 +141,7 @@ def test_a_healthy_step_waits_once_for_the_device_and_copies_nothing(launch, emu
         seen |= new.keys()
         totals.append([sum(getattr(its, name) for its in new.values()) for name in COUNTED])
     per_step = [(long - short) / (2 * 20) for short, long in zip(*totals, strict=True)]
-    num_copies = 2 * 6  # the script copies the inputs and the targets of six microbatches
+    num_copies = 2  # the script copies the inputs and the targets
     assert per_step == [num_copies + 1, 0]
 
 

@@ -25,15 +25,15 @@ print("imported", flush=True)
 data = torch.utils.data.TensorDataset(torch.randn(64, 4096))
 @resilient.train
 def main(job):
-    net = job.data_parallel(job.build(lambda: torch.nn.Linear(4096, 1)))
+    net = torch.nn.parallel.DistributedDataParallel(job.build(lambda: torch.nn.Linear(4096, 1)))
     optimizer = torch.optim.SGD(net.parameters(), lr=1e-9)
-    batches = job.batches(data, global_batch_size=8, epochs=None, max_steps=10**6, num_workers=2)
-    job.protect(net=net, optimizer=optimizer, batches=batches)
-    for batch in batches:
-        for (inputs,) in batch:
+    loader = job.loader(data, 4, num_workers=2)
+    job.protect(net=net, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs():
+        for (inputs,) in loader:
             net(inputs).sum().backward()
-        optimizer.step()
-        optimizer.zero_grad()
+            optimizer.step()
+            optimizer.zero_grad()
 main()
 """
 

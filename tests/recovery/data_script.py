@@ -1,8 +1,8 @@
 """The script of the data tests: it trains on map-style data or on a stream, and writes down what it
 was given, item by item, with what was drawn at random for it.
 
-A line for each part: step, generation, rank, world size, part, items. An item of a map-style data
-set is its index; one of a stream is shard:epoch:number.
+A line for each local batch that is not padding: step, generation, rank, world size, items. An item
+of a map-style data set is its index; one of a stream is shard:epoch:number.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from pathlib import Path
 import numpy as np
 import torch
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.core.batches import run_of
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 from tests.waiting import pause
-from tests.worker.sources import make_source
+from tests.worker.sources import Items, make_source
 
-GLOBAL_BATCH = 24
+BATCH_SIZE = 2
 warnings.filterwarnings("ignore", ".*set_vital.*")
 
 
@@ -56,6 +56,8 @@ def augmented(shard: int, num_shards: int, epoch: int):
 def make(shard: int, num_shards: int, epoch: int):
     if ARGS.augment:
         return augmented(shard, num_shards, epoch)
+    if ARGS.source == "samples":
+        return Items(shard, epoch)
     harm = None
     if ARGS.harm and shard == 1:
         how, times = ARGS.harm.split(",")
@@ -68,7 +70,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--source", default="", help="of a stream; else map-style")
     parser.add_argument("--samples", type=int, default=203)
-    parser.add_argument("--microbatches", type=int, default=12)
+    parser.add_argument("--replicas", type=int, default=12)
+    parser.add_argument("--max-batch-size", type=int)
     parser.add_argument("--epochs", type=int, default=0, help="0: until --steps")
     parser.add_argument("--steps", type=int, default=0)
     parser.add_argument("--keep-last", action="store_true", help="drop_last=False")
@@ -101,49 +104,45 @@ def text_of(item: torch.Tensor) -> str:
     return "/".join([names, *(value.hex() for value in item[WIDTH:].double().tolist())])
 
 
-def microbatch_numbers(job: resilient.Job, batch, num_here: int) -> list[int]:
-    """Of the map-style parts here; said anew, and not taken from where it is decided."""
-    num_microbatches = -(-batch.num_samples // (GLOBAL_BATCH // ARGS.microbatches))
-    start, stop = run_of(job.rank, job.world_size, num_microbatches)
-    assert stop - start == num_here
-    return list(range(start, stop))
+def make_loader(job: resilient.Job) -> torch.utils.data.DataLoader:
+    if ARGS.source:
+        batch_size = BATCH_SIZE if ARGS.source == "samples" else None
+        return job.loader(
+            make, batch_size, num_replicas=ARGS.replicas, state_every=ARGS.state_every
+        )
+    return job.loader(
+        SAMPLES, BATCH_SIZE, shuffle=True, num_replicas=ARGS.replicas, drop_last=not ARGS.keep_last,
+        max_batch_size=ARGS.max_batch_size, num_workers=ARGS.num_workers,
+    )  # fmt: skip
 
 
 @resilient.train(exact=ARGS.exact)
 def main(job: resilient.Job) -> None:
     torch.set_num_threads(1)
-    model = job.data_parallel(job.build(build_net))
+    model = DDP(job.build(build_net))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-9)
-    limits = {"epochs": ARGS.epochs or None, "max_steps": ARGS.steps or None}
-    if ARGS.source:
-        batches = job.stream(
-            make, num_microbatches=ARGS.microbatches, state_every=ARGS.state_every, **limits
-        )
-    else:
-        batches = job.batches(
-            SAMPLES, GLOBAL_BATCH, num_microbatches=ARGS.microbatches, drop_last=not ARGS.keep_last,
-            num_workers=ARGS.num_workers, **limits,
-        )  # fmt: skip
+    loader = make_loader(job)
+    keeps_size = ARGS.exact or ARGS.max_batch_size or loader.batch_size is None
     random.seed(job.rank)
     np.random.seed(job.rank)
     torch.manual_seed(job.rank)
-    job.protect(model=model, optimizer=optimizer, batches=batches)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
     used = open(ARGS.out / f"parts-{os.getpid()}.txt", "a", buffering=1)
-    for batch in batches:
-        assert batch.step == job.step
-        numbers = [] if ARGS.source else microbatch_numbers(job, batch, len(batch))
-        for place, microbatch in enumerate(batch):
+    for _ in job.epochs(ARGS.epochs or None, max_steps=ARGS.steps or None):
+        for batch in loader:
             if told_to_raise:
                 raise RuntimeError(f"told to raise {told_to_raise.pop()}")
-            number = int(microbatch[0, 0]) if ARGS.source else numbers[place]
-            items = " ".join(map(text_of, microbatch))
-            where = f"{job.step} {job.generation} {job.rank} {job.world_size} {number}"
-            used.write(f"{where} {items}\n")
-            model(microbatch.float() / 256).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        if ARGS.pause_s:
-            pause(ARGS.out, ARGS.pause_s, (ARGS.steps or 1000) - 1 - job.step)
+            if loader.batch_weight:
+                assert loader.batch_weight == (len(batch) if loader.batch_size else 1)
+                items = " ".join(map(text_of, batch))
+                used.write(f"{job.step} {job.generation} {job.rank} {job.world_size} {items}\n")
+            model(batch.float() / 256).square().mean().backward()
+            if keeps_size and not loader.step_due:
+                continue
+            optimizer.step()
+            optimizer.zero_grad()
+            if ARGS.pause_s:
+                pause(ARGS.out, ARGS.pause_s, (ARGS.steps or 1000) - 1 - job.step)
     used.close()
     torch.save({"net": model.state_dict()}, ARGS.out / f"final-{job.rank}.pt")
 

@@ -2,7 +2,7 @@
 
 A small transformer with dropout and embeddings, or a convolutional net with BatchNorm, on
 scikit-learn's digits, shifted at random; clipping, a schedule, an average of the parameters. It
-writes one line for each part that it trains on, with the bits of its loss, and at the end the
+writes one line for each batch that it trains on, with the bits of its loss, and at the end the
 state.
 """
 
@@ -17,6 +17,7 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
 from tests.waiting import ENDLESS, is_last_step, pause
@@ -99,42 +100,45 @@ def build_net() -> nn.Module:
 def main(job: resilient.Job) -> None:
     torch.set_num_threads(1)
     net = job.build(build_net)
-    model = job.data_parallel(net)
+    model = DDP(net)
     average = job.build(build_net).requires_grad_(False)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=50)
-    batches = job.batches(
+    loader = job.loader(
         DIGITS,
-        global_batch_size=48,
-        num_microbatches=ARGS.microbatches,
-        epochs=None,
-        max_steps=ARGS.steps or ENDLESS,
-        drop_last=False,
+        48 // ARGS.microbatches,
+        shuffle=True,
+        num_replicas=ARGS.microbatches,
         num_workers=ARGS.num_workers,
     )
     job.protect(
-        model=model, optimizer=optimizer, scheduler=scheduler, batches=batches, average=average
+        model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, average=average
     )
     used = open(ARGS.out / f"parts-{os.getpid()}.txt", "a", buffering=1)
-    for batch in batches:
-        step = job.step
-        for pictures, labels, indexes in batch:
+    for _ in job.epochs(max_steps=ARGS.steps or None):
+        for pictures, labels, indexes in loader:
+            step = job.step
             if told_to_raise:
                 raise RuntimeError(f"told to raise {told_to_raise.pop()}")
             loss = functional.cross_entropy(model(pictures.to(job.device)), labels.to(job.device))
-            numbers = " ".join(map(str, indexes.tolist()))
-            used.write(f"{step} {job.generation} {loss.item().hex()} {numbers}\n")
+            if loader.batch_weight:
+                numbers = " ".join(map(str, indexes.tolist()))
+                used.write(f"{step} {job.generation} {loss.item().hex()} {numbers}\n")
             loss.backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
-        optimizer.step()
-        scheduler.step()
-        optimizer.zero_grad()
-        with torch.no_grad():
-            for old, new in zip(average.parameters(), net.parameters(), strict=True):
-                old.lerp_(new, 0.1)
-        if ARGS.pause_s:
-            pause(ARGS.out, ARGS.pause_s, (ARGS.steps or ENDLESS) - 1 - step)
-        if not ARGS.steps and is_last_step(ARGS.out, step):
+            if not loader.step_due:
+                continue
+            nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+            with torch.no_grad():
+                for old, new in zip(average.parameters(), net.parameters(), strict=True):
+                    old.lerp_(new, 0.1)
+            if ARGS.pause_s:
+                pause(ARGS.out, ARGS.pause_s, (ARGS.steps or ENDLESS) - 1 - step)
+            if not ARGS.steps and is_last_step(ARGS.out, step):
+                break
+        if not ARGS.steps and is_last_step(ARGS.out, job.step - 1):
             break
     used.close()
     state = {

@@ -1,4 +1,4 @@
-"""What the ranks of a job were given, part by part, and whether it is what they should have got."""
+"""What the ranks of a job were given, batch by batch, and whether it is what they should have got."""
 
 from __future__ import annotations
 
@@ -11,73 +11,71 @@ from resilient.core.batches import run_of
 
 
 class Given(NamedTuple):
-    """One part, given to one rank once. items: as the script writes them."""
+    """One local batch, given to one rank once.
+
+    Attributes:
+        attempt: the number of the run, and the generation in this run.
+        items: as the script writes them.
+    """
 
     step: int
-    generation: int
+    attempt: tuple[int, int]
     rank: int
     world_size: int
-    microbatch: int
     items: tuple[str, ...]
 
 
-Microbatches = dict[int, list[tuple[int, tuple[str, ...]]]]
-"""By step: (part, items) in order; of the newest generation that made it."""
+GlobalBatches = dict[int, list[str]]
+"""By step: the items of all ranks in order, in the newest attempt."""
 
 
 def read(*outs: Path) -> list[Given]:
-    """Everything that was written; a line that a kill tore is not complete."""
+    """Return the complete lines of runs that continue from one another. A kill can tear a line."""
     found = []
-    for out in outs:
+    for run, out in enumerate(outs):
         for path in out.glob("parts-*.txt"):
             for line in path.read_text().split("\n")[:-1]:
-                numbers, items = line.split(" ")[:5], line.split(" ")[5:]
-                found.append(Given(*map(int, numbers), tuple(items)))
+                words = line.split(" ")
+                step, generation, rank, world_size = map(int, words[:4])
+                found.append(Given(step, (run, generation), rank, world_size, tuple(words[4:])))
     return found
 
 
-def microbatches_of(given: Iterable[Given]) -> Microbatches:
-    """Of runs that go on from one another: a later one's steps count. Checks on the way that
+def global_batches_of(given: Iterable[Given], num_replicas: int) -> GlobalBatches:
+    """Return the global batches, and check all attempts at a step, including the interrupted ones.
 
-    * no part was given twice in one generation;
-    * every attempt at a part was given the same items, in the same order;
-    * each rank had a run of neighbouring parts, the one that its rank says.
+    Each rank must have got its own run of the same global batch, from the beginning of this run.
     """
-    attempts: dict[tuple[int, int], dict[int, Given]] = {}
-    items_of: dict[tuple[int, int], tuple[str, ...]] = {}
+    attempts: dict[tuple[int, tuple[int, int]], dict[tuple[int, int], list[str]]] = {}
     for one in given:
-        microbatches = attempts.setdefault((one.step, one.generation), {})
-        assert one.microbatch not in microbatches, (
-            f"given twice: {one} and {microbatches[one.microbatch]}"
-        )
-        microbatches[one.microbatch] = one
-        known = items_of.setdefault((one.step, one.microbatch), one.items)
-        assert known == one.items, f"another part than before: {one}, before {known}"
-    found: Microbatches = {}
-    for (step, _), microbatches in sorted(
-        attempts.items()
-    ):  # the newest generation of a step is the last
-        found[step] = [(number, microbatches[number].items) for number in sorted(microbatches)]
-    for microbatches in attempts.values():
-        worlds = {one.world_size for one in microbatches.values()}
-        assert len(worlds) == 1, microbatches
+        shares = attempts.setdefault((one.step, one.attempt), {})
+        shares.setdefault((one.rank, one.world_size), []).extend(one.items)
+    found = {
+        step: [item for _, items in sorted(shares.items()) for item in items]
+        for (step, _), shares in sorted(attempts.items())  # the newest attempt is the last one
+    }
+    for (step, attempt), shares in attempts.items():
+        assert len({world_size for _, world_size in shares}) == 1, shares
+        for (rank, world_size), items in shares.items():
+            expected = share_of(found[step], rank, world_size, num_replicas)
+            assert items == expected[: len(items)], (step, attempt, rank, items, expected)
     return found
 
 
-def assert_assigned_in_runs(given: Iterable[Given], num_microbatches: int) -> None:
-    """Whole batches (of a stream: every batch, by shard)."""
-    for one in given:
-        assert one.microbatch in range(*run_of(one.rank, one.world_size, num_microbatches)), one
+def share_of(items: list[str], rank: int, world_size: int, num_replicas: int) -> list[str]:
+    """Return the items of a global batch that belong to a rank.
+
+    A rank has a run of the shards of a stream, or a run of the samples of a map-style data set.
+    """
+    if ":" in items[0]:
+        shards = range(*run_of(rank, world_size, num_replicas))
+        return [item for item in items if int(item.partition(":")[0]) in shards]
+    return items[slice(*run_of(rank, world_size, len(items)))]
 
 
 def assert_each_once(
-    microbatches: Microbatches, steps: Iterable[int], everything: Iterable[str]
+    batches: GlobalBatches, steps: Iterable[int], everything: Iterable[str]
 ) -> None:
     """The items of these steps, say of one epoch, without what was drawn for them."""
-    seen = Counter(
-        item.partition("/")[0]
-        for step in steps
-        for _, items in microbatches[step]
-        for item in items
-    )
+    seen = Counter(item.partition("/")[0] for step in steps for item in batches[step])
     assert seen == Counter(everything)

@@ -13,11 +13,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
 from tests.waiting import wait_until
 
-SAMPLES, STEPS = 52, 14
+SAMPLES, STEPS = 52, 14  # two epochs on two ranks
 
 
 def parse() -> argparse.Namespace:
@@ -116,24 +117,26 @@ def wait_aborted(job: resilient.Job) -> None:
 @resilient.train(exact=ARGS.exact)
 def main(job: resilient.Job) -> None:
     torch.set_num_threads(1)
-    model = job.data_parallel(job.build(Net))
+    net = job.build(Net)
+    model = DDP(net)
     loss_of, more = functional.cross_entropy, {}
     trained = list(model.parameters())
     if has("two-tasks"):
-        job.data_parallel(Second(model.body))
+        DDP(Second(net.body))
     if has("trained-loss"):
         loss_of = more["loss"] = job.build(Loss)
         trained += loss_of.parameters()
     if has("copied-average"):
-        more["average"] = copy.deepcopy(model).requires_grad_(False)
+        more["average"] = copy.deepcopy(net).requires_grad_(False)
     if has("new-group"):
-        trained = [*model.body.parameters(), *model.head.parameters()]
+        trained = [*net.body.parameters(), *net.head.parameters()]
     optimizer = torch.optim.AdamW(trained, lr=1e-2)
     if has("new-group") and job.step > 4:
-        optimizer.add_param_group({"params": list(model.more.parameters())})
+        optimizer.add_param_group({"params": list(net.more.parameters())})
     data = Data()
-    batches = job.batches(
-        data, 16, epochs=None, max_steps=STEPS, drop_last=False, num_workers=ARGS.num_workers
+    max_batch_size = 2 if has("clipped-early") else None
+    loader = job.loader(
+        data, 4, shuffle=True, max_batch_size=max_batch_size, num_workers=ARGS.num_workers
     )
     if has("evaluation") or has("section"):
         more["best"] = best = Best()
@@ -161,41 +164,43 @@ def main(job: resilient.Job) -> None:
 
     if has("evaluation"):
         job.every(4, evaluate)
-    given = {"model": model, "optimizer": optimizer, "batches": batches, **more}
+    given = {"model": model, "optimizer": optimizer, "loader": loader, **more}
     given.pop(ARGS.habit.removeprefix("forgets-"), None)
     if not has("forgets-everything"):
         job.protect(**given)
     if has("initialised-late"):
-        nn.init.constant_(model.head.weight, 0.01)
+        nn.init.constant_(net.head.weight, 0.01)
     if has("loaded-again"):  # the same bits: nothing has happened
         model.load_state_dict(copy.deepcopy(model.state_dict()))
-    seen = job.batches(data, 26, num_microbatches=2, shuffle=False)
-    for batch in batches:
-        if has("new-group") and job.step == 4:
-            optimizer.add_param_group({"params": list(model.more.parameters())})
-        for x, y in batch:
+    seen = job.loader(data, 13)
+    for _ in job.epochs(max_steps=STEPS):
+        for x, y in loader:
+            if has("new-group") and job.step == 4:
+                optimizer.add_param_group({"params": list(net.more.parameters())})
             loss_of(model(x), y).backward()
             if has("clipped-early"):
                 nn.utils.clip_grad_norm_(trained, 0.1)
-        if has("skipped") and job.step % 5 == 2:
+            if not loader.step_due:
+                continue
+            if has("skipped") and job.step % 5 == 2:
+                optimizer.zero_grad()
+                job.skip()
+                continue
+            optimizer.step()
             optimizer.zero_grad()
-            job.skip()
-            continue
-        optimizer.step()
-        optimizer.zero_grad()
-        if (has("section") or has("broken-evaluation")) and job.step % 4 == 3:
-            with job.section("evaluate"):
-                evaluate()
-        if has("evaluated") and job.step % 4 == 0 < job.step:
-            if job.rank == 0 and job.step in ARGS.linger:
-                # The other rank goes on and is killed. This one evaluates until it hears of that.
-                wait_aborted(job)
-            with torch.no_grad(), open(ARGS.out / f"evaluated-{job.rank}", "a") as told:
-                num_samples = sum(len(x) for others in seen for x, _ in others)
-                told.write(f"{job.step} {num_samples}\n")
-        if "average" in more:
-            for old, new in zip(more["average"].parameters(), model.parameters(), strict=True):
-                old.lerp_(new.detach(), 0.1)
+            if (has("section") or has("broken-evaluation")) and job.step % 4 == 3:
+                with job.section("evaluate"):
+                    evaluate()
+            if has("evaluated") and job.step % 4 == 0 < job.step:
+                if job.rank == 0 and job.step in ARGS.linger:
+                    # The other rank goes on and is killed. This one evaluates until it knows that.
+                    wait_aborted(job)
+                with torch.no_grad(), open(ARGS.out / f"evaluated-{job.rank}", "a") as told:
+                    num_samples = sum(len(inputs) for inputs, _ in seen)
+                    told.write(f"{job.step} {num_samples}\n")
+            if "average" in more:
+                for old, new in zip(more["average"].parameters(), net.parameters(), strict=True):
+                    old.lerp_(new.detach(), 0.1)
     state = {name: value.state_dict() for name, value in more.items()}
     state |= {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
     torch.save(state, ARGS.out / f"final-{job.rank}.pt")

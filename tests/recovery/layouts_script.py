@@ -7,6 +7,7 @@ which is only right if they are averaged before. Each stage writes its parameter
 from __future__ import annotations
 
 import argparse
+from collections.abc import Iterator
 from pathlib import Path
 
 import torch
@@ -24,6 +25,8 @@ WIDTH, NUM_BLOCKS, GLOBAL_BATCH, NUM_EPOCHS, CLIP = 6, 4, 24, 3, 0.02
 INPUTS, TARGETS = torch.randn(
     2, 3 * GLOBAL_BATCH + 3, WIDTH, generator=torch.Generator().manual_seed(0)
 )
+SHARDS = torch.arange(len(INPUTS)).split([37, 25, 13])
+"""The samples in the shards of the stream. Each shard ends in another step, with a short batch."""
 
 
 class Blocks(nn.ModuleDict):
@@ -55,13 +58,22 @@ def clip_and_step(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     optimizer.zero_grad()
 
 
-def train_plainly() -> dict[str, Tensor]:
+def read_shard(shard: int, num_shards: int, epoch: int) -> Iterator[tuple[Tensor, Tensor]]:
+    return zip(INPUTS[SHARDS[shard]], TARGETS[SHARDS[shard]], strict=True)
+
+
+def train_plainly(*, is_streamed: bool) -> dict[str, Tensor]:
     """Return the right results."""
+    batches = torch.arange(len(INPUTS)).split(GLOBAL_BATCH)
+    if is_streamed:
+        size = GLOBAL_BATCH // len(SHARDS)
+        starts = range(0, len(SHARDS[0]), size)
+        batches = [torch.cat([shard[at : at + size] for shard in SHARDS]) for at in starts]
     model = Blocks()
     optimizer = make_optimizer(model)
     for _ in range(NUM_EPOCHS):
-        for x, y in zip(INPUTS.split(GLOBAL_BATCH), TARGETS.split(GLOBAL_BATCH), strict=True):
-            F.mse_loss(model(x), y).backward()
+        for batch in batches:
+            F.mse_loss(model(INPUTS[batch]), TARGETS[batch]).backward()
             clip_and_step(model, optimizer)
     return {**model.state_dict(), "loss": F.mse_loss(model(INPUTS[:3]), TARGETS[:3]).detach()}
 
@@ -127,8 +139,9 @@ def train_fully_sharded(job: resilient.Job, args: argparse.Namespace) -> None:
     """Train without `parallel=`. The job begins with three ranks."""
     model = fully_shard(job.build(Blocks))
     optimizer = make_optimizer(model)
-    loader = job.loader(torch.utils.data.TensorDataset(INPUTS, TARGETS), GLOBAL_BATCH // 3)
-    assert len(loader) == 4, "scripts plan their learning rates with this number"
+    data = read_shard if args.stream else torch.utils.data.TensorDataset(INPUTS, TARGETS)
+    loader = job.loader(data, GLOBAL_BATCH // 3)
+    assert args.stream or len(loader) == 4, "scripts plan their learning rates with this number"
     with torch.no_grad():
         model(INPUTS.to(job.device))  # FSDP2 leaves the gathered parameters in the module
     job.protect(model=model, optimizer=optimizer, loader=loader)
@@ -156,6 +169,7 @@ if __name__ == "__main__":
     parser.add_argument("--schedule", default="")
     parser.add_argument("--accumulate", type=int, default=1)
     parser.add_argument("--ddp", action="store_true")
+    parser.add_argument("--stream", action="store_true", help="without parallel")
     arguments = parser.parse_args()
     function = train_fully_sharded if arguments.parallel is None else train
     resilient.train(parallel=arguments.parallel)(function)(arguments)

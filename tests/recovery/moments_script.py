@@ -2,7 +2,7 @@
 deliberately odd.
 
 A fault is "rank:step:moment:kind". It strikes once, whoever has the rank by then: a file says so.
-Each rank writes a line for each part and the bits of its loss, and at the end its state.
+Each rank writes a line for each batch and the bits of its loss, and at the end its state.
 """
 
 from __future__ import annotations
@@ -16,15 +16,16 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim.swa_utils import AveragedModel, update_bn
 
 import resilient
 from tests.waiting import pause
 
-NUM_SAMPLES, NUM_FEATURES, NUM_CLASSES = 192, 12, 5
+NUM_SAMPLES, NUM_FEATURES, NUM_CLASSES = 192, 12, 5  # an epoch has 8 steps
 VARIANTS = (
     "usual", "gan", "scaler", "logged", "lbfgs", "ascent", "twice", "epochs", "plain", "momentum",
-    "swa", "fused", "freeze", "gan-forward",
+    "swa", "fused", "freeze", "gan-forward", "accumulated",
 )  # fmt: skip
 
 
@@ -50,7 +51,6 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--variant", choices=VARIANTS, default="usual")
     parser.add_argument("--steps", type=int, default=30)
-    parser.add_argument("--microbatches", type=int, default=6)
     parser.add_argument("--pause-s", type=float, default=0.0, help="made longer by this a step")
     parser.add_argument("--exact", action="store_true")
     parser.add_argument("--fault", action="append", default=[])
@@ -206,12 +206,11 @@ def main(job: resilient.Job) -> None:
     torch.set_num_threads(1)
     variant = ARGS.variant
     net = job.build(build_net)
-    model = job.data_parallel(net)
+    model = DDP(net)
     optimizer = make_optimizer(net)
-    batches = job.batches(
-        SAMPLES, 24, num_microbatches=ARGS.microbatches, epochs=None, max_steps=ARGS.steps
-    )  # 8 steps an epoch
-    kept = {"model": model, "optimizer": optimizer, "batches": batches}
+    max_batch_size = 4 if variant == "accumulated" else None
+    loader = job.loader(SAMPLES, 4, shuffle=True, num_replicas=6, max_batch_size=max_batch_size)
+    kept = {"model": model, "optimizer": optimizer, "loader": loader}
     scheduler = None
     if variant != "plain":
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.9)
@@ -219,8 +218,9 @@ def main(job: resilient.Job) -> None:
     net.moments = None  # a copy of it is made
     average = AveragedModel(net) if variant == "swa" else job.build(build_net)
     kept["average"] = average.requires_grad_(False)
-    if variant.startswith("gan"):
-        critic = job.data_parallel(job.build(build_critic))
+    is_gan = variant.startswith("gan")
+    if is_gan:
+        critic = DDP(job.build(build_critic))
         critic_optimizer = torch.optim.Adam(critic.parameters(), lr=2e-3)
         kept |= {"critic": critic, "critic_optimizer": critic_optimizer}
     scaler = torch.amp.GradScaler(job.device.type, init_scale=1024.0, growth_interval=4)
@@ -231,112 +231,126 @@ def main(job: resilient.Job) -> None:
     used = open(ARGS.out / f"parts-{os.getpid()}.txt", "a", buffering=1)
     moments = net.moments = optimizer.moments = Moments(job)
 
-    def backward(batch, made) -> torch.Tensor:
-        total = torch.zeros((), device=job.device)
-        for inputs, targets, indexes in batch:
-            inputs, targets = inputs.to(job.device), targets.to(job.device)
-            moments.at("before-forward")
-            outputs = model(inputs)
-            loss = functional.cross_entropy(outputs, targets)
-            if variant.startswith("gan"):
-                made.append((outputs.detach(), targets))
-                loss = loss - 0.01 * critic(outputs).mean()
-            if variant == "scaler" and job.step % 5 == 3:
-                loss = loss * float("inf")  # the scaler skips this one
+    def backward(inputs, targets, indexes) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the loss and the outputs."""
+        moments.at("before-forward")
+        outputs = model(inputs)
+        loss = functional.cross_entropy(outputs, targets)
+        if is_gan:
+            critic.requires_grad_(not ARGS.exact)  # otherwise `step_once` clears its gradients
+            loss = loss - 0.01 * critic(outputs).mean()
+            critic.requires_grad_(True)
+        if variant == "scaler" and job.step % 5 == 3:
+            loss = loss * float("inf")  # the scaler skips this one
+        if loader.batch_weight:
             numbers = " ".join(map(str, indexes.tolist()))
             used.write(f"{job.step} {job.generation} {loss.item().hex()} {numbers}\n")
-            (scaler.scale(loss) if variant == "scaler" else loss).backward()
-            total += loss.detach()
-        moments.at("after-backward")
-        return total
+        (scaler.scale(loss) if variant == "scaler" else loss).backward()
+        moments.at("after-backward" if loader.step_due else "between-batches")
+        return loss.detach().clone(), outputs.detach()
 
-    for batch in batches:
-        moments.step = step = job.step
-        made: list[tuple[torch.Tensor, torch.Tensor]] = []
-        if variant == "freeze" and step >= 6:
-            net.body.requires_grad_(False)
-        if variant == "lbfgs":
+    def backward_of_critic(batch, outputs) -> None:
+        inputs, targets, _ = batch
+        if variant == "gan-forward":  # moves the generator's buffers once more
+            with torch.no_grad():
+                outputs = model(inputs)
+        real = functional.one_hot(targets, NUM_CLASSES).float()
+        (critic(outputs).mean() - critic(real).mean()).backward()
 
-            def closure(batch=batch, made=made):
-                optimizer.zero_grad()
-                total = backward(batch, made)
-                dist.all_reduce(total)
-                return total / ARGS.microbatches
+    def step_with_closure(batch) -> None:
+        def closure() -> torch.Tensor:
+            optimizer.zero_grad()
+            loss, _ = backward(*batch)
+            dist.all_reduce(loss)
+            return loss / job.world_size
 
-            moments.at("before-optimizer")
-            optimizer.step(closure)
-            moments.at("after-optimizer")
+        moments.at("before-optimizer")
+        optimizer.step(closure)
+        moments.at("after-optimizer")
+
+    def step_once(batch, loss, outputs) -> None:
+        if is_gan and not ARGS.exact:
+            critic.zero_grad()
+        if variant == "ascent":  # SAM's, with a second backward over the same batch
+            trained = [p for p in net.parameters() if p.requires_grad]
+            moves = [0.05 * p.grad / (p.grad.norm() + 1e-12) for p in trained]
+            for param, move in zip(trained, moves, strict=True):
+                param.data.add_(move)
+            optimizer.zero_grad()
+            moments.at("between-backwards")
+            backward(*batch)
+            for param, move in zip(trained, moves, strict=True):
+                param.data.sub_(move)
+        if variant == "scaler":
+            scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(net.parameters(), 1.0)
+        moments.at("before-optimizer")
+        if variant == "scaler":
+            scaler.step(optimizer)
+            moments.at("before-update")
+            scaler.update()
         else:
-            total = backward(batch, made)
-            if variant.startswith("gan"):
-                critic.zero_grad()
-            if variant == "ascent":  # SAM's, with a second backward over the same parts
-                trained = [p for p in net.parameters() if p.requires_grad]
-                moves = [0.05 * p.grad / (p.grad.norm() + 1e-12) for p in trained]
-                for param, move in zip(trained, moves, strict=True):
-                    param.data.add_(move)
-                optimizer.zero_grad()
-                moments.at("between-backwards")
-                backward(batch, made)
-                for param, move in zip(trained, moves, strict=True):
-                    param.data.sub_(move)
-            if variant == "scaler":
-                scaler.unscale_(optimizer)
-            nn.utils.clip_grad_norm_(net.parameters(), 1.0)
-            moments.at("before-optimizer")
-            if variant == "scaler":
-                scaler.step(optimizer)
-                moments.at("before-update")
-                scaler.update()
+            optimizer.step()
+        moments.at("after-optimizer")
+        if variant == "twice":  # the same batch once more
+            optimizer.zero_grad()
+            backward(*batch)
+            optimizer.step()
+        if is_gan:
+            moments.at("between-optimizers")
+            if not ARGS.exact:
+                backward_of_critic(batch, outputs)
+            critic_optimizer.step()
+            critic.zero_grad()
+            for param in critic.parameters():
+                param.data.clamp_(-0.5, 0.5)
+        if variant == "logged":
+            dist.all_reduce(loss)
+            moments.at("logged")
+
+    for _ in job.epochs(max_steps=ARGS.steps):
+        for inputs, targets, indexes in loader:
+            batch = inputs.to(job.device), targets.to(job.device), indexes
+            moments.step = step = job.step
+            if variant == "freeze" and step >= 6:
+                net.body.requires_grad_(False)
+            if variant == "lbfgs":
+                step_with_closure(batch)
             else:
-                optimizer.step()
-            moments.at("after-optimizer")
-            if variant == "twice":  # the same parts once more
-                optimizer.zero_grad()
-                backward(batch, made)
-                optimizer.step()
-            if variant.startswith("gan"):
-                critic.zero_grad()
-                moments.at("between-optimizers")
-                for inputs, _, _ in batch:
-                    outputs, targets = made.pop(0)
-                    if variant == "gan-forward":  # moves the generator's buffers once more
-                        with torch.no_grad():
-                            outputs = model(inputs.to(job.device))
-                    real = functional.one_hot(targets, NUM_CLASSES).float()
-                    (critic(outputs).mean() - critic(real).mean()).backward()
-                critic_optimizer.step()
-                for param in critic.parameters():
-                    param.data.clamp_(-0.5, 0.5)
-            if variant == "logged":
-                dist.all_reduce(total)
-                moments.at("logged")
-        if scheduler is not None and (variant != "epochs" or (step + 1) % 8 == 0):
+                loss, outputs = backward(*batch)
+                if is_gan and ARGS.exact:  # no backward pass may follow an optimizer step
+                    backward_of_critic(batch, outputs)
+                if not loader.step_due:
+                    continue
+                step_once(batch, loss, outputs)
+            if variant not in ("plain", "epochs"):
+                scheduler.step()
+            moments.at("after-scheduler")
+            if variant == "swa":
+                if step % 2:
+                    average.update_parameters(net)
+                if step % 10 == 9:
+                    update_bn(SAMPLES.inputs[:128].split(64), average, job.device)
+            else:
+                pairs = zip(average.parameters(), net.parameters(), strict=True)
+                for number, (old, new) in enumerate(pairs):
+                    old.data.mul_(0.9).add_(new.data, alpha=0.1)
+                    if number == 1:
+                        moments.at("average-mid")
+            optimizer.zero_grad()
+            if step % 4 == 3:
+                with job.section("evaluate"), torch.no_grad():
+                    net.eval()
+                    moments.at("evaluation")
+                    outputs = net(SAMPLES.inputs.to(job.device))
+                    shown = functional.cross_entropy(outputs, SAMPLES.targets.to(job.device))
+                    dist.all_reduce(shown)
+                    net.train()
+            if ARGS.pause_s:
+                pause(ARGS.out, ARGS.pause_s, ARGS.steps - 1 - step)
+            moments.at("before-fetch")
+        if variant == "epochs":
             scheduler.step()
-        moments.at("after-scheduler")
-        if variant == "swa":
-            if step % 2:
-                average.update_parameters(net)
-            if step % 10 == 9:
-                update_bn(SAMPLES.inputs[:128].split(64), average, job.device)
-        else:
-            pairs = zip(average.parameters(), net.parameters(), strict=True)
-            for number, (old, new) in enumerate(pairs):
-                old.data.mul_(0.9).add_(new.data, alpha=0.1)
-                if number == 1:
-                    moments.at("average-mid")
-        optimizer.zero_grad()
-        if step % 4 == 3:
-            with job.section("evaluate"), torch.no_grad():
-                net.eval()
-                moments.at("evaluation")
-                outputs = net(SAMPLES.inputs.to(job.device))
-                shown = functional.cross_entropy(outputs, SAMPLES.targets.to(job.device))
-                dist.all_reduce(shown)
-                net.train()
-        if ARGS.pause_s:
-            pause(ARGS.out, ARGS.pause_s, ARGS.steps - 1 - step)
-        moments.at("before-fetch")
     used.close()
     state = {name: value.state_dict() for name, value in kept.items()}
     state["drawn"] = torch.rand(3) if ARGS.exact else 0

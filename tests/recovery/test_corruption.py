@@ -171,40 +171,43 @@ import sys, torch, resilient
 def main(job):
     torch.manual_seed(0)
     loop, data = sys.argv[1], torch.randn(200, 2)
-    model = job.data_parallel(torch.nn.Linear(2, 1).to(job.device))
+    net = torch.nn.Linear(2, 1).to(job.device)
+    model = torch.nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
-    def step(microbatches):
-        for x in microbatches:
-            model(x.to(job.device)).square().mean().backward()
+    def step(x):
+        model(x.to(job.device)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
 
     if loop == "stream":
-        stream = job.stream(lambda shard, num_shards, epoch: data[shard::num_shards].split(10))
-        job.protect(model=model, optimizer=optimizer, stream=stream)
-        for batch in stream:
-            step(batch)
+        make = lambda shard, num_shards, epoch: data[shard::num_shards].split(10)
+        loader = job.loader(make, batch_size=None)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for epoch in job.epochs(1):
+            for x in loader:
+                assert loader.step_due
+                step(x)
     elif loop == "skip":
         job.protect(model=model, optimizer=optimizer)
         while job.step < 12:
             if job.step == 11:
                 job.skip()
                 continue
-            step([data])
+            step(data)
             job.commit()
     else:
         loader = job.loader(data, batch_size=4)
         job.protect(model=model, optimizer=optimizer, loader=loader)
         for epoch in job.epochs(1):
             for x in loader:
-                step([x])
+                step(x)
                 if job.step == 9:
                     if loop == "one rank" and job.rank == 0:
-                        model.bias.data += 1
+                        net.bias.data += 1
                     break
     if job.rank == 0:
-        print(model.weight.tolist(), flush=True)
+        print(net.weight.tolist(), flush=True)
 
 main()
 """

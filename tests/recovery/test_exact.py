@@ -88,14 +88,11 @@ def test_without_exact_the_batches_are_the_same_and_the_sums_in_another_order(la
     assert run.generations == 4
     samples = [
         {
-            step: [microbatch.split(" ", 1)[1] for microbatch in microbatches]
-            for step, microbatches in microbatches_of(out).items()
+            step: sorted(index for line in lines for index in line.split()[1:])
+            for step, lines in microbatches_of(out).items()
         }
         for out in (run.out, unbroken.out)
     ]
-    for by_step in samples:
-        for step in by_step:
-            by_step[step].sort()
     assert samples[0] == samples[1]
     assert_same_state(run, unbroken, tolerance=TOLERANCE)
 
@@ -201,15 +198,16 @@ def main(job):
     torch.set_num_threads(1)
     model = job.build(lambda: Net(4, 4))
     if {parallel}:
-        model = job.data_parallel(model)
+        model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    batches = job.batches(torch.utils.data.TensorDataset(torch.randn(64, 4)), 8, max_steps=4)
-    job.protect(model=model, optimizer=optimizer, batches=batches)
-    for batch in batches:
-        for (x,) in batch:
+    loader = job.loader(torch.randn(64, 4), 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(max_steps=4):
+        for x in loader:
             model(x.to(job.device)).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
+            if loader.step_due:
+                optimizer.step()
+                optimizer.zero_grad()
 
 main()
 """
@@ -219,7 +217,7 @@ main()
     ("values", "code", "line"),
     [
         ({"counts": 0, "parallel": True}, 0, ""),
-        ({"counts": 0, "parallel": False}, 2, "exact=True needs job.data_parallel(module)"),
+        ({"counts": 0, "parallel": False}, 2, "in no DistributedDataParallel module"),
         ({"counts": 1, "parallel": True}, 2, "exact=True cannot be kept: output 0 differs"),
     ],
     ids=["exact", "alone", "not-deterministic"],

@@ -389,8 +389,8 @@ def test_with_data_workers(launch, unbroken):
 
 @pytest.mark.slow
 def test_a_job_of_four_ranks_goes_on_with_three(launch, unbroken, tmp_path):
-    """The global batch of 64 cannot be cut into three: the parts stay those of the first start."""
-    base = ("--no-dropout", "--no-batch-norm", "--default-microbatches")
+    """The global batch stays that of the first start, though three ranks cannot share 64 evenly."""
+    base = ("--no-dropout", "--no-batch-norm", "--default-replicas")
     options = (f"--checkpoint-dir={tmp_path / 'c'}",)
     first = launch(*options, arguments=(*base, "--steps", "10")).wait()
     assert first.code == 0, first.text()

@@ -217,11 +217,11 @@ def test_a_section_counts_on_all_ranks_or_on_none(launch, tmp_path):
 
 REFUSED = {
     "forgets-everything": "comes before the loop",
-    "forgets-batches": "the batches of the training loop are not protected",
+    "forgets-loader": "the batches of the training loop are not protected",
     "forgets-optimizer": "AdamW trains protected parameters",
-    "two-tasks": "body.weight is also in a module that job.data_parallel() was given before",
-    "clipped-early": "was changed in the loop over the microbatches",
-    "trained-loss": "optimizer trains loss.temperature, which is in no module given to",
+    "two-tasks": "body.weight is already in a module that DistributedDataParallel has wrapped",
+    "clipped-early": "gradients were cleared or changed between the batches of one step",
+    "trained-loss": "optimizer trains loss.temperature, which is in no DistributedDataParallel",
     "own-generator": "the data set Data returns other values for the same index",
     "initialised-late": "parameters were changed between job.protect() and the first batch",
 }
@@ -231,11 +231,10 @@ REFUSED = {
     ("habit", "exact", "num_workers", "is_refused"),
     [
         slow("forgets-everything", False, 0, True),
-        slow("forgets-batches", False, 0, True),
+        slow("forgets-loader", False, 0, True),
         ("forgets-optimizer", False, 0, True),
         slow("two-tasks", False, 0, True),
         slow("clipped-early", False, 0, True),
-        slow("clipped-early", True, 0, True),
         ("initialised-late", False, 0, True),
         slow("trained-loss", True, 0, True),
         slow("trained-loss", False, 0, False),

@@ -29,8 +29,8 @@ LAYOUTS = {
 }
 
 
-def check_results(out: Path) -> None:
-    expected, names = layouts_script.train_plainly(), set()
+def check_results(out: Path, *, is_streamed: bool = False) -> None:
+    expected, names = layouts_script.train_plainly(is_streamed=is_streamed), set()
     for path in out.glob("final-*.pt"):
         for name, tensor in torch.load(path).items():
             torch.testing.assert_close(tensor, expected[name], rtol=0, atol=2e-6, msg=name)
@@ -88,16 +88,28 @@ def test_fsdp_without_parallel_continues_from_disk(num_ranks, launcher, tmp_path
     check_results(tmp_path)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("call", "advice"),
-    [("batches([0], 1)", "use job.loader()"), ("data_parallel(None)", "remove the call")],
-)
-def test_the_calls_of_the_other_loop_are_refused(call, advice, launcher, tmp_path) -> None:
-    script = tmp_path / "train.py"
-    script.write_text(
-        "import resilient\n"
-        f"resilient.train(parallel=resilient.Parallel())(lambda job: job.{call})()\n"
+def train_on_stream(launcher: Launcher, out: Path, *options: str) -> int:
+    """Train with FSDP2 on shards of unequal lengths, and return the number of generations."""
+    out.mkdir()
+    job = launcher(
+        "--standalone", "--nproc-per-node=3", *options, layouts_script.__file__, out, "--stream"
     )
-    job = launcher("--standalone", "--nproc-per-node=1", script)
-    assert job.wait() == 2 and f"does not support parallel=: {advice}" in job.stderr, job.stderr
+    assert job.wait() == 0, job.stderr
+    check_results(out, is_streamed=True)
+    return len(job.effects("PublishPlan"))
+
+
+@pytest.mark.slow
+def test_fsdp_on_a_stream_has_the_same_bits_after_kills(launcher, tmp_path) -> None:
+    """One shard has ended in step 7, and two have ended in step 14, which is the last one."""
+    kills = ("--inject=kill:rank=0,step=7", "--inject=kill:rank=2,step=14")
+    assert train_on_stream(launcher, tmp_path / "unbroken") == 1
+    assert train_on_stream(launcher, tmp_path / "killed", *kills) == 3
+    got, expected = (torch.load(tmp_path / name / "final-0.pt") for name in ("killed", "unbroken"))
+    torch.testing.assert_close(got, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", ["fewer ranks", slow("one rank")])
+def test_fsdp_on_a_stream_loses_ranks_for_good(name, launcher, tmp_path) -> None:
+    num_kills = len(FAULTS[name]) - 1
+    assert train_on_stream(launcher, tmp_path / "out", *FAULTS[name]) == 1 + num_kills

@@ -1,7 +1,7 @@
 """A cut at every moment of a step, one after the other in one run: the bits of an unbroken run.
 
 Real processes, SIGKILL, SIGSTOP and exceptions; each variant of the script is run once without
-faults, and what is compared is every part with the bits of its loss, and the state at the end.
+faults, and what is compared is every batch with the bits of its loss, and the state at the end.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ STEP = ("before-forward", "forward", "backward-early", "backward-mid", "backward
 IN_LOOP = (*STEP, "optimizer-mid", "average-mid")
 MOMENTS = {
     "usual": IN_LOOP,
+    "accumulated": (*IN_LOOP, "between-batches"),
     "logged": (*IN_LOOP, "logged"),
     "gan": (*IN_LOOP, "between-optimizers"),
     "gan-forward": (*IN_LOOP, "between-optimizers"),
@@ -111,7 +112,7 @@ def test_a_rank_is_lost_or_raises_at_every_moment(launch, reference, variant, fi
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["kill", slow("raise")])
 def test_a_rank_is_lost_or_raises_in_an_evaluation(launch, reference, kind):
-    """The step before it is committed; nobody goes on in eval()."""
+    """The step before it is committed, or held at the end of an epoch; nobody goes on in eval()."""
     faults = [f"{i % 2}:{3 + 4 * i}:evaluation:{kind}" for i in range(4)]
     struck(launch, reference, faults, "--variant", "usual")
 
@@ -184,7 +185,7 @@ def test_exact_refuses_a_forward_that_moves_parameters(launch):
 def test_exact_on_nodes_that_come_and_go(warm, etcd, reference, tmp_path, variant):
     """Faults at moments, a node that is lost in between and one that comes back."""
     faults = spread(IN_LOOP, ("kill", "raise"))
-    arguments = ("--variant", variant, "--exact", "--steps", "120", "--microbatches", "6")
+    arguments = ("--variant", variant, "--exact", "--steps", "120")
     launcher = Launcher(warm, tmp_path)
     nodes = Nodes(
         launcher, etcd.endpoint, tmp_path / "out", *arguments, "--pause-s", "0.05",

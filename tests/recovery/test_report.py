@@ -25,16 +25,16 @@ data = TensorDataset(torch.randn(64, 4, generator=torch.Generator().manual_seed(
 
 @resilient.train
 def main(job):
-    model = job.data_parallel(job.build(lambda: torch.nn.Linear(4, 2)))
+    model = torch.nn.parallel.DistributedDataParallel(job.build(lambda: torch.nn.Linear(4, 2)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    batches = job.batches(data, global_batch_size=8, epochs=None, max_steps=int(sys.argv[1]))
-    job.protect(model=model, optimizer=optimizer, batches=batches)
-    for batch in batches:
-        for inputs, targets in batch:
+    loader = job.loader(data, 4, shuffle=True)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(max_steps=int(sys.argv[1])):
+        for inputs, targets in loader:
             F.cross_entropy(model(inputs), targets).backward()
-        time.sleep(float(sys.argv[2]))
-        optimizer.step()
-        optimizer.zero_grad()
+            time.sleep(float(sys.argv[2]))
+            optimizer.step()
+            optimizer.zero_grad()
 
 main()
 """

@@ -1,7 +1,7 @@
 """The training script of the recovery tests: small, and with everything that breaks exactness.
 
 BatchNorm (buffers), dropout (each rank's own random numbers), AdamW, a scheduler, shuffling. It
-writes what the checkers need: the sample indexes of every part it was given, and at the end the
+writes what the checkers need: the sample indexes of every batch it was given, and at the end the
 parameters.
 """
 
@@ -19,10 +19,11 @@ import torch.distributed as dist
 from torch import nn
 from torch._dynamo.utils import counters
 from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils._triton import has_triton
 
 import resilient
-from tests.waiting import ENDLESS, is_last_step, wait_at_most
+from tests.waiting import is_last_step, wait_at_most
 
 NUM_SAMPLES, NUM_FEATURES, NUM_CLASSES = 512, 20, 5
 
@@ -69,9 +70,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--late-kill-rank", type=int, default=-1, help="dies after its last step")
     parser.add_argument("--flip-at", type=int, default=-1, help="a bit of a weight, in that step")
     parser.add_argument("--flip-rank", type=int, default=-1, help="there alone")
-    parser.add_argument(
-        "--default-microbatches", action="store_true", help="of a global batch of 64"
-    )
+    parser.add_argument("--default-replicas", action="store_true", help="of 16 samples each")
     return parser.parse_args()
 
 
@@ -103,55 +102,57 @@ def main(job: resilient.Job) -> None:
     net = job.build(build_net)
     if ARGS.no_batch_norm and isinstance(net[1], nn.BatchNorm1d):
         net[1] = nn.Identity()
-    model = call = job.data_parallel(net)
+    model = call = DDP(net)
     if ARGS.compile:
         call = torch.compile(net, backend="inductor" if has_triton() else "eager")
     if ARGS.graph:  # the wrapper is changed in place, and the net must stay as it was built
-        sample = torch.zeros(4, NUM_FEATURES, device=job.device)
+        sample = torch.zeros(48 // job.world_size, NUM_FEATURES, device=job.device)
         call = torch.cuda.make_graphed_callables(nn.Sequential(net), (sample,))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=7, gamma=0.9)
-    batches = job.batches(
+    loader = job.loader(
         SAMPLES,
-        global_batch_size=64 if ARGS.default_microbatches else 48,
-        num_microbatches=None if ARGS.default_microbatches else 12,
-        epochs=None,
-        max_steps=ARGS.steps or ENDLESS,
+        16 if ARGS.default_replicas else 4,
+        shuffle=True,
+        drop_last=True,
+        num_replicas=None if ARGS.default_replicas else 12,
         num_workers=ARGS.num_workers,
     )
     torch.manual_seed(100 + job.rank)
-    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, batches=batches)
+    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
     note_entry(job)
     used = open(ARGS.out / f"samples-{os.getpid()}.txt", "a", buffering=1)
-    for batch in batches:
-        step = job.step
-        while (step, job.generation) == (ARGS.stay_at, 0):
-            time.sleep(0.01)
-        if ARGS.pause_s:
-            time.sleep(ARGS.pause_s)
-        for inputs, targets, indexes in batch:
+    for _ in job.epochs(max_steps=ARGS.steps or None):
+        for inputs, targets, indexes in loader:
+            step = job.step
+            while (step, job.generation) == (ARGS.stay_at, 0):
+                time.sleep(0.01)
+            if ARGS.pause_s:
+                time.sleep(ARGS.pause_s)
             numbers = " ".join(map(str, indexes.tolist()))
             used.write(f"{step} {job.generation} {job.rank} {numbers}\n")
             while step == ARGS.gate and not (ARGS.out / "go").exists():
                 time.sleep(0.01)
             loss = functional.cross_entropy(call(inputs.to(job.device)), targets.to(job.device))
             loss.backward()
-        if ARGS.talks:
-            print(step, "." * 200_000, flush=True)
-        optimizer.step()
-        if step == ARGS.flip_at and ARGS.flip_rank in (-1, job.rank):
-            with torch.no_grad():
-                net[4].bias.view(torch.int32)[3] ^= 1
-        if ARGS.logged_loss:
-            shown = loss.detach().clone()
-            dist.all_reduce(shown)
-        scheduler.step()
-        optimizer.zero_grad()
-        if ARGS.section_every and (step + 1) % ARGS.section_every == 0:
-            with job.section("evaluate", timeout_s=60):
+            if ARGS.talks:
+                print(step, "." * 200_000, flush=True)
+            optimizer.step()
+            if step == ARGS.flip_at and ARGS.flip_rank in (-1, job.rank):
+                with torch.no_grad():
+                    net[4].bias.view(torch.int32)[3] ^= 1
+            if ARGS.logged_loss:
                 shown = loss.detach().clone()
                 dist.all_reduce(shown)
-        if not ARGS.steps and is_last_step(ARGS.out, step):
+            scheduler.step()
+            optimizer.zero_grad()
+            if ARGS.section_every and (step + 1) % ARGS.section_every == 0:
+                with job.section("evaluate", timeout_s=60):
+                    shown = loss.detach().clone()
+                    dist.all_reduce(shown)
+            if not ARGS.steps and is_last_step(ARGS.out, step):
+                break
+        if not ARGS.steps and is_last_step(ARGS.out, job.step - 1):
             break
     used.close()
     marker = ARGS.out / "late-kill-done"

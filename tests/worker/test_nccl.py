@@ -165,18 +165,18 @@ groups._ABORT_TIMEOUT_S = 0.2
 
 @resilient.train
 def main(job):
-    model = job.data_parallel(job.build(lambda: nn.Linear(2, 2)))
+    model = nn.parallel.DistributedDataParallel(job.build(lambda: nn.Linear(2, 2)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    batches = job.batches(torch.ones(8, 2), 4, epochs=None, max_steps=1000000)
-    job.protect(model=model, optimizer=optimizer, batches=batches)
+    loader = job.loader(torch.ones(64, 2), 2)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
     stuck = Stuck()
     if job.rank == 1:
         nccl.communicators = lambda: [stuck]
-    for batch in batches:
-        for part in batch:
-            model(part).sum().backward()
-        optimizer.step()
-        optimizer.zero_grad()
+    for epoch in job.epochs():
+        for x in loader:
+            model(x).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
 
 main()
 """
@@ -224,19 +224,19 @@ def held(self):
 
 @resilient.train
 def main(job):
-    model = job.data_parallel(job.build(lambda: nn.Linear(2, 2)))
+    model = nn.parallel.DistributedDataParallel(job.build(lambda: nn.Linear(2, 2)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    batches = job.batches(torch.ones(8, 2), 4, epochs=None, max_steps=1000)
-    job.protect(model=model, optimizer=optimizer, batches=batches)
-    for batch in batches:
-        for part in batch:
-            model(part).sum().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        if job.step == 3:
-            nccl.communicators = lambda: [blocked]
-            Protected.state_copies = held
-            raise ValueError("the script's own")
+    loader = job.loader(torch.ones(64, 2), 2)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs():
+        for x in loader:
+            model(x).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if job.step == 3:
+                nccl.communicators = lambda: [blocked]
+                Protected.state_copies = held
+                raise ValueError("the script's own")
 
 main()
 """

@@ -263,9 +263,26 @@ def test_an_abort_gives_a_rank_some_time_to_connect(tmp_path: Path, warm: WarmSe
         assert int(rank.log.read_text().partition("rounds:")[2].split()[0]) > 100
 
 
-def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer, unbroken: str) -> None:
+def test_a_fault_after_the_loop_repeats_the_last_step(
+    tmp_path: Path, warm: WarmServer, unbroken: str
+) -> None:
+    """Three ranks have returned from the train function, and wait for rank 1 to commit the step."""
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="wait-at-end")
+        agent.start(0, ranks)
+        agent.wait(lambda: len(lines(tmp_path, "final")) == 3, "three ranks return")
+        agent.abort(0)
+        reports = answers(agent, 0, ranks)
+        assert all(isinstance(report, wire.LeftAfterAbort) for report in reports), reports
+        resume_point = resume_point_of(reports, ranks, ranks)
+        assert resume_point.step == STEPS - 1
+        agent.start(1, ranks, resume_point)
+        finish(agent, 1, ranks, tmp_path, unbroken)
+
+
+def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer) -> None:
+    with Agent(tmp_path, warm) as agent:
+        ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="own-batches wait-at-end")
         agent.start(0, ranks)
         done = [ranks[0], ranks[2], ranks[3]]
         agent.wait_all(wire.Finished, 0, done)
@@ -276,7 +293,8 @@ def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer, unbr
         agent.start(1, ranks, resume_point_of(reports, ranks, ranks))
         agent.wait_all(wire.Finished, 1, ranks)
         agent.close()
-        assert {tuple(final[1:]) for final in lines(tmp_path, "final")} == {(str(STEPS), unbroken)}
+        finals = [final[1:] for final in lines(tmp_path, "final")]
+        assert finals == [[str(STEPS), finals[0][1]]] * 7, "three before the abort, four after it"
         assert len(lines(tmp_path, "after")) == 4
         assert len({entry[0] for entry in lines(tmp_path, "entries")}) == 4
 

@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
 from tests.waiting import wait_at_most
@@ -27,7 +28,7 @@ STEPS = int(os.environ.get("STEPS", "12"))
 class Samples(torch.utils.data.Dataset):
     def __init__(self) -> None:
         draw = torch.Generator().manual_seed(3)
-        self.inputs = torch.randn(96, 10, generator=draw)
+        self.inputs = torch.randn(288, 10, generator=draw)  # an epoch has 12 steps
 
     def __len__(self) -> int:
         return len(self.inputs)
@@ -64,33 +65,47 @@ def main(job: resilient.Job) -> None:
     net = job.build(build_net)
     if "own-init" in TOY:
         nn.init.normal_(net[0].weight, std=0.1)
-    model = job.data_parallel(net)
+    model = DDP(net)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    batches = job.batches(SAMPLES, 24, num_microbatches=4, epochs=None, max_steps=STEPS)
-    job.protect(model=model, optimizer=optimizer, batches=batches)
+    loader = job.loader(SAMPLES, 6, shuffle=True, num_replicas=4)
+    data = {} if "own-batches" in TOY else {"loader": loader}
+    job.protect(model=model, optimizer=optimizer, **data)
     tell("restored", f"{job.generation} {job.rank} {job.step}")
     if "stop-after-restore" in TOY and job.generation == 0 and job.rank == 2:
         os.kill(os.getpid(), signal.SIGSTOP)
-    for batch in batches:
-        if "swallow" in TOY:
-            try:
-                train(job, model, optimizer, batch)
-            except Exception as error:
-                tell("swallowed", type(error).__name__)
-        else:
-            train(job, model, optimizer, batch)
-        if "evaluate" in TOY and job.step % 4 == 3:
-            with job.section("evaluate"):
-                dist.all_reduce(torch.ones(1))
+    if "own-batches" in TOY:  # no step is held, so a rank can finish without the others
+        while job.step < STEPS:
+            inputs = SAMPLES.inputs[job.step + job.rank :: 24]
+            train(job, model, optimizer, (inputs, inputs.argmax(1)))
+            job.commit()
+    else:
+        train_epochs(job, model, optimizer, loader)
     if "wait-at-end" in TOY and job.generation == 0 and job.rank == 1:
         while True:  # until the abort
             dist.all_reduce(torch.ones(1), group=dist.group.WORLD)
     tell("final", f"{job.rank} {job.step} {digest(net)}")
 
 
+def train_epochs(
+    job: resilient.Job, model: nn.Module, optimizer: torch.optim.Optimizer, loader
+) -> None:
+    for _ in job.epochs(max_steps=STEPS):
+        for batch in loader:
+            if "swallow" in TOY:
+                try:
+                    train(job, model, optimizer, batch)
+                except Exception as error:
+                    tell("swallowed", type(error).__name__)
+            else:
+                train(job, model, optimizer, batch)
+            if "evaluate" in TOY and job.step % 4 == 3:
+                with job.section("evaluate"):
+                    dist.all_reduce(torch.ones(1))
+
+
 def train(job: resilient.Job, model: nn.Module, optimizer: torch.optim.Optimizer, batch) -> None:
-    for inputs, targets in batch:
-        functional.cross_entropy(model(inputs), targets).backward()
+    inputs, targets = batch
+    functional.cross_entropy(model(inputs), targets).backward()
     if "raise" in TOY and job.step == 5 and job.rank == 1 and job.generation == 0:
         raise ValueError("the toy's own")
     if "raise-always" in TOY and job.step == 5 and job.rank == 1:
