@@ -63,8 +63,7 @@ class Votes:
     ) -> None:
         self._device, self._world_size, self._check = device, world_size, check
         self._before_step_vote = before_step_vote
-        self._is_on_device = device.type != "cpu" and world_size > 1
-        self.in_each_step = self._is_on_device
+        self.in_each_step = device.type != "cpu" and world_size > 1
         self._has_voted_in_step = False
         self._num_confirmed = 0  # `nccl.num_started()` at the last vote
         self._cast_votes: list[tuple[VotePlace, torch.Tensor, list[Any]]] = []  # not yet waited for
@@ -89,13 +88,13 @@ class Votes:
                     f"{other.name.lower()} on rank 0): all ranks must make the same steps and "
                     "enter the same sections, so put `if job.rank == 0:` inside the section"
                 )
-        if self._is_on_device:
+        if self.in_each_step:
             self._num_confirmed = nccl.num_started()
             nccl.unconfirmed.clear()
 
     def confirm(self) -> None:
         """Vote if the collectives of this rank can be wrong without an error."""
-        if self._is_on_device:
+        if self.in_each_step:
             self.wait_for_all()
 
     def before_optimizer(self) -> None:
@@ -130,7 +129,7 @@ class Votes:
     @property
     def is_step_confirmed(self) -> bool:
         """Whether a vote has confirmed all collectives of this rank in the current step."""
-        return not self._is_on_device or (self._has_voted_in_step and self._is_confirmed())
+        return not self.in_each_step or (self._has_voted_in_step and self._is_confirmed())
 
     @contextmanager
     def committing(self) -> Iterator[None]:
@@ -147,13 +146,13 @@ class Votes:
         yield
         self._has_voted_in_step = False
         # This comes last, or the commit would take it for a collective of the script.
-        if self._is_on_device and not must_wait:
+        if self.in_each_step and not must_wait:
             self._cast(VotePlace.COMMIT)
 
     @contextmanager
     def in_section(self) -> Iterator[None]:
         """Confirm the collectives of the block. A rank without any votes, but does not wait."""
-        if not self._is_on_device:
+        if not self.in_each_step:
             yield
             return
         try:
@@ -178,7 +177,7 @@ class Votes:
 
         Another rank may need a collective that this one has not waited for.
         """
-        if self._is_on_device:
+        if self.in_each_step:
             torch.accelerator.synchronize(self._device)
         self._check()
 
