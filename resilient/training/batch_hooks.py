@@ -128,7 +128,7 @@ class BatchHooks:
         if self in steps.pending:
             steps.refuse_missing_step()
         self._at_first_request()
-        steps.run_between_steps()
+        steps.go_on()
         return not self._epochs.has_made(steps.step)
 
     def _check_unprotected(self) -> None:

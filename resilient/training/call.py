@@ -295,7 +295,7 @@ class TrainCall:
 
     def commit(self) -> None:
         self.steps.end_step(always=self.steps.is_protected and not self.steps.optimizers)
-        self.steps.run_between_steps()
+        self.steps.go_on()
 
     def skip(self) -> None:
         self.steps.begin_call()
@@ -305,7 +305,7 @@ class TrainCall:
             raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
         self.steps.end_step(always=True)
         if not any(hooks.protected for hooks in self._batch_hooks):  # `commit` may not follow
-            self.steps.run_between_steps()
+            self.steps.go_on()
 
     def log(self, values: dict[str, Any]) -> None:
         self.steps.check()

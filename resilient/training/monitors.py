@@ -6,7 +6,6 @@ between two steps.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Sequence
 
 import torch.distributed as dist
@@ -52,7 +51,6 @@ class Monitors:
             steps.between_steps.append(self._protected.checkpoint_in_memory)
         if self._protected.rebalances:
             steps.between_steps.append(self._rebalance)
-        steps.between_steps.append(functools.partial(steps.reached, "batch"))
         steps.after_batches += [self.verify, self._run_tasks]
 
     def _record_fingerprints(self) -> None:

@@ -463,6 +463,12 @@ class Steps:
         for call in self.after_batches if self.phase is StepPhase.HELD else self.between_steps:
             call()
 
+    def go_on(self) -> None:
+        """Do the work between two steps, because the script turns to its next batch."""
+        self.run_between_steps()
+        if self._is_protected and not self.is_after_batches:
+            self.reached("batch")
+
     @contextmanager
     def section(self, name: str, timeout_s: float | None) -> Iterator[None]:
         """Run the body of `with job.section(...)`."""
