@@ -73,8 +73,8 @@ class GlobalBatch(NamedTuple):
             script has already divided the loss by `accumulate`.
         is_last: the epoch has no further global batch.
         seed: depends only on the seed of the loader and on the position in the data.
-        runs: if the microbatches keep their size, how many of them each rank has. The further
-            microbatches of a rank are padding.
+        runs: with `exact=True`, the length of the run of each rank. The further microbatches of a
+            rank are padding.
     """
 
     microbatches: tuple[Microbatch, ...]

@@ -18,7 +18,6 @@ change.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
@@ -29,8 +28,9 @@ from torch import nn
 from resilient.core.batches import GlobalBatch
 from resilient.errors import ConfigError
 from resilient.gradients.backward import BackwardHooks
-from resilient.gradients.buckets import Bucket, Flat
+from resilient.gradients.buckets import Bucket, Flat, async_options
 from resilient.gradients.local_part import mark_of
+from resilient.torch_private.tensors import call_after_backward
 
 
 class AllreduceReducer(BackwardHooks):
@@ -43,44 +43,28 @@ class AllreduceReducer(BackwardHooks):
     of the collective if it fails. After an error, only `detach` may be called.
     """
 
-    def __init__(
-        self,
-        module: nn.Module,
-        *,
-        group: Any,
-        world_size: int,
-        on_last_bucket: Callable[[], None] | None = None,
-    ) -> None:
-        """Register the hooks. All ranks must create the object together.
-
-        Args:
-            group: process group of the ranks that exchange gradients. None: the default group.
-            on_last_bucket: is called just before this rank sends the last bucket of a step. From
-                then on, other ranks may commit this step.
-        """
-        self._on_last_bucket = on_last_bucket
+    def __init__(self, module: nn.Module, **options: Any) -> None:
+        """Register the hooks. `BackwardHooks` describes the options."""
         self._armed = True  # the next backward pass exchanges the gradients
-        self._weight = 1.0 / world_size
         self._is_due = False  # the gradients of a loader's batch were not exchanged yet
         self._touched = False  # a backward pass has reached the module in this batch
+        self._has_earlier = False  # the gradients include those of earlier microbatches
         self._is_settled = True  # the buffers are equal on all ranks
         self._marks: list[tuple[int, int] | None] | None = None  # see `_check_mark`
-        self._sum = dist.AllreduceOptions()
-        if hasattr(self._sum, "asyncOp"):
-            self._sum.asyncOp = True
-        super().__init__(module, group=group, world_size=world_size)
+        super().__init__(module, **options)
 
-    # ------------------------------------------------------------ in the loop over the microbatches
+    # ------------------------------------------------------------ in a step
 
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         self._check_frozen()
         self._is_open = False  # an exception may have interrupted the last backward pass
         self._armed, self._is_due = index == len(batch.microbatches) - 1, True
         self._is_settled = self._buffers.is_empty
-        self._touched = self._touched and index > 0
-        self._marks = [mark_of(param) for param in self._params] if self._touched else None
+        self._has_earlier = self._touched = self._touched and index > 0
+        self._mark()
 
     def settle(self) -> None:
+        self._has_earlier, self._marks = False, None
         if self._is_settled or self._group is None:
             return
         self._is_settled = True
@@ -90,6 +74,7 @@ class AllreduceReducer(BackwardHooks):
     def hold(self) -> bool:
         """Only accumulate gradients until `release`. Return whether an exchange was due."""
         was_armed, self._armed = self._armed, False
+        self._has_earlier = False  # pipeline schedules change the gradients between their passes
         return was_armed
 
     def release(self, was_armed: bool) -> None:
@@ -98,25 +83,22 @@ class AllreduceReducer(BackwardHooks):
         if was_armed:
             self._exchange_now()
 
-    def flush(self, optimizer: torch.optim.Optimizer | None = None) -> None:
-        if self._is_due and (optimizer is None or self.has_any_of(optimizer)):
+    def flush(self, optimizer: torch.optim.Optimizer) -> None:
+        if self._is_due and self.has_any_of(optimizer):
             self._exchange_now()
+        self._has_earlier, self._marks = False, None
 
     def _exchange_now(self) -> None:
         """Exchange the gradients outside of a backward pass. This rank may have none."""
         self._begin()
         self._finish()
 
-    def detach(self) -> None:
-        super().detach()
-        self._on_last_bucket = None
-        self._armed = False
-
     # ------------------------------------------------------------ in the backward pass
 
     def _counts(self, index: int, param: torch.Tensor) -> bool:
         if self._marks is not None:
             self._check_mark(index, param)
+            call_after_backward(self._mark)
         self._touched = True
         return self._armed
 
@@ -126,14 +108,14 @@ class AllreduceReducer(BackwardHooks):
 
     def _launch(self, bucket: Bucket) -> None:
         self._next += 1
-        if self._next == len(self._buckets) and self._on_last_bucket is not None:
+        if self._next == len(self._buckets):
             self._on_last_bucket()
         # Gradients are usually disabled in a backward pass, and entering `no_grad` takes time.
         with torch.no_grad() if torch.is_grad_enabled() else nullcontext():
             memory = self._fill(bucket)
             if bucket.num_flags:
                 self._write_flags(memory.flags)
-        bucket.work = self._group.allreduce([memory.flat], self._sum)
+        bucket.work = self._group.allreduce([memory.flat], async_options(dist.AllreduceOptions))
 
     def _fill(self, bucket: Bucket) -> Flat:
         """Copy this rank's part of the mean into the flat tensor of the bucket. The views of this
@@ -145,34 +127,11 @@ class AllreduceReducer(BackwardHooks):
             memory = Flat(bucket)
             moved = list(range(len(grads)))
         bucket.memory = memory
-        views = memory.views
-        missing = [views[i] for i in moved if grads[i] is None]
-        if missing:
-            torch._foreach_zero_(missing)
-        if self._is_scaled_while_copied(bucket, memory, len(moved)):
-            for i in moved:
-                if (grad := grads[i]) is not None:
-                    torch.mul(grad, self._weight, out=views[i])
-        else:
-            self._copy(bucket, memory, [i for i in moved if grads[i] is not None], grads)
-            memory.data.mul_(self._weight)
+        self._copy_scaled(bucket, memory, moved, 1.0 / self._world_size)
         for i in moved:
             if grads[i] is not None:
-                bucket.params[i].grad = views[i]
+                bucket.params[i].grad = memory.views[i]
         return memory
-
-    def _is_scaled_while_copied(self, bucket: Bucket, memory: Flat, num_moved: int) -> bool:
-        """Return whether to multiply the gradients while they are copied.
-
-        The result is the same. This saves a pass over the memory, but needs a call for each tensor.
-        So it is faster for large tensors on the CPU.
-        """
-        return (
-            num_moved == len(bucket.params)
-            and memory.data.is_cpu
-            and memory.data.numel() >= len(bucket.params) << 14
-            and all(p.grad is None or p.grad.layout is torch.strided for p in bucket.params)
-        )
 
     def _write_flags(self, flags: torch.Tensor) -> None:
         """Write 1 for each parameter that has a gradient on this rank, and 0 for the others."""
@@ -186,9 +145,10 @@ class AllreduceReducer(BackwardHooks):
         if self._group is not None:
             self._exchange_rest()
             self._place_missing()
-        elif self._on_last_bucket is not None:
+        else:
             self._on_last_bucket()
         self._is_open = self._is_due = False
+        self._mark()
         if self.clock is not None:
             self.clock.end_exchange()
 
@@ -220,11 +180,16 @@ class AllreduceReducer(BackwardHooks):
                 if param.grad is None and used[bucket.indices[i]]:
                     param.grad = memory.views[i]
 
-    def _check_mark(self, index: int, param: torch.Tensor) -> None:
-        """Check that the script has not changed the gradients since the last microbatch.
+    def _mark(self) -> None:
+        """Remember the identity and the version of each gradient, if a change would lose those of
+        earlier microbatches. A reference to the tensor would keep its memory in use."""
+        self._marks = [mark_of(param) for param in self._params] if self._has_earlier else None
 
-        This is called for the first gradient of a backward pass only. A mark is the identity and
-        the version of a gradient. A reference to the tensor would keep its memory in use.
+    def _check_mark(self, index: int, param: torch.Tensor) -> None:
+        """Check that the script has not changed the gradients since the last backward pass.
+
+        Only the first gradient of a pass is checked, because the views of a flat tensor have a
+        common version.
 
         Raises:
             ConfigError: the script has changed them, and this would give wrong gradients.

@@ -15,6 +15,9 @@ With `exact=True`, the random numbers must not depend on the rank that computes 
 generators get a seed before each microbatch, and one that is equal on all ranks after the last one.
 
 The job and its loaders use only the class `Gradients`, which is the same in all cases.
+
+As with torch's DDP, all ranks must run the same backward passes, also for padding. Otherwise the
+collectives of several modules would not have the same order on all ranks.
 """
 
 from __future__ import annotations
@@ -92,22 +95,19 @@ class Gradients:
                     f"{name} is already in a module that DistributedDataParallel has wrapped: wrap "
                     "each parameter once, for example with one module that holds both"
                 )
-        rank, world_size = self._generation_context.replica
+        context = self._generation_context
+        rank, world_size = context.replica
         group = dist.group.WORLD if world_size > 1 else None
+        options = {"group": group, "world_size": world_size, "on_last_bucket": on_last_bucket}
         reducer: BackwardHooks
         if self._exact:
             if not self._reducers:
                 check_arithmetic(group, rank, self._device)
-            reducer = DeterministicReducer(module, group=group, rank=rank, world_size=world_size)
-            if 0 in (
-                self._generation_context.generation,
-                self._generation_context.resume_point.step,
-            ):
+            reducer = DeterministicReducer(module, rank=rank, **options)
+            if context.generation == 0 or context.resume_point.step == 0:
                 self._self_checks.append(SelfCheck(reducer, self._device))
         else:
-            reducer = AllreduceReducer(
-                module, group=group, world_size=world_size, on_last_bucket=on_last_bucket
-            )
+            reducer = AllreduceReducer(module, **options)
             self._weights.add(module)
         reducer.clock = self._clock
         self._reducers.append(reducer)
@@ -213,7 +213,7 @@ class Gradients:
         self._end_microbatches()
 
     def settle(self) -> None:
-        """Make the buffers of the modules equal on all replicas, before a commit."""
+        """End the step before its commit: make the buffers of the modules equal on all replicas."""
         for reducer in self._reducers:
             reducer.settle()
         self._weights.settle()

@@ -36,12 +36,20 @@ class BackwardHooks:
     """
 
     def __init__(
-        self, module: nn.Module, *, group: Any, world_size: int, follow_buffers: bool = False
+        self,
+        module: nn.Module,
+        *,
+        group: Any,
+        world_size: int,
+        on_last_bucket: Callable[[], None] = lambda: None,
+        follow_buffers: bool = False,
     ) -> None:
         """Register the hooks. All ranks must create the object together.
 
         Args:
             group: process group of the ranks that exchange gradients. None: the default group.
+            on_last_bucket: is called just before this rank sends the last bucket of a step. From
+                then on, other ranks may commit this step.
             follow_buffers: whether to handle the buffers of the module also if there is only one
                 rank.
 
@@ -49,7 +57,7 @@ class BackwardHooks:
             ConfigError: the module has nothing to train, or it differs between the ranks.
         """
         self.module = module
-        self._world_size = world_size
+        self._world_size, self._on_last_bucket = world_size, on_last_bucket
         self._group: Any = None
         if world_size > 1:
             self._group = dist.group.WORLD if group is None else group
@@ -85,26 +93,22 @@ class BackwardHooks:
         """Device of the first parameter."""
         return self._params[0].device
 
-    # ------------------------------------------------------------ in the loop over the microbatches
+    # ------------------------------------------------------------ in a step
 
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         """Prepare the backward pass of the microbatch with this index among those of this rank."""
         raise NotImplementedError
 
-    def flush(self, optimizer: torch.optim.Optimizer | None = None) -> None:
-        """Exchange the gradients now if no backward pass of this batch has done so.
-
-        Every rank calls this method before a protected optimizer steps.
-
-        Args:
-            optimizer: the optimizer that is about to step. If it trains no parameter of this
-                module, nothing happens.
+    def flush(self, optimizer: torch.optim.Optimizer) -> None:
+        """Exchange the gradients now if this optimizer needs them, and the last microbatch of this
+        rank had no backward pass. Every rank calls this method before a protected optimizer steps.
         """
         raise NotImplementedError
 
     def settle(self) -> None:
         """Make the buffers equal on all ranks again, if forward passes without an exchange have
         changed them. This is called before a commit."""
+        raise NotImplementedError
 
     # ------------------------------------------------------------ methods of the subclass
 
@@ -132,7 +136,7 @@ class BackwardHooks:
         for handle in self._handles:
             handle.remove()
         self._handles = []
-        self._group = None
+        self._group, self._on_last_bucket = None, lambda: None
         self._is_open = False
         for bucket in self._buckets:
             bucket.work = bucket.memory = None
@@ -201,34 +205,39 @@ class BackwardHooks:
 
     # ------------------------------------------------------------ helpers of the subclasses
 
-    def _copy(
-        self,
-        bucket: Bucket,
-        memory: Flat,
-        moved: list[int],
-        grads: Sequence[torch.Tensor | None],
+    def _copy_scaled(
+        self, bucket: Bucket, memory: Flat, moved: Sequence[int], weight: float
     ) -> None:
-        """Copy gradients of a bucket into its flat memory.
+        """Fill flat memory with the gradients of a bucket, multiplied by a weight.
 
         Args:
-            moved: indices of the gradients to copy. None of these gradients is None.
+            moved: indices of the gradients that are not in this memory yet. A missing gradient
+                counts as zeros.
         """
-        if not moved:
+        views, grads = [], []
+        for i in moved:
+            grad = bucket.params[i].grad
+            if grad is None:
+                memory.views[i].zero_()
+            elif grad.layout is torch.strided:
+                views.append(memory.views[i])
+                grads.append(grad)
+            else:
+                raise ConfigError(
+                    f"the gradient of {self._names[bucket.indices[i]]} is sparse, which is not "
+                    "supported: build the embedding with sparse=False"
+                )
+        # Both ways give the same bits. The first one saves a pass over the memory, but needs a call
+        # for each tensor. So it is faster for large tensors on the CPU.
+        data = memory.data
+        if len(moved) == len(bucket.params) and data.is_cpu and data.numel() >= len(moved) << 14:
+            for view, grad in zip(views, grads, strict=True):
+                torch.mul(grad, weight, out=view)
             return
-        try:
-            torch._foreach_copy_(
-                [memory.views[i] for i in moved],
-                [grad for i in moved if (grad := grads[i]) is not None],
-            )
-        except RuntimeError:
-            for i in moved:
-                grad = grads[i]
-                if grad is not None and grad.layout is not torch.strided:
-                    raise ConfigError(
-                        f"the gradient of {self._names[bucket.indices[i]]} is sparse, which "
-                        "is not supported: build the embedding with sparse=False"
-                    ) from None
-            raise
+        if grads:
+            torch._foreach_copy_(views, grads)
+        if weight != 1.0:
+            data.mul_(weight)
 
     def _check_frozen(self) -> None:
         """Raise ConfigError if a parameter is trained now, but was frozen when the hooks were

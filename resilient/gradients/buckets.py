@@ -6,6 +6,7 @@ which the gradients arrive. So all generations add up the gradients in the same 
 
 from __future__ import annotations
 
+import functools
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -142,6 +143,14 @@ def _contiguous_strides(shape: Iterable[int]) -> tuple[int, ...]:
     return tuple(reversed(strides))
 
 
+@functools.cache
+def async_options(kind: Any) -> Any:
+    """Return the default options of this kind for a collective that runs in the background."""
+    options = kind()
+    options.asyncOp = True
+    return options
+
+
 class Buffers:
     """Gives every rank the module buffers of rank 0, such as the statistics of BatchNorm.
 
@@ -156,10 +165,7 @@ class Buffers:
         self._module = module
         self._works: list[Any] = []
         self._start: list[torch.Tensor] = []
-        self._options = dist.BroadcastOptions()
-        self._options.rootRank = 0
-        if hasattr(self._options, "asyncOp"):
-            self._options.asyncOp = True
+        self._is_root = False  # this rank has sent the newest broadcast of `launch`
         self._find()
 
     def _find(self) -> None:
@@ -207,11 +213,11 @@ class Buffers:
 
     def launch(self, group: Any) -> None:
         """Begin to broadcast the current buffers of rank 0."""
-        if group.rank() == 0:
+        self._is_root = group.rank() == 0
+        if self._is_root:
             self.keep()
         else:
             self._refresh()
-        self._is_root = self._flats and group.rank() == 0
         self.launch_kept(group)
 
     def wait(self) -> None:
@@ -230,7 +236,8 @@ class Buffers:
 
     def launch_kept(self, group: Any) -> None:
         """Begin to broadcast the kept buffers of rank 0."""
-        self._works = [group.broadcast([flat], self._options) for flat, _, _ in self._flats]
+        options = async_options(dist.BroadcastOptions)  # the default root is rank 0
+        self._works = [group.broadcast([flat], options) for flat, _, _ in self._flats]
 
     def wait_kept(self) -> None:
         """Wait for the broadcast."""

@@ -40,7 +40,7 @@ from resilient.core.batches import GlobalBatch
 from resilient.core.sum_tree import TreeNode, merges_after, nodes_of_run
 from resilient.errors import ConfigError
 from resilient.gradients.backward import BackwardHooks
-from resilient.gradients.buckets import Bucket, Flat
+from resilient.gradients.buckets import Bucket, Flat, async_options
 
 _FIRST_TAG = 0x72650000
 """The tag of a message between two ranks is this number plus the number of the bucket. The script
@@ -93,12 +93,10 @@ class DeterministicReducer(BackwardHooks):
 
     `backward()`, `begin_microbatch`, `flush` and `settle` raise ConfigError if the result cannot be
     exact, and the error of the collective if it fails. After an error, only `detach` may be called.
-
-    Attributes:
-        is_paused: a `SelfCheck` runs now. Its backward passes do not belong to the training.
     """
 
-    def __init__(self, module: nn.Module, *, group: Any, rank: int, world_size: int) -> None:
+    def __init__(self, module: nn.Module, *, rank: int, **options: Any) -> None:
+        """Register the hooks. `BackwardHooks` describes the options."""
         for name, child in module.named_modules():
             if isinstance(child, nn.SyncBatchNorm):
                 raise ConfigError(
@@ -123,11 +121,9 @@ class DeterministicReducer(BackwardHooks):
         self._reducing: deque[_InFlight] = deque()
         self._scratch: dict[tuple[int, str], torch.Tensor] = {}
         self._base: dict[int, torch.Tensor | None] = {}  # older gradients; None: zeros
-        self._is_settled = True  # the buffers are equal on all ranks
         self._has_kept = False  # rank 0 has copied the buffers after microbatch 0
         self._is_base_due = False  # the current gradients are older, and must be set aside
-        self.is_paused = False
-        super().__init__(module, group=group, world_size=world_size, follow_buffers=True)
+        super().__init__(module, follow_buffers=True, **options)
         # Hooks of the parameters would also run in torch.autograd.grad, which changes no `grad`.
         self._accumulators = [torch.autograd.graph.get_gradient_edge(p).node for p in self._params]
         self._handles += [
@@ -135,7 +131,7 @@ class DeterministicReducer(BackwardHooks):
             for index, node in enumerate(self._accumulators)
         ]
 
-    # ------------------------------------------------------------ in the loop over the microbatches
+    # ------------------------------------------------------------ in a step
 
     def _begin_step(self, batch: GlobalBatch) -> None:
         self._check_frozen()
@@ -156,8 +152,8 @@ class DeterministicReducer(BackwardHooks):
             self._begin_step(batch)
         if self._is_open:
             raise ConfigError(
-                "a backward() of the microbatch before was broken off: with exact=True let its "
-                "error leave the train function, or skip a microbatch before its backward"
+                "a backward() of the last batch was broken off: with exact=True let its error "
+                "leave the train function"
             )
         if index:
             self._keep_buffers()
@@ -167,57 +163,44 @@ class DeterministicReducer(BackwardHooks):
         self._is_last = index == len(batch.microbatches) - 1
         self._weight = batch.microbatches[index].num_samples / batch.num_samples
 
-    def _end_microbatches(self) -> None:
-        if self._microbatch < 0:
-            return
-        is_whole, self._microbatch = self._is_last, -1
-        if is_whole and self._num_rounds and not self._num_finished:
-            self._exchange_now()  # the last microbatch had no backward pass, but earlier ones had
-        if self._num_finished:
-            self._buffers.take_kept()
-        elif not self._buffers.is_empty:
-            self._is_settled = False
-            self._keep_buffers()
-        if is_whole and self._num_rounds > max(1, self._num_finished):
-            self._refuse_rounds()
-
-    def flush(self, optimizer: torch.optim.Optimizer | None = None) -> None:
-        if self._plan is None:
-            return
+    def flush(self, optimizer: torch.optim.Optimizer) -> None:
         if self._microbatch >= 0 and not self._is_last:
             raise ConfigError(
                 "an optimizer stepped between two batches of one step: write `if loader.step_due:` "
                 "before optimizer.step()"
             )
-        self._end_microbatches()
-        if not self._num_finished and (optimizer is None or self.has_any_of(optimizer)):
-            self._exchange_now()
-            self._buffers.take_kept()
-            self._is_settled = True
+        self._end_microbatches(is_stepped=self.has_any_of(optimizer))
 
     def settle(self) -> None:
-        self._end_microbatches()
-        if self._is_settled:
-            return
-        self._is_settled = True
-        if self._world_size > 1:
-            self._buffers.launch_kept(self._group)
-            self._buffers.wait_kept()
-        self._buffers.take_kept()
+        self._end_microbatches(is_stepped=False)
 
-    def _exchange_now(self) -> None:
-        """Exchange the gradients after the microbatches, whose last one had no backward pass."""
+    def _end_microbatches(self, *, is_stepped: bool) -> None:
+        """Make the exchanges that no backward pass has made, and take the buffers of microbatch 0.
+
+        Args:
+            is_stepped: an optimizer needs the gradients, which other ranks may have.
+        """
+        if self._microbatch < 0:
+            return
         assert self._plan is not None
-        self._keep_buffers()  # microbatch 0 may have had no backward pass
-        self._microbatch, self._weight = self._plan.num_here, 0.0
-        self._begin()
-        self._take_base()
-        self._finish()
+        if not self._num_finished:
+            self._keep_buffers()  # microbatch 0 may have had no backward pass
+            if self._is_last and (is_stepped or self._num_rounds):
+                self._microbatch = self._plan.num_here  # the remaining leaves are zeros
+                self._begin()
+                self._take_base()
+                self._finish()
+            elif self._world_size > 1:
+                self._buffers.launch_kept(self._group)
+                self._buffers.wait_kept()
         self._microbatch = -1
+        self._buffers.take_kept()
+        if self._is_last and self._num_rounds > max(1, self._num_finished):
+            self._refuse_rounds()
 
     def detach(self) -> None:
         super().detach()
-        self._plan = None
+        self._plan, self._microbatch = None, -1
         self._stacks, self._scratch, self._base, self._accumulators = [], {}, {}, []
         self._reducing.clear()
 
@@ -229,14 +212,12 @@ class DeterministicReducer(BackwardHooks):
         Raises:
             ConfigError: the script has set a gradient between two microbatches.
         """
-        if self.is_paused:
-            return
         if self._is_base_due:
             self._take_base()
         elif self._params[index].grad is not None and not (self._is_open and self._seen[index]):
             raise ConfigError(
-                f"the gradient of {self._names[index]} was set between two microbatches of a "
-                "global batch: change gradients only if loader.step_due"
+                f"the gradient of {self._names[index]} was set between two batches of one step: "
+                "change gradients only if loader.step_due"
             )
 
     def _take_base(self) -> None:
@@ -258,8 +239,8 @@ class DeterministicReducer(BackwardHooks):
     def _refuse_rounds() -> NoReturn:
         """Raise ConfigError because the microbatches have different numbers of backward passes."""
         raise ConfigError(
-            "backward() was not called equally often for each microbatch of a global batch, so "
-            "the ranks cannot know how many sums there are: call it equally often for each"
+            "backward() was not called equally often for each batch of a step, so the ranks cannot "
+            "know how many sums there are: call it equally often for each, also for padding"
         )
 
     def _counts(self, index: int, param: torch.Tensor) -> bool:
@@ -288,6 +269,8 @@ class DeterministicReducer(BackwardHooks):
                 self._push(bucket, stack, is_absent=not self._weight)
             for param in bucket.params:
                 param.grad = None
+            if self._is_last and self._next == len(self._buckets):
+                self._on_last_bucket()
             if self._is_last and self._world_size > 1:
                 self._scatter(number, bucket, stack)
                 if len(self._reducing) > 1:
@@ -322,28 +305,9 @@ class DeterministicReducer(BackwardHooks):
 
     def _fill(self, bucket: Bucket, row: Flat) -> None:
         """Copy the weighted gradients of this microbatch into a row."""
-        grads = [param.grad for param in bucket.params]
-        missing = [view for view, grad in zip(row.views, grads, strict=True) if grad is None]
-        if missing:
-            torch._foreach_zero_(missing)
-        if self._is_scaled_while_copied(row, grads):
-            for view, grad in zip(row.views, grads, strict=True):
-                torch.mul(grad, self._weight, out=view)  # type: ignore[arg-type]
-        else:
-            self._copy(bucket, row, [i for i, grad in enumerate(grads) if grad is not None], grads)
-            if self._weight != 1.0:
-                row.data.mul_(self._weight)
+        self._copy_scaled(bucket, row, range(len(bucket.params)), self._weight)
         if bucket.num_flags:
             row.flags.copy_(torch.tensor(list(self._seen), dtype=row.flat.dtype))
-
-    @staticmethod
-    def _is_scaled_while_copied(row: Flat, grads: list[torch.Tensor | None]) -> bool:
-        """Return whether to multiply while copying. See `AllreduceReducer`."""
-        return (
-            row.data.device.type == "cpu"
-            and row.data.numel() >= len(grads) << 14
-            and all(grad is not None and grad.layout is torch.strided for grad in grads)
-        )
 
     # ------------------------------------------------------------ between the ranks
 
@@ -375,7 +339,7 @@ class DeterministicReducer(BackwardHooks):
             leaving,
             [] if is_even else [count * width for count in plan.num_nodes],
             [] if is_even else [stack.depth * width] * world_size,
-            _options(dist.AllToAllOptions),
+            async_options(dist.AllToAllOptions),
         )
         self._reducing.append(_InFlight(bucket, stack, arriving.view(-1, width)))
 
@@ -494,11 +458,3 @@ class _CombinedWork(NamedTuple):
     def wait(self) -> None:
         for work in self.works:
             work.wait()
-
-
-@functools.cache
-def _options(kind: Any) -> Any:
-    options = kind()
-    if hasattr(options, "asyncOp"):
-        options.asyncOp = True
-    return options

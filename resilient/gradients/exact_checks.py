@@ -135,7 +135,6 @@ class SelfCheck:
             return ""
         buffers = Buffers(exchange.module)
         buffers.keep_start()
-        exchange.is_paused = True
         try:
             first, second = (self._run_once(exchange, buffers, *call) for _ in range(2))
         except Exception as error:
@@ -144,7 +143,6 @@ class SelfCheck:
                 f"cannot be called separately: {type(error).__name__}: {error}"
             )
         finally:
-            exchange.is_paused = False
             buffers.go_to_start()
         for name, value in first.items():
             if not _same_bits(value, second[name]):

@@ -3,8 +3,9 @@
 DDP and FSDP2 average over the ranks, and give each rank the same weight. But the microbatches can
 have different sizes. So the gradient of each parameter is first multiplied by a factor. For a
 microbatch with n of the N samples of the global batch, and w ranks, this factor is w * n / N. The
-sum over all microbatches is then the gradient of the whole batch. If each rank has one microbatch,
-and all of them have the same size, the factor is 1, and no hook is registered.
+sum over all microbatches is then the gradient of the whole batch. Padding gets the factor 0. As
+long as all microbatches have the size that the script has asked for, the factor is 1, and no
+gradient has a hook.
 
 The factor cannot be applied to the gradients of module outputs instead. If one module used the
 output of another one, the parameters of the latter would get the factor twice.
@@ -37,7 +38,7 @@ class LossWeights:
         self._buffers: list[tuple[Buffers, Any]] = []  # with their process groups
         self._handles: list[Any] = []
         self._weighed: dict[int, Any] = {}  # id of a parameter -> the object that has its hook
-        self._waiting: list[tuple[nn.Module, bool]] = []  # the arguments of `add`, until needed
+        self._waiting: list[tuple[nn.Parameter, bool]] = []  # without a hook yet, with `is_stage`
 
     def add(self, module: nn.Module, *, is_stage: bool = False) -> None:
         """Add a module that FSDP2 has not sharded.
@@ -46,7 +47,7 @@ class LossWeights:
             is_stage: it may belong to a pipeline. Some schedules compute the gradients with
                 `torch.autograd.grad`, whose results otherwise get no weight.
         """
-        self._waiting.append((module, is_stage))
+        self._waiting += [(param, is_stage) for param in module.parameters() if param.requires_grad]
 
     def add_sharded(self, module: nn.Module, group: Any) -> None:
         """Add a module, after `fully_shard` and before its first forward pass.
@@ -76,13 +77,16 @@ class LossWeights:
         share = self._world_size * num_samples
         self._factor = 1.0 if share == num_global else share / num_global
         while self._factor != 1.0 and self._waiting:
-            module, is_stage = self._waiting.pop()
+            param, is_stage = self._waiting.pop()
+            # The script may have frozen the parameter for a while, as GANs do with their critic.
+            requires_grad = param.requires_grad
+            param.requires_grad_(True)
             if is_stage:
-                self._weigh_parameters(module, None)
-                continue
-            for param in filter(lambda its: its.requires_grad, module.parameters()):
+                self._handles.append(param.register_hook(self._scale))
+            else:
                 node = self._weighed[id(param)] = get_gradient_edge(param).node
                 self._handles.append(node.register_prehook(lambda grads: (self._scale(*grads),)))
+            param.requires_grad_(requires_grad)
 
     def _weigh_parameters(self, module: nn.Module, args: Any) -> None:
         """Register hooks for the gradients of the parameters that this module uses now."""
@@ -106,7 +110,8 @@ class LossWeights:
         return with_local_tensor(grad, scaled) if is_dtensor(grad) else scaled
 
     def settle(self) -> None:
-        """Give all ranks the module buffers of the first rank, before a commit."""
+        """End the step before its commit, and give all ranks the buffers of the first rank."""
+        self._factor = 1.0  # a later backward pass may use data that is not from the loader
         for buffers, group in self._buffers:
             if not buffers.is_empty:
                 buffers.launch(group)

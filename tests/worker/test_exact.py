@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import random
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -16,10 +16,9 @@ from torch.utils.checkpoint import checkpoint
 from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
 from resilient.gradients import buckets
-from resilient.gradients.reducers import Reducers
-from resilient.state.rng import set_seed
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
+from tests.worker.stepping import Stepper, in_microbatches
 
 WORLDS = (1, 2, 3, 4, 5)
 
@@ -31,7 +30,7 @@ def small_buckets(monkeypatch):
 
 
 class Net(nn.Module):
-    """BatchNorm, dropout, a branch that only some parts take, a parameter that nobody uses."""
+    """BatchNorm, dropout, a branch that only some microbatches take, and an unused parameter."""
 
     def __init__(self, dtype: torch.dtype = torch.float32) -> None:
         super().__init__()
@@ -49,8 +48,8 @@ class Net(nn.Module):
         return self.branch(hidden) if x[0, 0] > 0.4 else self.head(hidden)
 
 
-class Scenario:
-    """One loop over the parts of a few batches, as a Batch makes it; what is seen is kept.
+class Scenario(Stepper):
+    """A rank with `exact=True` and its data.
 
     Attributes:
         seen: tensors that have to be the same in every world, in order.
@@ -59,47 +58,23 @@ class Scenario:
     def __init__(
         self, rank: int, world_size: int, schedule: BatchSchedule, *modules: nn.Module
     ) -> None:
-        self.rank, self.world_size, self.schedule = rank, world_size, schedule
-        self.exchanges = Reducers(group=None, world_size=world_size, rank=rank, exact=True)
+        super().__init__(rank, world_size, schedule, *modules, exact=True)
         self.modules = modules
-        for module in modules:
-            self.exchanges.add(module)
         self.seen: list[Any] = []
         draw = torch.Generator().manual_seed(2)
         self.x = torch.randn(schedule.num_samples, 6, generator=draw)
         self.y = torch.randint(0, 4, (schedule.num_samples,), generator=draw)
 
-    def microbatches(self, step: int, loop: int = 0) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        span = self.schedule.batch(step)
-        microbatches = self.schedule.microbatches(span, self.rank, self.world_size)
-        self.exchanges.begin_microbatches(
-            self.schedule.num_microbatches_of(span), len(microbatches)
-        )
-        if not microbatches:
-            self.exchanges.microbatch(0, True, 0, span.num_samples, 0)
-        previous = 0
-        for index, microbatch in enumerate(microbatches):
-            is_last = index == len(microbatches) - 1
-            self.exchanges.microbatch(
-                index, is_last, microbatch.num_samples, span.num_samples, previous
-            )
-            previous = microbatch.num_samples
-            set_seed(1000 * step + 100 * loop + microbatch.number)
-            yield (
-                self.x[microbatch.start : microbatch.stop],
-                self.y[microbatch.start : microbatch.stop],
-            )
-        self.exchanges.end_microbatches()
+    def batches(self, step: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        return ((self.x[piece], self.y[piece]) for piece in self.microbatches(step))
 
-    def see(self, *modules: nn.Module) -> None:
-        for module in modules or self.modules:
+    def see(self) -> None:
+        """Note the gradients, the parameters, the buffers and the next random numbers."""
+        for module in self.modules:
             self.seen += [None if p.grad is None else p.grad.clone() for p in module.parameters()]
             self.seen += [p.detach().clone() for p in module.parameters()]
             self.seen += [b.clone() for b in module.buffers()]
-
-    def step(self, optimizer: torch.optim.Optimizer) -> None:
-        self.exchanges.flush(optimizer)
-        optimizer.step()
+        self.seen += [torch.rand(2), torch.tensor(random.random())]
 
 
 def same_in_every_world(
@@ -119,7 +94,7 @@ def same_in_every_world(
     return first
 
 
-# ---------------------------------------------------------------- one backward a part
+# ---------------------------------------------------------------- one backward a microbatch
 
 
 def train(
@@ -128,8 +103,8 @@ def train(
     model = Net(dtype)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     run = Scenario(rank, world_size, schedule, model)
-    for step in range(schedule.num_steps):
-        for x, y in run.microbatches(step):
+    for step in range(2 * schedule.steps_per_epoch):
+        for x, y in run.batches(step):
             F.cross_entropy(model(x.to(dtype)), y).backward()
         run.seen.append(nn.utils.clip_grad_norm_(model.parameters(), 0.5))
         run.step(optimizer)
@@ -151,8 +126,8 @@ def train(
     ids=str,
 )
 def test_the_same_bits_in_every_world(tmp_path, num_microbatches, dtype, set_to_none):
-    # Three whole batches and a short one, whose parts are fewer and uneven.
-    schedule = BatchSchedule(84, 24, num_microbatches, epochs=2, drop_last=False)
+    # Three whole batches and a short one, whose microbatches are fewer and uneven.
+    schedule = in_microbatches(84, 24, num_microbatches)
     seen = same_in_every_world(tmp_path, train, schedule, dtype, set_to_none)
     assert any(value is None for value in seen)  # the gradient of the parameter that nobody uses
 
@@ -161,40 +136,58 @@ def by_microbatches(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     model = Net(torch.float64)
     model.body[3].p = 0.0
     run = Scenario(rank, world_size, schedule, model)
-    for x, y in run.microbatches(0):
+    for x, y in run.batches(0):
         F.cross_entropy(model(x.double()), y).backward()
     return [p.grad for p in model.parameters()]
 
 
 def test_it_is_the_gradient_of_the_mean_over_the_batch(tmp_path):
-    schedule = BatchSchedule(22, 24, 6, drop_last=False)
+    schedule = in_microbatches(22, 24, 6)
     found = same_in_every_world(tmp_path, by_microbatches, schedule, worlds=(3,))
     model = Net(torch.float64)
     model.body[3].p = 0.0
     run = Scenario(0, 1, schedule)
-    span = schedule.batch(0)
-    for microbatch in schedule.microbatches(span, 0, 1):
-        x, y = (
-            run.x[microbatch.start : microbatch.stop].double(),
-            run.y[microbatch.start : microbatch.stop],
-        )
-        (F.cross_entropy(model(x), y) * microbatch.num_samples / span.num_samples).backward()
+    for x, y in zip(run.x.double().split(4), run.y.split(4), strict=True):
+        (F.cross_entropy(model(x), y) * len(x) / 22).backward()
     for a, param in zip(found, model.parameters(), strict=True):
         assert (a is None) == (param.grad is None)
         if a is not None:
             torch.testing.assert_close(a, param.grad)
 
 
+def draws(rank: int) -> tuple[list[float], list[float]]:
+    """Return random numbers from each microbatch, and from the code after each optimizer step."""
+    model = nn.Linear(6, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    run = Scenario(rank, 3, in_microbatches(12, 6, 3), model)
+    within, after = [], []
+    for step in range(2):
+        for x, _ in run.batches(step):
+            within.append(torch.rand(rank + 1)[0].item())
+            model(x).sum().backward()
+        for _ in range(2):
+            run.step(optimizer)
+            after += [torch.rand(()).item(), random.random()]
+    return within, after
+
+
+def test_random_numbers_are_equal_on_all_ranks_from_the_first_optimizer_step_on(tmp_path):
+    within, after = zip(*run_ranks(tmp_path, 3, draws), strict=True)
+    assert after[0] == after[1] == after[2]
+    numbers = [number for its in (*within, after[0]) for number in its]
+    assert len(set(numbers)) == len(numbers) == 14  # no seed is used twice
+
+
 # ---------------------------------------------------------------- other loops
 
 
 def two_losses(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
-    """Two backwards a part, of one forward; gradients are cleared only every other step."""
+    """Two backwards a microbatch, of one forward; gradients are cleared only every other step."""
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     run = Scenario(rank, world_size, schedule, model)
-    for step in range(schedule.num_steps):
-        for x, y in run.microbatches(step):
+    for step in range(schedule.steps_per_epoch):
+        for x, y in run.batches(step):
             out = model(x)
             F.cross_entropy(out, y).backward(retain_graph=True)
             (out.square().mean() + model(x.flip(0)).abs().mean()).backward()
@@ -205,8 +198,8 @@ def two_losses(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     return run.seen
 
 
-def gan(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
-    """Two modules, two loops over the same parts; the generator's loss reaches both."""
+def gan(rank: int, world_size: int, schedule: BatchSchedule, in_turns: bool) -> Any:
+    """Train two modules in turns or together. The loss of the maker reaches both of them."""
     torch.manual_seed(3)
     maker = nn.Sequential(nn.Linear(6, 20), nn.BatchNorm1d(20), nn.Dropout(0.2), nn.Linear(20, 6))
     critic = nn.Sequential(
@@ -215,31 +208,29 @@ def gan(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     makers = torch.optim.Adam(maker.parameters(), lr=1e-3)
     critics = torch.optim.Adam(critic.parameters(), lr=1e-3)
     run = Scenario(rank, world_size, schedule, maker, critic)
-    for step in range(schedule.num_steps):
-        for x, _ in run.microbatches(step):
-            made = maker(torch.randn_like(x)).detach()
-            (critic(made).mean() - critic(x).mean()).backward()
-        run.step(critics)
-        makers.zero_grad()
-        for x, _ in run.microbatches(step, loop=1):
-            (-critic(maker(torch.randn_like(x))).mean()).backward()
-        run.step(makers)
+    for step in range(schedule.steps_per_epoch):
+        optimizers = [(critics, makers)[step % 2]] if in_turns else [critics, makers]
+        for x, _ in run.batches(step):
+            if makers in optimizers:
+                (-critic(maker(torch.randn_like(x))).mean()).backward()
+                critics.zero_grad()
+            if critics in optimizers:
+                made = maker(torch.randn_like(x)).detach()
+                (critic(made).mean() - critic(x).mean()).backward()
+        run.step(*optimizers)
         run.see()
+        makers.zero_grad()
         critics.zero_grad()
     return run.seen
 
 
 def accumulated_in_the_loop(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
-    """zero_grad() at the top of the loop over the parts, and clipping inside of it.
-
-    (Not with a short batch: a rank without a part of it clips nothing.)
-    """
-    schedule = replace(schedule, drop_last=True)
+    """Clear and clip the gradients for each batch, and not only if the step is due."""
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     run = Scenario(rank, world_size, schedule, model)
-    for step in range(schedule.num_steps):
-        for x, y in run.microbatches(step):
+    for step in range(schedule.steps_per_epoch):
+        for x, y in run.batches(step):
             optimizer.zero_grad()
             F.cross_entropy(model(x), y).backward()
             nn.utils.clip_grad_norm_(model.parameters(), 0.1)
@@ -265,8 +256,8 @@ def checkpointed(rank: int, world_size: int, schedule: BatchSchedule, reentrant:
     model = Checkpointed(reentrant)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     run = Scenario(rank, world_size, schedule, model)
-    for step in range(schedule.num_steps):
-        for x, y in run.microbatches(step):
+    for step in range(schedule.steps_per_epoch):
+        for x, y in run.batches(step):
             F.cross_entropy(model(x), y).backward()
         run.step(optimizer)
         run.see()
@@ -278,15 +269,17 @@ def kept_gradients(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     """A script that keeps gradients of older steps finds them as they were."""
     model = Net()
     run = Scenario(rank, world_size, schedule, model)
-    kept = []
-    for step in range(schedule.num_steps):
-        for x, y in run.microbatches(step):
+    kept, copies = [], []
+    for step in range(schedule.steps_per_epoch):
+        for x, y in run.batches(step):
             F.cross_entropy(model(x), y).backward()
         kept.append([p.grad for p in model.parameters()])
+        run.gradients.settle()
         run.see()
         model.zero_grad()
-    flat = [grad for grads in kept for grad in grads]
-    return [*run.seen, *flat]
+        copies.append([None if grad is None else grad.clone() for grad in kept[-1]])
+    torch.testing.assert_close(kept, copies, rtol=0, atol=0)
+    return run.seen
 
 
 def scaled(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
@@ -295,22 +288,23 @@ def scaled(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10, growth_interval=2)
     run = Scenario(rank, world_size, schedule, model)
-    for step in range(schedule.num_steps):
-        for x, y in run.microbatches(step):
+    optimizer.register_step_pre_hook(lambda *_: run.gradients.flush(optimizer))
+    for step in range(schedule.steps_per_epoch):
+        for x, y in run.batches(step):
             with torch.autocast("cpu", dtype=torch.bfloat16):
                 out = model(x)
             loss = F.cross_entropy(out.float(), y) * (float("inf") if step == 2 else 1)
             scaler.scale(loss).backward()
-        run.exchanges.flush(optimizer)
         scaler.unscale_(optimizer)
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        scale = scaler.get_scale()
         scaler.step(optimizer)
         scaler.update()
-        run.seen += [
-            torch.tensor(scaler.get_scale()),
-            *[p.detach().clone() for p in model.parameters()],
-        ]
-        run.seen += [b.clone() for b in model.buffers()]
+        assert (scaler.get_scale() < scale) == (step == 2)
+        if step == 2:  # the optimizer has not stepped, so only the commit ends the microbatches
+            optimizer.zero_grad()
+            run.gradients.settle()
+        run.see()
         optimizer.zero_grad()
     return run.seen
 
@@ -319,17 +313,18 @@ def scaled(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     ("fn", "args"),
     [
         slow(two_losses, ()),
-        (gan, ()),
+        (gan, (True,)),
+        slow(gan, (False,)),
         slow(accumulated_in_the_loop, ()),
         slow(checkpointed, (False,)),
         slow(kept_gradients, ()),
         slow(scaled, ()),
     ],
-    ids=lambda value: getattr(value, "__name__", ""),
+    ids=lambda value: getattr(value, "__name__", None) or "-".join(map(str, value)),
 )
-@pytest.mark.parametrize("num_microbatches", [slow(4), 6])
+@pytest.mark.parametrize("num_microbatches", [slow(2), slow(4), 6])
 def test_other_loops(tmp_path, fn, args, num_microbatches):
-    schedule = BatchSchedule(84, 24, num_microbatches, epochs=1, drop_last=False)
+    schedule = in_microbatches(84, 24, num_microbatches)
     same_in_every_world(tmp_path, fn, schedule, *args, worlds=(1, 3, 4))
 
 
@@ -343,33 +338,42 @@ def refused(text: str) -> Iterator[None]:
 
 
 def alone(num_microbatches: int = 3, *modules: nn.Module) -> Scenario:
-    return Scenario(0, 1, BatchSchedule(24, 12, num_microbatches), *modules)
+    return Scenario(0, 1, in_microbatches(24, 12, num_microbatches), *modules)
 
 
 def test_an_optimizer_that_steps_between_microbatches_is_refused():
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     run = alone(3, model)
-    with refused("between two microbatches of a global batch: call optimizer.step"):
-        for x, y in run.microbatches(0):
+    with refused("between two batches of one step: write `if loader.step_due:`"):
+        for x, y in run.batches(0):
             F.cross_entropy(model(x), y).backward()
             run.step(optimizer)
 
 
-def test_a_backward_outside_of_the_microbatches_is_refused():
+def test_a_backward_before_the_first_batch_is_refused():
     model = Net()
-    run = alone(3, model)
-    for x, y in run.microbatches(0):
-        F.cross_entropy(model(x), y).backward()
-    with refused("outside of the microbatches of a batch"):
+    alone(3, model)
+    with refused("must come between a batch"):
         model.head.weight.square().sum().backward()
+
+
+def test_a_backward_after_the_step_of_any_optimizer_is_refused():
+    """A GAN must not train its generator on the same batch after the step of its critic."""
+    maker, critic = nn.Linear(6, 6), nn.Linear(6, 1)
+    run = alone(1, maker, critic)
+    x, _ = next(run.batches(0))
+    critic(x).mean().backward()
+    run.step(torch.optim.SGD(critic.parameters(), lr=0.1))
+    with refused("step the optimizers together, or in turns"):
+        critic.requires_grad_(False)(maker(x)).mean().backward()
 
 
 def test_gradients_that_are_set_between_microbatches_are_refused():
     model = Net()
     run = alone(3, model)
-    with refused("was set between two microbatches"):
-        for x, y in run.microbatches(0):
+    with refused("was set between two batches"):
+        for x, y in run.batches(0):
             F.cross_entropy(model(x), y).backward()
             for param in model.parameters():
                 param.grad = torch.zeros_like(param)
@@ -378,18 +382,19 @@ def test_gradients_that_are_set_between_microbatches_are_refused():
 def test_more_backwards_for_an_earlier_microbatch_are_refused():
     model = Net()
     run = alone(3, model)
-    with refused("equally often for each microbatch"):
-        for number, (x, y) in enumerate(run.microbatches(0)):
+    with refused("equally often for each batch"):
+        for number, (x, y) in enumerate(run.batches(0)):
             for _ in range(2 if number == 0 else 1):
                 F.cross_entropy(model(x), y).backward()
+        run.step(torch.optim.SGD(model.parameters(), lr=0.1))
 
 
 def test_more_backwards_for_the_last_microbatch_are_refused():
-    """Which part is a rank's last depends on the world."""
+    """Which microbatch is a rank's last depends on the world."""
     model = Net()
     run = alone(3, model)
     with refused("equally often for each"):
-        for number, (x, y) in enumerate(run.microbatches(0)):
+        for number, (x, y) in enumerate(run.batches(0)):
             for _ in range(2 if number == 2 else 1):
                 F.cross_entropy(model(x), y).backward()
 
@@ -409,36 +414,12 @@ def test_a_backward_that_is_broken_off_and_passed_over_is_refused():
     model = Net()
     run = alone(3, model)
     with refused("was broken off"):
-        for number, (x, y) in enumerate(run.microbatches(0)):
+        for number, (x, y) in enumerate(run.batches(0)):
             hidden = model.body(x)
             if number == 1:
                 hidden = BreaksOff.apply(hidden)
             with contextlib.suppress(ArithmeticError):
                 F.cross_entropy(model.head(hidden), y).backward()
-
-
-def left_early(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
-    """A loop that is left at its last part: it has ended when the step is committed."""
-    model = Net()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    run = Scenario(rank, world_size, schedule, model)
-    for step in range(schedule.num_steps):
-        num_microbatches = len(schedule.microbatches(schedule.batch(step), rank, world_size))
-        for number, (x, y) in enumerate(run.microbatches(step)):
-            F.cross_entropy(model(x), y).backward()
-            if number == num_microbatches - 1:
-                break
-        run.step(optimizer)
-        run.exchanges.settle()
-        run.see()
-        optimizer.zero_grad()
-    return run.seen
-
-
-@pytest.mark.slow
-def test_a_loop_that_is_left_early(tmp_path):
-    schedule = BatchSchedule(84, 24, 4, epochs=1, drop_last=False)
-    same_in_every_world(tmp_path, left_early, schedule)
 
 
 def test_sync_batch_norm_and_sparse_gradients_are_refused():
@@ -449,41 +430,38 @@ def test_sync_batch_norm_and_sparse_gradients_are_refused():
     model = nn.Embedding(10, 3, sparse=True)
     run = alone(1, model)
     with refused("sparse"):
-        for _ in run.microbatches(0):
+        for _ in run.batches(0):
             model(torch.tensor([1, 2])).sum().backward()
 
 
-def test_a_microbatch_without_a_backward_counts_as_zeros():
-    model = Net(torch.float64)
-    run = alone(4, model)
-    for number, (x, y) in enumerate(run.microbatches(0)):
-        if number != 1:
-            F.cross_entropy(model(x.double()), y).backward()
-    assert model.body[0].weight.grad is not None and model.body[0].weight.grad.any()
+@pytest.mark.parametrize("left_out", range(4))
+def test_a_microbatch_without_a_backward_counts_as_zeros(left_out):
+    net = nn.Linear(6, 2)
+    run = alone(4, net)
+    for step in range(2):  # the gradients of the first step are not cleared
+        for number, (x, _) in enumerate(run.batches(step)):
+            if (step, number) != (0, left_out):
+                net(x).sum().backward()
+    counted = torch.cat([x for number, x in enumerate(run.x.split(3)) if number != left_out])
+    torch.testing.assert_close(net.weight.grad, counted.sum(0).expand(2, 6) / 4)
+
+
+def test_other_ranks_may_commit_only_after_the_last_microbatch():
+    net, told = nn.Linear(6, 2), []
+    run = alone(3)
+    run.gradients.add(net, lambda: told.append("last bucket"))
+    for x, _ in run.batches(0):
+        told.append("batch")
+        net(x).sum().backward()
+    assert told == ["batch", "batch", "batch", "last bucket"]
 
 
 def test_a_look_at_gradients_by_autograd_takes_none_away():
     net = nn.Linear(6, 2)
     scenario = alone(2, net)
-    for x, _ in scenario.microbatches(0):
+    for x, _ in scenario.batches(0):
         net(x).square().mean().backward()
     before = [param.grad.clone() for param in net.parameters()]
     torch.autograd.grad(net(scenario.x).sum(), list(net.parameters()))
     for param, grad in zip(net.parameters(), before, strict=True):
         assert torch.equal(param.grad, grad)
-
-
-def test_a_last_microbatch_without_a_backward_loses_none_of_the_others():
-    net = nn.Linear(6, 2)
-    scenario = alone(2, net)
-    for step in range(2):  # accumulated over two batches, no step in between
-        for number, (x, _) in enumerate(scenario.microbatches(step)):
-            if step == 1 or number == 0:
-                net(x).sum().backward()
-        scenario.exchanges.end_microbatches()
-        sums = [param.grad.clone() for param in net.parameters()]
-        if step == 0:
-            first = sums
-            assert all(grad.any() for grad in first)
-    assert not any(torch.equal(a, b) for a, b in zip(first, sums, strict=True))
-    assert sums[1][0] == 9  # the bias: one part of 6 samples, then two; each half of its batch

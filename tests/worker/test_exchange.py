@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
+import math
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -20,10 +20,10 @@ from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
 from resilient.gradients import buckets
 from resilient.gradients.allreduce import AllreduceReducer
-from resilient.gradients.reducers import Reducers
 from resilient.state.snapshot import AlternatingCopies
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
+from tests.worker.stepping import Stepper, in_microbatches
 
 WORLD_SIZE = 4
 
@@ -67,40 +67,6 @@ def assert_close(actual: list[Any], expected: list[Any], **tolerance: float) -> 
     assert len(actual) == len(expected)
     for a, b in zip(actual, expected, strict=True):
         torch.testing.assert_close(a, b, **tolerance)
-
-
-def microbatches_of(
-    exchanges: Reducers, rank: int, world_size: int, schedule: BatchSchedule, step: int = 0
-) -> Iterator[slice]:
-    """What a Batch does in a loop over its parts."""
-    span = schedule.batch(step)
-    microbatches = schedule.microbatches(span, rank, world_size)
-    exchanges.begin_microbatches(schedule.num_microbatches_of(span), len(microbatches))
-    if not microbatches:
-        exchanges.microbatch(0, True, 0, span.num_samples, 0)
-    previous = 0
-    for index, microbatch in enumerate(microbatches):
-        exchanges.microbatch(
-            index,
-            index == len(microbatches) - 1,
-            microbatch.num_samples,
-            span.num_samples,
-            previous,
-        )
-        previous = microbatch.num_samples
-        yield slice(microbatch.start, microbatch.stop)
-    exchanges.end_microbatches()
-
-
-@contextlib.contextmanager
-def exchanging(
-    *modules: nn.Module, world_size: int = WORLD_SIZE, **options: Any
-) -> Iterator[Reducers]:
-    exchanges = Reducers(group=None, world_size=world_size)
-    for module in modules:
-        exchanges.add(module, **options)
-    yield exchanges
-    exchanges.detach()
 
 
 # ---------------------------------------------------------------- against DDP
@@ -149,85 +115,127 @@ def test_same_training_as_ddp_and_same_bits_in_every_generation(tmp_path, dtype,
     assert_close(unbroken[0], ddp[0], **tolerance)
 
 
-# ---------------------------------------------------------------- parts
+# ---------------------------------------------------------------- microbatches
 
 
 def whole_gradient(schedule: BatchSchedule, step: int = 0) -> list[torch.Tensor | None]:
-    """Sum over the parts of (n_p / N) * grad_p, in one process and in float64."""
+    """Return the gradient of a whole global batch, from plain autograd and in float64."""
     model = mlp(torch.float64)
-    span = schedule.batch(step)
+    _, start, stop = schedule.batch(step)
     x, y = samples(schedule.num_samples, dtype=torch.float64)
-    for microbatch in schedule.microbatches(span, 0, 1):
-        piece = slice(microbatch.start, microbatch.stop)
-        (loss_of(model, x[piece], y[piece]) * microbatch.num_samples / span.num_samples).backward()
+    loss_of(model, x[start:stop], y[start:stop]).backward()
     return grads_of(model)
 
 
 def gradient_by_microbatches(
-    rank: int, world_size: int, schedule: BatchSchedule, set_to_none: bool
+    rank: int, world_size: int, schedule: BatchSchedule, exact: bool = False
 ) -> list[Any]:
+    """Return the gradients of each step. The loss of padding is infinite or NaN."""
     model = mlp(torch.float64)
     x, y = samples(schedule.num_samples, dtype=torch.float64)
     results: list[Any] = []
-    with exchanging(model, world_size=world_size) as exchanges:
-        for step in range(schedule.num_steps):
-            for piece in microbatches_of(exchanges, rank, world_size, schedule, step):
-                loss_of(model, x[piece], y[piece]).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 1e9)  # looks before flush()
-            results += grads_of(model)
-            exchanges.flush()
-            model.zero_grad(set_to_none)
+    stepper = Stepper(rank, world_size, schedule, model, exact=exact)
+    for step in range(schedule.steps_per_epoch):
+        for piece in stepper.microbatches(step):
+            loss = loss_of(model, x[piece], y[piece])
+            (loss * (math.inf, math.nan)[step % 2] if stepper.is_padding else loss).backward()
+        results += grads_of(model)  # a script clips them here, before the optimizer steps
+        model.zero_grad(set_to_none=step % 2 == 0)
     return results
 
 
-@pytest.mark.parametrize("set_to_none", [True, False])
+def check_weights(tmp_path: Any, world_size: int, schedule: BatchSchedule, exact: bool) -> None:
+    steps = range(schedule.steps_per_epoch)
+    results = run_ranks(tmp_path, world_size, gradient_by_microbatches, world_size, schedule, exact)
+    assert_all_equal(results)
+    assert_close(results[0], [grad for step in steps for grad in whole_gradient(schedule, step)])
+
+
 @pytest.mark.parametrize(
-    ("world_size", "num_microbatches"),
-    [slow(1, 1), (1, 4), slow(2, 4), (3, 4), slow(4, 4), slow(4, 2), (3, 1)],
-    ids=lambda value: str(value),
+    ("world_size", "largest"),
+    [slow(1, None), (1, 2), slow(2, 2), (3, 2), slow(4, None), slow(4, 1), (3, None)],
 )
-def test_weighted_by_samples_whatever_the_world(
-    tmp_path, world_size, num_microbatches, set_to_none
-):
-    # 8 + 8 + 8 + 5: the last batch has unequal parts, and not always one for every rank
-    schedule = BatchSchedule(29, 8, num_microbatches, drop_last=False)
-    expected = [
-        grad for step in range(schedule.num_steps) for grad in whole_gradient(schedule, step)
-    ]
-    results = run_ranks(
-        tmp_path, world_size, gradient_by_microbatches, world_size, schedule, set_to_none
-    )
-    assert_all_equal(results)
-    assert_close(results[0], expected)
+def test_weighted_by_samples_whatever_the_world(tmp_path, world_size, largest):
+    # The last of the four batches has 5 samples.
+    check_weights(tmp_path, world_size, BatchSchedule(29, 8, max_microbatch=largest), False)
 
 
-def flush_alone(rank: int) -> list[Any]:
-    """Told of a batch without the loop's begin and end: the exchange still happens, at flush()."""
-    model = mlp()
-    exchange = AllreduceReducer(model, group=None, world_size=3)
-    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    other = torch.optim.SGD(mlp().parameters(), lr=1.0)
-    x, y = samples(8)
-    for _ in range(2):
-        exchange.arm(0.5 if rank < 2 else 0.0)
-        if rank < 2:
-            piece = slice(4 * rank, 4 * rank + 4)
-            loss_of(model, x[piece], y[piece]).backward()
-        exchange.flush(other)
-        exchange.flush(optimizer)
-        exchange.flush(optimizer)  # once a batch
-        result = grads_of(model)
+@pytest.mark.parametrize("exact", [False, True], ids=["usual", "exact"])
+@pytest.mark.parametrize("world_size", [1, 3, slow(5)])
+def test_padding_whose_loss_is_not_finite_does_not_reach_the_gradients(tmp_path, world_size, exact):
+    check_weights(tmp_path, world_size, in_microbatches(29, 8, 4), exact)
+
+
+@pytest.mark.parametrize("exact", [False, True], ids=["usual", "exact"])
+def test_the_results_of_autograd_grad_get_no_weight(exact):
+    """A script makes a loss of them, such as a gradient penalty, which gets the weight later."""
+    model, plain, (x, y) = mlp(), mlp(), samples(6)
+    for piece in Stepper(0, 1, in_microbatches(6, 8, 4), model, exact=exact).microbatches():
+        ours, expected = (
+            torch.autograd.grad(loss_of(its, x[piece], y[piece]), list(its.parameters()))
+            for its in (model, plain)
+        )
+        assert_all_equal([ours, expected])
+        loss_of(model, x[piece], y[piece]).backward()
+    loss_of(plain, x, y).backward()
+    assert_close(grads_of(model), grads_of(plain))
+
+
+def num_weight_hooks(rank: int) -> list[int]:
+    stepper = Stepper(rank, 2, BatchSchedule(21, 8), mlp())
+    hooks = stepper.gradients._weights._handles
+    return [len(hooks) for step in range(3) for _ in stepper.microbatches(step)]
+
+
+def test_no_gradient_has_a_hook_for_its_weight_while_all_batches_have_the_same_size(tmp_path):
+    assert run_ranks(tmp_path, 2, num_weight_hooks) == [[0, 0, 6]] * 2
+
+
+def test_a_module_that_is_frozen_for_a_while_gets_its_weights_afterwards():
+    schedule, model = in_microbatches(8, 8, 2), mlp(torch.float64)
+    x, y = samples(8, dtype=torch.float64)
+    stepper = Stepper(0, 1, schedule, model)
+    model.requires_grad_(False)
+    for piece in stepper.microbatches():
+        assert not stepper.is_first or not any(p.requires_grad for p in model.parameters())
+        loss_of(model.requires_grad_(True), x[piece], y[piece]).backward()
+    assert_close(grads_of(model), whole_gradient(schedule))
+
+
+def test_a_backward_pass_after_the_commit_does_not_get_the_weight_of_the_last_batch():
+    schedule, model = in_microbatches(4, 8, 2), mlp(torch.float64)
+    x, y = samples(4, dtype=torch.float64)
+    stepper = Stepper(0, 1, schedule, model)
+    for piece in stepper.microbatches():
+        loss_of(model, x[piece], y[piece]).backward()
+    assert stepper.is_padding
+    stepper.gradients.settle()
+    model.zero_grad()
+    loss_of(model, x, y).backward()
+    assert_close(grads_of(model), whole_gradient(schedule))
+
+
+def without_backward_for_padding(rank: int, schedule: BatchSchedule, exact: bool) -> list[Any]:
+    model = mlp(torch.float64)
+    x, y = samples(schedule.num_samples, dtype=torch.float64)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    stepper, results = Stepper(rank, 3, schedule, model, exact=exact), []
+    for step in range(2):
+        for piece in stepper.microbatches(step):
+            if not stepper.is_padding:
+                loss_of(model, x[piece], y[piece]).backward()
+        stepper.step(optimizer, optimizer)  # only the first step exchanges the gradients
+        results += grads_of(model)
         model.zero_grad()
-    exchange.detach()
-    return result
+    return results
 
 
-def test_a_rank_without_a_microbatch_takes_part_at_flush(tmp_path):
-    results = run_ranks(tmp_path, 3, flush_alone)
+@pytest.mark.parametrize("exact", [False, True], ids=["usual", "exact"])
+def test_a_rank_whose_last_batch_has_no_backward_pass_takes_part_at_flush(tmp_path, exact):
+    schedule = in_microbatches(11, 8, 4)
+    results = run_ranks(tmp_path, 3, without_backward_for_padding, schedule, exact)
     assert_all_equal(results)
-    assert_close(
-        results[0], [g.float() for g in whole_gradient(BatchSchedule(8, 8, 2)) if g is not None]
-    )
+    assert_close(results[0], whole_gradient(schedule, 0) + whole_gradient(schedule, 1))
 
 
 class Gan:
@@ -239,86 +247,82 @@ class Gan:
         self.opt_d = torch.optim.SGD(self.d.parameters(), lr=0.1, momentum=0.9)
 
 
-def train_gan(
-    rank: int, world_size: int, schedule: BatchSchedule, clear_late: bool, set_to_none: bool
-) -> list[Any]:
-    """Two modules, two loops over each batch, two backwards for the discriminator, and its
-    gradients left uncleared while the generator's backward runs through it."""
-    gan = Gan()
-    x, _ = samples(schedule.num_samples, dtype=torch.float64)
+def train_gan(rank: int, world_size: int, in_turns: bool, set_to_none: bool) -> list[Any]:
+    """Train a GAN whose discriminator has two backward passes for each batch.
+
+    Args:
+        world_size: 0 stands for plain autograd on whole batches.
+        in_turns: only one optimizer steps in each step, and the loss of the generator leaves
+            gradients in the discriminator. Otherwise both step together.
+    """
+    gan, schedule = Gan(), in_microbatches(52, 8, 4)  # the last batch has two microbatches
+    x, _ = samples(52, dtype=torch.float64)
     noise = x[:, :3].flip(1)
-    with exchanging(gan.g, gan.d, world_size=world_size) as exchanges:
-        gan.opt_g.register_step_pre_hook(lambda optimizer, *_: exchanges.flush(optimizer))
-        gan.opt_d.register_step_pre_hook(lambda optimizer, *_: exchanges.flush(optimizer))
-        for step in range(schedule.num_steps):
-            if clear_late:
-                gan.opt_d.zero_grad(set_to_none)
-            for piece in microbatches_of(exchanges, rank, world_size, schedule, step):
+    stepper = Stepper(rank, world_size, schedule, gan.g, gan.d) if world_size else None
+    for step in range(schedule.steps_per_epoch):
+        optimizers = [(gan.opt_d, gan.opt_g)[step % 2]] if in_turns else [gan.opt_d, gan.opt_g]
+        for optimizer in optimizers:
+            optimizer.zero_grad(set_to_none)
+        for piece in stepper.microbatches(step) if stepper else [slice(*schedule.batch(step)[1:])]:
+            if gan.opt_d in optimizers:
                 F.softplus(-gan.d(x[piece])).mean().backward()
                 F.softplus(gan.d(gan.g(noise[piece]).detach())).mean().backward()
-            gan.opt_d.step()
-            if not clear_late:
-                gan.opt_d.zero_grad(set_to_none)
-            gan.opt_g.zero_grad(set_to_none)
-            for piece in microbatches_of(exchanges, rank, world_size, schedule, step):
-                F.softplus(-gan.d(gan.g(noise[piece]))).mean().backward()
-            gan.opt_g.step()
-            if not clear_late:
-                gan.opt_d.zero_grad(set_to_none)
+            if gan.opt_g in optimizers:
+                loss = F.softplus(-gan.d(gan.g(noise[piece]))).mean()
+                loss.backward(inputs=None if in_turns else list(gan.g.parameters()))
+        for optimizer in optimizers:
+            if stepper:
+                stepper.gradients.flush(optimizer)
+            optimizer.step()
     return params_of(gan.g) + params_of(gan.d)
 
 
 @pytest.mark.parametrize("set_to_none", [True, slow(False)])
-@pytest.mark.parametrize("clear_late", [True, slow(False)])
-def test_a_gan_in_worlds_of_every_size(tmp_path, clear_late, set_to_none):
-    schedule = BatchSchedule(52, 8, 4, drop_last=False)  # the last batch has two parts
-    alone = run_ranks(tmp_path, 1, train_gan, 1, schedule, clear_late, set_to_none)
-    for world_size in (3, 4, 5):
-        results = run_ranks(
-            tmp_path, world_size, train_gan, world_size, schedule, clear_late, set_to_none
-        )
+@pytest.mark.parametrize("in_turns", [True, slow(False)], ids=["in turns", "together"])
+def test_a_gan_in_worlds_of_every_size(tmp_path, in_turns, set_to_none):
+    expected = train_gan(0, 0, in_turns, set_to_none)
+    for world_size in (1, 3, 5):
+        results = run_ranks(tmp_path, world_size, train_gan, world_size, in_turns, set_to_none)
         assert_all_equal(results)
-        assert_close(results[0], alone[0])
+        assert_close(results[0], expected)
 
 
 def accumulate(rank: int, world_size: int, schedule: BatchSchedule) -> list[Any]:
     """zero_grad() only after two batches: the gradients of both add up."""
     model = mlp(torch.float64)
     x, y = samples(schedule.num_samples, dtype=torch.float64)
-    with exchanging(model, world_size=world_size) as exchanges:
-        for step in range(2):
-            for piece in microbatches_of(exchanges, rank, world_size, schedule, step):
-                loss_of(model, x[piece], y[piece]).backward()
-            exchanges.flush()
+    stepper = Stepper(rank, world_size, schedule, model)
+    for step in range(2):
+        for piece in stepper.microbatches(step):
+            loss_of(model, x[piece], y[piece]).backward()
     return grads_of(model)
 
 
-@pytest.mark.parametrize("world_size", [1, 2, 3, 4])
+@pytest.mark.parametrize("world_size", [1, slow(2), 3, slow(4)])
 def test_gradients_that_are_not_cleared_add_up_once(tmp_path, world_size):
-    schedule = BatchSchedule(14, 8, 4, drop_last=False)
+    schedule = BatchSchedule(14, 8, max_microbatch=2)
     first, second = whole_gradient(schedule, 0), whole_gradient(schedule, 1)
     results = run_ranks(tmp_path, world_size, accumulate, world_size, schedule)
     assert_all_equal(results)
     assert_close(results[0], [a + b for a, b in zip(first, second, strict=True)])
 
 
-def clear_between_microbatches(rank: int, set_to_none: bool) -> str:
+def clear_between_microbatches(rank: int, set_to_none: bool, num_before: int) -> None:
     model = mlp()
     x, y = samples(8)
-    with exchanging(model, world_size=2) as exchanges, pytest.raises(ConfigError) as raised:
-        for piece in microbatches_of(exchanges, rank, 2, BatchSchedule(8, 8, 4)):
+    stepper = Stepper(rank, 2, in_microbatches(8, 8, 4), model)
+    with pytest.raises(ConfigError, match="cleared or changed between the batches of one step"):
+        for piece in stepper.microbatches():
+            for _ in range(num_before):  # as the loss of a generator reaches its discriminator
+                loss_of(model, x[piece], y[piece]).backward()
             model.zero_grad(set_to_none)
             loss_of(model, x[piece], y[piece]).backward()
-    return str(raised.value)
 
 
+@pytest.mark.parametrize("num_before", [0, 1])
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_clearing_between_microbatches_is_refused(tmp_path, set_to_none):
-    for message in run_ranks(tmp_path, 2, clear_between_microbatches, set_to_none):
-        assert (
-            "between the microbatches" in message
-            and "zero_grad() after optimizer.step()" in message
-        )
+def test_clearing_between_microbatches_is_refused(tmp_path, set_to_none, num_before):
+    assert run_ranks(tmp_path, 2, clear_between_microbatches, set_to_none, num_before) == [None] * 2
 
 
 # ---------------------------------------------------------------- kinds of modules
@@ -366,18 +370,12 @@ def test_unused_and_frozen_parameters(tmp_path):
     assert_close([g for g in ours[0] if g is not None], [g for g in ddp[0] if g is not None])
 
 
-def unfreeze(rank: int) -> str:
+def test_unfreezing_later_is_refused():
     model = Branching()
-    with exchanging(model, world_size=2) as exchanges:
-        model.frozen.requires_grad_(True)
-        with pytest.raises(ConfigError) as raised:
-            exchanges.microbatch(0, True, 4, 8, 0)
-    return str(raised.value)
-
-
-def test_unfreezing_later_is_refused(tmp_path):
-    for message in run_ranks(tmp_path, 2, unfreeze):
-        assert "frozen.weight was frozen" in message
+    stepper = Stepper(0, 1, BatchSchedule(8, 8), model)
+    model.frozen.requires_grad_(True)
+    with pytest.raises(ConfigError, match=r"frozen\.weight was frozen"):
+        next(stepper.microbatches())
 
 
 class Normed(nn.Module):
@@ -397,69 +395,38 @@ def norms(rank: int) -> Any:
     model = Normed()
     x, y = samples(32)
     local = Normed()
-    with exchanging(model) as exchanges:
-        for piece in microbatches_of(exchanges, rank, WORLD_SIZE, BatchSchedule(32, 32, 8)):
-            # Two forwards before two backwards: what the first saved must still be usable.
-            one, two = loss_of(model, x[piece], y[piece]), loss_of(model, x[piece], y[piece])
-            if rank == 0:
-                local(x[piece]), local(x[piece])
-                model.flag.logical_not_()
-                model.small += 0.1
-            one.backward()
-            two.backward()
+    for piece in Stepper(rank, WORLD_SIZE, in_microbatches(32, 32, 8), model).microbatches():
+        # Two forwards before two backwards: what the first saved must still be usable.
+        one, two = loss_of(model, x[piece], y[piece]), loss_of(model, x[piece], y[piece])
+        if rank == 0:
+            local(x[piece]), local(x[piece])
+            model.flag.logical_not_()
+            model.small += 0.1
+        one.backward()
+        two.backward()
     return [b.clone() for b in model.buffers()], [b.clone() for b in local.buffers()]
 
 
-def looked_at(rank: int, world_size: int, num_microbatches: int) -> Any:
-    """A second loop over the parts, without a backward, before the optimizer steps."""
-    schedule = BatchSchedule(24, 8, num_microbatches)
-    model = mlp()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    x, y = samples(24)
-    with exchanging(model, world_size=world_size) as exchanges:
-        for microbatch in microbatches_of(exchanges, rank, world_size, schedule):
-            loss_of(model, x[microbatch], y[microbatch]).backward()
-        exchanges.flush()
-        before = grads_of(model)
-        for microbatch in microbatches_of(exchanges, rank, world_size, schedule):
-            model(x[microbatch])
-        exchanges.flush(optimizer)
-        return before, grads_of(model)
-
-
-@pytest.mark.parametrize("num_microbatches", [1, 3, 4, 8])
-@pytest.mark.parametrize("world_size", [1, 4])
-def test_gradients_stay_through_a_loop_without_a_backward(tmp_path, world_size, num_microbatches):
-    results = run_ranks(tmp_path, world_size, looked_at, world_size, num_microbatches)
-    for before, after in results:
-        assert_all_equal([before, after])
-        assert all(grad.any() for grad in after)
-
-
 def pass_without_backward(rank: int) -> Any:
-    """A critic's loop over the parts, behind the generator's own: both move its statistics."""
-    schedule = BatchSchedule(24, 8, 3)  # fewer parts than ranks
+    """Train only a critic. The forward pass of its generator changes the statistics there."""
     torch.manual_seed(3)
     generator = nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Linear(6, 4))
     critic = nn.Linear(4, 1)
-    optimizers = [torch.optim.SGD(module.parameters(), lr=0.1) for module in (generator, critic)]
+    optimizer = torch.optim.SGD(critic.parameters(), lr=0.1)
     x, _ = samples(24)
     seen = []
-    with exchanging(generator, critic) as exchanges:
-        for step in range(schedule.num_steps):
-            for microbatch in microbatches_of(exchanges, rank, WORLD_SIZE, schedule, step):
-                critic(generator(x[microbatch])).sum().backward()
-            exchanges.flush(optimizers[0])
-            for microbatch in microbatches_of(exchanges, rank, WORLD_SIZE, schedule, step):
-                critic(generator(x[microbatch]).detach()).sum().backward()
-            moved = [b.clone() for b in generator.buffers()]
-            exchanges.flush(optimizers[1])
-            exchanges.settle()
-            seen.append(([b.clone() for b in generator.buffers()], moved))
+    stepper = Stepper(rank, WORLD_SIZE, in_microbatches(24, 6, 3), generator, critic)
+    for step in range(3):
+        for microbatch in stepper.microbatches(step):
+            critic(generator(x[microbatch]).detach()).sum().backward()
+        moved = [b.clone() for b in generator.buffers()]
+        stepper.step(optimizer)
+        stepper.gradients.settle()
+        seen.append(([b.clone() for b in generator.buffers()], moved))
     return seen
 
 
-def test_buffers_follow_rank_zero_after_a_loop_without_a_backward_too(tmp_path):
+def test_buffers_follow_rank_zero_after_a_step_without_a_backward_too(tmp_path):
     """At the commit: a rank that takes rank 0's place has what rank 0 had."""
     for step in zip(*run_ranks(tmp_path, WORLD_SIZE, pass_without_backward), strict=True):
         assert_all_equal([settled for settled, _ in step])
@@ -499,18 +466,18 @@ def large_and_replaced_buffers(rank: int) -> Any:
     model = Remembering()
     x, y = samples(32)
     copies, kept = AlternatingCopies(), []
-    with exchanging(model) as exchanges:
-        for step in range(3):
-            for piece in microbatches_of(exchanges, rank, WORLD_SIZE, BatchSchedule(32, 32, 4)):
-                if rank == 0:
-                    model.history += 1
-                loss_of(model, x[piece], y[piece]).backward()
-            # What the commit keeps: a large buffer is copied when its version says that it moved.
-            taken = copies.take(step, dict(model.named_buffers()), set(), compare=False)
-            kept.append([copy.clone() for copy in taken.values()])
-            for name, buffer in model.named_buffers():
-                assert torch.equal(taken[name], buffer), name
-            model.zero_grad()
+    stepper = Stepper(rank, WORLD_SIZE, BatchSchedule(32, 32), model)
+    for step in range(3):
+        for piece in stepper.microbatches(step):
+            if rank == 0:
+                model.history += 1
+            loss_of(model, x[piece], y[piece]).backward()
+        # What the commit keeps: a large buffer is copied when its version says that it moved.
+        taken = copies.take(step, dict(model.named_buffers()), set(), compare=False)
+        kept.append([copy.clone() for copy in taken.values()])
+        for name, buffer in model.named_buffers():
+            assert torch.equal(taken[name], buffer), name
+        model.zero_grad()
     return kept, model.mask._version
 
 
@@ -615,7 +582,7 @@ def test_ranks_with_different_modules_are_refused(tmp_path):
 
 
 def test_a_module_without_parameters_is_refused():
-    with pytest.raises(ConfigError, match="no parameter"):
+    with pytest.raises(ConfigError, match="needs a parameter"):
         AllreduceReducer(nn.ReLU(), group=None, world_size=1)
 
 
@@ -712,20 +679,20 @@ def test_nothing_is_exchanged_after_detach(tmp_path):
 
 def lose_a_rank(rank: int, where: str) -> Any:
     model = mlp()
-    exchange = AllreduceReducer(model, group=None, world_size=2)
+    stepper = Stepper(rank, 2, BatchSchedule(8, 8), model)
+    (exchange,) = stepper.gradients._reducers
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    optimizer.register_step_pre_hook(lambda *_: exchange.flush())
     x, y = samples(8)
     for step in range(3):
-        exchange.arm(0.5)
+        next(stepper.microbatches(step))
         if step == 2 and rank == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         try:
             if where == "backward" or step < 2:
                 loss_of(model, x, y).backward()
-            optimizer.step()
+            stepper.step(optimizer)
         except RuntimeError as error:
-            exchange.detach()
+            stepper.gradients.detach()
             assert exchange._group is None
             before = params_of(model)
             model.zero_grad()
@@ -748,21 +715,20 @@ def test_a_failed_collective_raises_at_once(tmp_path, where):
 def broken_backward(rank: int) -> list[Any]:
     """A backward that raises half way, on every rank; the next batch is as if it had not been."""
     model = mlp()
-    exchange = AllreduceReducer(model, group=None, world_size=2)
+    stepper = Stepper(rank, 2, BatchSchedule(16, 16), model)
     x, y = samples(8, rank)
 
     def refuse(_: torch.Tensor) -> None:
         raise KeyError("half way")
 
-    exchange.arm(0.5)
+    next(stepper.microbatches())
     handle = model[2].weight.register_hook(refuse)
     with pytest.raises(KeyError, match="half way"):
         loss_of(model, x, y).backward()
     handle.remove()
     model.zero_grad()
-    exchange.arm(0.5)
+    next(stepper.microbatches())
     loss_of(model, x, y).backward()
-    exchange.detach()
     return grads_of(model)
 
 

@@ -351,7 +351,7 @@ WAYS: dict[str, tuple[Callable[[], list[nn.Module]], Callable[..., Tensor]]] = {
         lambda x, one, two: two(one(x).tanh())[1],
     ),
 }
-SIZES = ((3, 1), (2, 2))  # samples in the parts of each rank
+SIZES = ((3, 1), (2, 2))  # samples in the microbatches of each rank
 
 
 def weigh_gradients(rank: int) -> dict[str, float]:
@@ -364,11 +364,11 @@ def weigh_gradients(rank: int) -> dict[str, float]:
         torch.manual_seed(2)
         modules = make()
         plain = copy.deepcopy(modules)
-        weights = LossWeights(mesh.get_group(), 2)
+        weights = LossWeights(2)
         for module in modules:
             if isinstance(module, TwoOutputs):
                 fully_shard(module.inner, mesh=mesh)
-            weights.add(fully_shard(module, mesh=mesh))
+            weights.add_sharded(fully_shard(module, mesh=mesh), mesh.get_group())
         for microbatch in microbatches:
             weights.weigh(len(microbatch), len(data))
             loss_of(microbatch, *modules).backward()

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 import torch
 from torch import nn
 
 from resilient.errors import ConfigError
-from resilient.gradients.exact_checks import SelfCheck, check_arithmetic, deterministic_kernels
-from resilient.gradients.reducers import Reducers
+from resilient.gradients.exact_checks import check_arithmetic, deterministic_kernels
 from tests.worker.ranks import run_ranks
-
-CPU = torch.device("cpu")
+from tests.worker.stepping import CPU, Stepper, in_microbatches
 
 
 class Counting(nn.Module):
@@ -43,33 +43,35 @@ def good() -> nn.Module:
     )
 
 
-def first_step(module: nn.Module) -> tuple[SelfCheck, dict[str, torch.Tensor]]:
-    """One part, forward and backward; the check, and the state behind them."""
-    exchanges = Reducers(group=None, world_size=1, rank=0, exact=True)
-    check = SelfCheck(exchanges.add(module), CPU)
-    exchanges.begin_microbatches(1, 1)
-    exchanges.microbatch(0, True, 5, 5, 0)
-    module(torch.randn(5, 4)).square().sum().backward()
-    exchanges.end_microbatches()
-    grads = {f"{n}.grad": p.grad for n, p in module.named_parameters() if p.grad is not None}
-    return check, {k: v.clone() for k, v in {**module.state_dict(), **grads}.items()}
+def backward_of_step(module: nn.Module) -> Callable[[], None]:
+    """Run the first backward pass of a job. Return the call that precedes the optimizer step."""
+    stepper = Stepper(0, 1, in_microbatches(5, 5, 1), module, exact=True)
+    for _ in stepper.microbatches():
+        module(torch.randn(5, 4)).square().sum().backward()
+    return lambda: stepper.gradients.flush(torch.optim.SGD(module.parameters()))
 
 
-def test_a_module_that_is_deterministic_passes_and_nothing_is_touched():
-    module = good()
-    check, before = first_step(module)
-    assert check.run() == ""
-    after = {**module.state_dict(), **{f"{n}.grad": p.grad for n, p in module.named_parameters()}}
-    assert before.keys() == after.keys()
-    for name, value in before.items():
-        assert torch.equal(value, after[name]), name
-    assert check.run() == ""  # once
+def test_a_module_that_is_deterministic_passes_and_nothing_is_touched(capfd):
+    module, calls = good(), []
+    module.register_forward_hook(lambda *_: calls.append(None))
+
+    def state() -> dict[str, torch.Tensor]:
+        grads = {f"{name}.grad": param.grad for name, param in module.named_parameters()}
+        return {name: value.clone() for name, value in (module.state_dict() | grads).items()}
+
+    flush = backward_of_step(module)
+    before = state()
+    flush()
+    flush()
+    assert len(calls) == 3  # the check runs only once, with two passes
+    torch.testing.assert_close(state(), before, rtol=0, atol=0)
+    assert not capfd.readouterr().err
 
 
 def test_a_module_that_is_not_is_refused_by_name():
-    check, _ = first_step(Counting())
+    flush = backward_of_step(Counting())
     with pytest.raises(ConfigError, match="output 0 differs between two passes"):
-        check.run()
+        flush()
 
 
 class NoisyGradient(torch.autograd.Function):
@@ -90,14 +92,14 @@ def test_a_backward_that_is_not_is_refused_by_name():
         def forward(self, x):
             return NoisyGradient.apply(super().forward(x))
 
-    check, _ = first_step(Net(4, 3))
+    flush = backward_of_step(Net(4, 3))
     with pytest.raises(ConfigError, match=r"the gradient of (weight|bias) differs"):
-        check.run()
+        flush()
 
 
-def test_a_module_that_cannot_be_called_by_itself_is_said_to_be_untried():
-    check, _ = first_step(Once(4, 3))
-    assert "was not checked" in check.run()
+def test_a_module_that_cannot_be_called_by_itself_is_said_to_be_untried(capfd):
+    backward_of_step(Once(4, 3))()
+    assert "was not checked" in capfd.readouterr().err
 
 
 def arithmetic_of(rank: int, odd: int) -> str:
