@@ -124,7 +124,7 @@ test-frameworks:
 	$(VENV)/bin/python -m pytest -n 3 --dist worksteal tests/recovery/frameworks
 
 $(VENV)/.frameworks: $(VENV)/.dev
-	@$(PIP) -e '.[transformers,accelerate,lightning]' trl datasets
+	@$(PIP) -e '.[transformers,accelerate,lightning]' trl datasets webdataset
 	@touch $@
 
 test-all: lint

@@ -10,16 +10,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
-_ATOMS = (bool, int, float, str, bytes)
+from resilient.state.marks import ATOMS
 
 
 def leaves_of(data: Any) -> Iterator[Any]:
-    """Yield the values in nested mappings, lists and tuples.
+    """Yield the values in nested mappings, lists and tuples. A list of numbers or strings, such as
+    tokens, is a single value.
 
     The pytrees of torch are not used, because they treat a mapping of an unknown class as a leaf,
     for example the `BatchEncoding` of transformers.
     """
-    if isinstance(data, (Mapping, list, tuple)):
+    is_flat = type(data) is list and ATOMS.issuperset(map(type, data))
+    if isinstance(data, (Mapping, list, tuple)) and not is_flat:
         for item in data.values() if isinstance(data, Mapping) else data:
             yield from leaves_of(item)
     else:
@@ -33,14 +35,18 @@ def checksum_of(data: Any) -> int:
         if isinstance(leaf, Tensor) and leaf.layout is torch.strided and not leaf.is_nested:
             flat = leaf.detach().cpu().flatten().clone(memory_format=torch.contiguous_format)
             total = zlib.crc32(flat.view(torch.uint8).numpy().data, total)
-        elif hasattr(leaf, "tobytes"):  # a numpy array or a PIL image
+        elif hasattr(leaf, "tobytes") and getattr(leaf, "dtype", None) != "O":  # numpy or PIL
             total = zlib.crc32(leaf.tobytes(), total)
-        elif isinstance(leaf, _ATOMS):
+        elif type(leaf) in ATOMS or type(leaf) is list:
             total = zlib.crc32(repr(leaf).encode(), total)
     return total
 
 
 def copy_without_tensors(data: Any) -> Any:
     """Return a deep copy whose tensors share their memory with the original ones."""
-    tensors = (leaf for leaf in leaves_of(data) if isinstance(leaf, Tensor))
-    return copy.deepcopy(data, {id(tensor): tensor.detach() for tensor in tensors})
+    copies = {
+        id(leaf): leaf.detach() if isinstance(leaf, Tensor) else leaf.copy()
+        for leaf in leaves_of(data)
+        if isinstance(leaf, (Tensor, list))
+    }
+    return copy.deepcopy(data, copies)

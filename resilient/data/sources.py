@@ -9,8 +9,8 @@ from one generation to the next. After a fault, a shard reaches its position in 
 
 A source is not trusted to repeat itself. So the checksum of a batch is saved from time to time,
 with the state of the source before it. A state may be incomplete: that of `datasets` lacks the
-shuffle buffer. If a restored source gives another batch, it is read from the beginning instead. If
-it still gives another batch, the job ends.
+shuffle buffer. If a restored source fails or gives another batch, it is read from the beginning
+instead. If it still gives another batch, the job ends.
 
 Random numbers that this process draws while it reads a batch depend only on the seed, the position
 and the shard.
@@ -55,6 +55,11 @@ not used again."""
 _SOURCE = 0x50CE
 """Makes the seeds of a source differ from other seeds."""
 _END = object()
+_DIED = "a data worker of shard %d died (%s); its source is created again"
+_NOT_RESTORED = (
+    "shard %d does not continue correctly after load_state_dict(), for example because of a "
+    "shuffle buffer. So it is read again from the beginning of the epoch"
+)
 
 
 class Saved(msgspec.Struct, frozen=True, array_like=True):
@@ -88,10 +93,6 @@ class Reading(NamedTuple):
     hooks: Hooks
 
 
-class _OtherBatch(Exception):
-    """A source has not given the batch whose checksum was saved."""
-
-
 class Shard:
     """One shard. Its source is created when it is needed.
 
@@ -107,6 +108,7 @@ class Shard:
         self._iterator: Any = None
         self._stateful: Any = None  # the object that has the position of the source
         self._num_read = 0
+        self._doubted_until = 0  # an error before this index is blamed on the loaded state
         self._kept: dict[int, _KeptBatch] = {}  # by index
         self._hooks: Hooks | None = None  # only during a read, as they belong to one generation
         self._waiting_since_s = 0.0
@@ -129,38 +131,26 @@ class Shard:
             try:
                 self._hooks = reading.hooks
                 return self._read(epoch, index, base, reading)
-            except _OtherBatch:
-                self.close()
-                if not base.state:
-                    raise ConfigError(
-                        f"shard {self._number} gives other samples than before the fault, so "
-                        "samples would be skipped or repeated: give its shuffling a fixed seed"
-                    ) from None
-                base = replace(base, state=b"")
-                log.warning(
-                    "shard %d gives other samples after load_state_dict(), as a shuffle buffer "
-                    "does. So it is read again from the beginning of the epoch",
-                    self._number,
-                )
             except BaseException as error:
                 is_brief = time.monotonic() - self._waiting_since_s < _HANGS_S
                 if isinstance(error, Interrupted) and is_brief and data_workers(self._iterator):
                     raise  # the position has not changed, and the next call can continue
                 death = self._death_of_worker(error)
+                is_doubted = isinstance(error, Exception) and self._num_read < self._doubted_until
                 self.close()
-                if not death:
-                    raise
-                if (num_deaths := num_deaths + 1) == MAX_DEATHS:
+                if death and (num_deaths := num_deaths + 1) == MAX_DEATHS:
                     raise RuntimeError(
                         f"data workers of shard {self._number} died {num_deaths} times at batch "
                         f"{index} of epoch {epoch} (the last one: {death}): look for a lack of "
                         "memory"
                     ) from error
-                log.warning(
-                    "a data worker of shard %d died (%s); its source is created again",
-                    self._number,
-                    death,
-                )
+                if death:
+                    log.warning(_DIED, self._number, death)
+                elif is_doubted:
+                    log.warning(_NOT_RESTORED, self._number)
+                    base = replace(base, state=b"")
+                else:
+                    raise
             finally:
                 self._hooks = None
 
@@ -189,8 +179,9 @@ class Shard:
         set_seed(mix(_SOURCE, reading.seed, epoch, self._number))
         self._source, self._stateful = reading.splitter.open(self._number, epoch, reading.cut)
         if base.state and self._stateful is not None:
-            self._stateful.load_state_dict(load(base.state))
             self._num_read = base.index
+            self._doubted_until = base.index + max(1, getattr(self._source, "num_workers", 0))
+            self._stateful.load_state_dict(load(base.state))
         self._iterator, self._opened_for = iter(self._source), (epoch, reading.cut)
         weak = weakref.ref(self)
 
@@ -210,16 +201,18 @@ class Shard:
         set_seed(mix(_SOURCE, reading.seed, epoch, self._number, index))
         self._waiting_since_s = time.monotonic()
         item = next(self._iterator, _END)
+        batch = item if isinstance(item, ShardBatch) else ShardBatch(item)
+        is_compared = is_known and (index == base.index or item is _END)
+        if is_compared and (item is _END or checksum_of_batch(batch) != base.checksum):
+            raise ConfigError(
+                f"shard {self._number} gives other samples than before the fault, so samples would "
+                "be skipped or repeated: give its shuffling a fixed seed"
+            )
         if item is _END:
-            if is_known:
-                raise _OtherBatch
             # Do not kill the data workers: a function of the script may return the same loader
             # in the next epoch.
             self.length, self._iterator, self._source, self._stateful = index, None, None, None
             return None
-        batch = item if isinstance(item, ShardBatch) else ShardBatch(item)
-        if is_known and index == base.index and checksum_of_batch(batch) != base.checksum:
-            raise _OtherBatch
         saved = Saved(index, state, checksum_of_batch(batch)) if is_saved else None
         self._num_read += 1
         self._kept[index] = _KeptBatch(batch, saved)
@@ -255,7 +248,7 @@ class Shard:
         """Kill the data workers of the source, and release it."""
         iterator, source = self._iterator, self._source
         self._iterator = self._source = self._stateful = self._opened_for = None
-        self._kept, self._num_read, self.length = {}, 0, None
+        self._kept, self._num_read, self._doubted_until, self.length = {}, 0, 0, None
         if iterator is not None:
             kill_data_workers(iterator, source)
 

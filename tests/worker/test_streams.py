@@ -221,7 +221,7 @@ def test_another_process_goes_on_from_any_step(kind, state_every, caplog):
         if kind in ("object", "stateful-0") and stop < 5:  # later, the padding is read, too
             assert hooks.num_skipped <= 3 * state_every
         assert as_lists(again) == whole[stop + 1 :]
-    assert "gives other samples" not in caplog.text
+    assert "is read again" not in caplog.text
 
 
 @pytest.mark.slow
@@ -318,14 +318,20 @@ class Shuffled(StatefulItems):
             yield from reversed(buffer)
 
 
-def test_a_state_that_is_incomplete_is_not_used(caplog):
+class Unloadable(StatefulItems):
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        raise IndexError("the state does not fit")
+
+
+@pytest.mark.parametrize("kind", [Shuffled, Unloadable])
+def test_a_state_that_does_not_work_is_not_used(kind, caplog):
     def loader() -> JobLoader:
-        return stream(lambda shard, _, epoch: Shuffled(shard, epoch), batch_size=1, state_every=2)
+        return stream(lambda shard, _, epoch: kind(shard, epoch), batch_size=1, state_every=2)
 
     whole, first = as_lists(loader()), loader()
     as_lists(first, 4)
     assert as_lists(hand_over(first, loader())) == whole[4:]
-    assert "shard 0 gives other samples after load_state_dict()" in caplog.text
+    assert "shard 0 does not continue correctly after load_state_dict()" in caplog.text
 
 
 # ---------------------------------------------------------------- several ranks
