@@ -257,7 +257,8 @@ class RollbackState:
             static = frozenset()
         if self._has_copy_of(live) and self.rollback and len(self.rollback.tensors) <= len(static):
             return
-        self._checksums = {key: checksum(live.parameters[key]) for key in static}
+        # The checksums of an early step stay, because `watch_static` needs them at its commit.
+        self._checksums |= {key: checksum(live.parameters[key]) for key in static}
         self._take_rollback(registry, static)
 
     def end_section(self, registry: ProtectedObjects) -> None:
