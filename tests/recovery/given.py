@@ -1,4 +1,4 @@
-"""What the ranks of a job were given, batch by batch, and whether it is what they should have got."""
+"""What the ranks of a job were given, batch by batch, and whether they should have got it."""
 
 from __future__ import annotations
 

@@ -134,7 +134,7 @@ def main(job: resilient.Job) -> None:
     if has("new-group") and job.step > 4:
         optimizer.add_param_group({"params": list(net.more.parameters())})
     data = Data()
-    max_batch_size = 2 if has("clipped-early") else None
+    max_batch_size = 2 if has("cleared-early") else None
     loader = job.loader(
         data, 4, shuffle=True, max_batch_size=max_batch_size, num_workers=ARGS.num_workers
     )
@@ -173,13 +173,14 @@ def main(job: resilient.Job) -> None:
     if has("loaded-again"):  # the same bits: nothing has happened
         model.load_state_dict(copy.deepcopy(model.state_dict()))
     seen = job.loader(data, 13)
-    for _ in job.epochs(max_steps=STEPS):
+    has_position = not (has("forgets-everything") or has("forgets-loader"))
+    for _ in job.epochs(max_steps=STEPS) if has_position else range(2):
         for x, y in loader:
             if has("new-group") and job.step == 4:
                 optimizer.add_param_group({"params": list(net.more.parameters())})
+            if has("cleared-early"):
+                optimizer.zero_grad()
             loss_of(model(x), y).backward()
-            if has("clipped-early"):
-                nn.utils.clip_grad_norm_(trained, 0.1)
             if not loader.step_due:
                 continue
             if has("skipped") and job.step % 5 == 2:

@@ -1,7 +1,7 @@
 """Every item once, in the order of an unbroken run, whatever happens to the world.
 
-Real ranks and nodes, real faults; what each rank was given is written down batch by batch, and so is
-what was drawn at random for it (see `given`).
+Real ranks and nodes, real faults; what each rank was given is written down batch by batch, and so
+is what was drawn at random for it (see `given`).
 """
 
 from __future__ import annotations

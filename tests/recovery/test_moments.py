@@ -30,7 +30,6 @@ MOMENTS = {
     "accumulated": (*IN_LOOP, "between-batches"),
     "logged": (*IN_LOOP, "logged"),
     "gan": (*IN_LOOP, "between-optimizers"),
-    "gan-forward": (*IN_LOOP, "between-optimizers"),
     "scaler": (*STEP, "before-update"),
     "lbfgs": STEP,
     "ascent": (*IN_LOOP, "between-backwards"),
@@ -159,6 +158,8 @@ def test_a_rank_freezes(launch, reference, variant):
 # ---------------------------------------------------------------- exact=True, in a changing world
 
 EXACT = ["usual", "gan", "gan-forward", "scaler"]
+"""Without exact=True, the additional forward pass of "gan-forward" makes the buffers of the ranks
+differ. docs/user-guide.md says so."""
 
 
 @pytest.mark.slow

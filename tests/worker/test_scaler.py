@@ -1,4 +1,4 @@
-"""A GradScaler on ranks that have only padding in a batch: they scale, skip and step as the others."""
+"""A GradScaler on ranks that have only padding: they scale, skip and step as the others."""
 
 from __future__ import annotations
 
