@@ -70,6 +70,8 @@ _ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a connection was lost. It usually comes within
 milliseconds."""
 
+_step_of_scaler = torch.amp.GradScaler.step
+
 
 class StepPhase(enum.Enum):
     """The place of the train function in its loops.
@@ -252,7 +254,8 @@ class Steps:
         """Begin to train, because the state of this step is restored."""
         self._context.step = step
         self._context.page.set_step(step)
-        self.votes.watch_scalers(self.optimizers)
+        if self.votes.in_each_step or self._context.exact:
+            self._watch_scalers()
         if not self.gradients.are_exchanged and self._generation_context.world_size > 1:
             self._hook_foreign_exchange()
         points = self._context.injector.points
@@ -308,6 +311,7 @@ class Steps:
             self._after_batches.leave()
         self.gradients.detach()
         self.votes.close()
+        torch.amp.GradScaler.step = _step_of_scaler  # type: ignore[method-assign]
         for hook in self._hooks:
             hook.remove()
         self._is_protected, self.optimizers, self._hooks = False, (), []
@@ -364,6 +368,23 @@ class Steps:
             trained = [param for param in params if param.requires_grad and param.is_leaf]
             if trained:
                 self._hooks.append(trained[-1].register_post_accumulate_grad_hook(keep))
+
+    def _watch_scalers(self) -> None:
+        """Complete the gradients and vote also if a `GradScaler` skips the step of an optimizer.
+
+        Wrong gradients often cause such a skip. The commit would come too late, because the script
+        may change its state before that, for example an average of the weights.
+        """
+
+        @functools.wraps(_step_of_scaler)
+        def step(scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            result = _step_of_scaler(scaler, optimizer, *args, **kwargs)
+            if optimizer in self.optimizers:
+                self.gradients.flush(optimizer)
+                self.votes.before_optimizer()
+            return result
+
+        torch.amp.GradScaler.step = step  # type: ignore[method-assign, assignment]
 
     def _before_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         """Prepare the step of a protected optimizer. This is a pre-hook of `optimizer.step()`.

@@ -14,8 +14,7 @@ On CPUs, a broken collective raises an error. So there the ranks do not vote in 
 from __future__ import annotations
 
 import enum
-import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -27,8 +26,6 @@ from resilient.errors import ConfigError, Interrupted
 from resilient.state.gather import group_of
 from resilient.torch_private import gloo
 from resilient.torch_private.process_groups import backend_of
-
-_step_of_scaler = torch.amp.GradScaler.step
 
 
 class VotePlace(enum.IntEnum):
@@ -104,26 +101,8 @@ class Votes:
             self.wait_for_all(VotePlace.OPTIMIZER)
             self._has_voted_in_step = True
 
-    def watch_scalers(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-        """Also vote when a `GradScaler` skips the step of one of these optimizers, until `close`.
-
-        Wrong gradients often cause such a skip. A vote at the commit would come too late, because
-        the script may change its state before that, for example an average of the weights.
-        """
-
-        @functools.wraps(_step_of_scaler)
-        def step(scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
-            result = _step_of_scaler(scaler, optimizer, *args, **kwargs)
-            if optimizer in optimizers:
-                self.before_optimizer()
-            return result
-
-        if self.in_each_step:
-            torch.amp.GradScaler.step = step  # type: ignore[method-assign, assignment]
-
     def close(self) -> None:
-        """Undo `watch_scalers` and release the votes, because the generation has ended."""
-        torch.amp.GradScaler.step = _step_of_scaler  # type: ignore[method-assign]
+        """Release the votes, because the generation has ended."""
         self._cast_votes.clear()
 
     @property

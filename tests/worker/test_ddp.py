@@ -388,6 +388,28 @@ def test_max_steps_ends_a_loop_and_the_next_loop_continues_its_epoch(data):
     assert seen == [(0, [0, 1, 2]), (0, [3, 4, 5, 6, 7]), (1, [0, 1, 2]), (1, [3, 4, 5, 6, 7])]
 
 
+def test_exact_ends_the_microbatches_also_if_a_scaler_skips_the_step():
+    """An average of the weights must then see the buffers of the first microbatch, as always."""
+
+    @resilient.train(exact=True)
+    def main(job):
+        model = DDP(nn.BatchNorm1d(4, momentum=1.0))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        scaler = torch.amp.GradScaler("cpu")
+        loader = job.loader(DATA, 8, num_replicas=2)
+        job.protect(model=model, optimizer=optimizer, scaler=scaler, loader=loader)
+        for _ in job.epochs(max_steps=1):
+            for x, _ in loader:
+                scaler.scale(model(x).sum() * torch.inf).backward()
+                if loader.step_due:
+                    scaler.step(optimizer)
+                    scaler.update()
+                    mean = model.module.running_mean.clone()
+        return mean
+
+    torch.testing.assert_close(main(), DATA.tensors[0][:8].mean(0))
+
+
 @pytest.mark.parametrize("script", MISTAKES, ids=lambda script: script.__name__)
 def test_a_mistake_is_one_line(capfd, script):
     with pytest.raises(SystemExit) as ended:
