@@ -147,6 +147,7 @@ def order_free_sum(grad: torch.Tensor, num_microbatches: int, total: torch.Tenso
 def exchange_alone(rank: int, world_size: int, width: int, num_rounds: int) -> dict[str, float]:
     net = Net(width)
     exact = DeterministicReducer(net, group=dist.group.WORLD, rank=rank, world_size=world_size)
+    optimizer = torch.optim.SGD(net.parameters())
     sizes = [sum(p.numel() for p in bucket.params) for bucket in exact._buckets]
     flats = [torch.randn(size) * 1e-3 for size in sizes]
     totals = [torch.empty(size, dtype=torch.int64) for size in sizes]
@@ -160,7 +161,7 @@ def exchange_alone(rank: int, world_size: int, width: int, num_rounds: int) -> d
 
     def ordered() -> None:
         exact.begin_microbatch(batch_of(1, world_size), 0)
-        exact.flush()
+        exact.flush(optimizer)
         net.zero_grad()
 
     def order_free() -> None:
