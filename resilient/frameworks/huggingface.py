@@ -347,7 +347,6 @@ def _check(job: Loop, trainer: Trainer) -> None:
     strategy = getattr(args, "train_sampling_strategy", "random")
     unsupported = {
         "DeepSpeed": trainer.is_deepspeed_enabled,
-        "FSDP": trainer.is_fsdp_enabled,
         "auto_find_batch_size=True": args.auto_find_batch_size,
         'train_sampling_strategy="batch_rebalance"': strategy == "batch_rebalance",
         "accelerator_config with split_batches": args.accelerator_config.split_batches,

@@ -190,6 +190,12 @@ class LightningAdapter:
                 "job.adapt() supports one training DataLoader, with a dataset that has __len__ and "
                 "__getitem__: combine several datasets with torch.utils.data.ConcatDataset"
             )
+        mesh = self._trainer.lightning_module.device_mesh
+        if mesh is not None and mesh["tensor_parallel"].size() > 1:
+            raise ConfigError(
+                "job.adapt() does not support tensor parallelism: write ModelParallelStrategy("
+                "data_parallel_size=job.world_size, tensor_parallel_size=1)"
+            )
         if dataloader.batch_size is None:
             raise ConfigError(
                 "job.adapt() does not support a training DataLoader with a batch_sampler: pass "
@@ -312,7 +318,10 @@ class LightningAdapter:
 def _check(trainer: Any) -> None:
     """Raises ConfigError if the trainer uses an option that is not supported."""
     name = type(trainer.strategy).__name__
-    if name not in ("DDPStrategy", "SingleDeviceStrategy"):
-        raise ConfigError(f'job.adapt() does not support {name}: pass strategy="ddp"')
+    if name not in ("DDPStrategy", "ModelParallelStrategy", "SingleDeviceStrategy"):
+        raise ConfigError(
+            f'job.adapt() does not support {name}: pass strategy="ddp", or a ModelParallelStrategy '
+            "for FSDP2"
+        )
     if trainer.reload_dataloaders_every_n_epochs:
         raise ConfigError("job.adapt() does not support reload_dataloaders_every_n_epochs")

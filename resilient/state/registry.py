@@ -110,6 +110,11 @@ class ProtectedObjects:
     # ------------------------------------------------------------ registering
 
     def _add_module(self, name: str, module: nn.Module) -> list[str]:
+        if any(type(part).__name__ == "FullyShardedDataParallel" for part in module.modules()):
+            raise ConfigError(
+                "FSDP1 (FullyShardedDataParallel) is not supported: use fully_shard(), or choose "
+                "version 2 in the FSDP options of your framework"
+            )
         keys = []
         for path, param in sharded_parameters(module):
             key = f"{name}.{path}"

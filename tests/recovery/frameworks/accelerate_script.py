@@ -10,8 +10,9 @@ import os
 import signal
 from pathlib import Path
 
+import script_parts
 import torch
-from accelerate import Accelerator
+from accelerate import Accelerator, FullyShardedDataParallelPlugin
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
@@ -22,11 +23,14 @@ import resilient
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--accumulate", type=int, default=1)
+parser.add_argument("--batch-size", type=int, default=8)
+parser.add_argument("--fsdp-version", type=int, default=2)
 parser.add_argument("--precision", default="no")
 parser.add_argument("--epochs", type=int, default=4)
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--no-metric", action="store_true", help="save no sums of single ranks")
 parser.add_argument("--die", action="append", default=[])
+script_parts.add_arguments(parser)
 ARGS = parser.parse_args()
 
 
@@ -48,19 +52,28 @@ def evaluate(accelerator: Accelerator, model: nn.Module, loader: DataLoader) -> 
     return torch.cat(right).mean().item()
 
 
-@resilient.train
 def main(job: resilient.Job) -> None:
+    plugin = None
+    if ARGS.fsdp:
+        plugin = FullyShardedDataParallelPlugin(
+            fsdp_version=ARGS.fsdp_version, auto_wrap_policy="size_based_wrap", min_num_params=100
+        )
     accelerator = Accelerator(
         cpu=job.device.type == "cpu",
         mixed_precision=ARGS.precision,
         gradient_accumulation_steps=ARGS.accumulate,
+        fsdp_plugin=plugin,
     )
     torch.manual_seed(0)
     rate = 0.0 if ARGS.no_dropout else 0.1
     model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Dropout(rate), nn.Linear(16, 2))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, total_iters=10_000)
-    loader = job.loader(make_data(203, 0), 8, shuffle=True, accumulate=ARGS.accumulate)
+    # Accelerate steps the scheduler once for each rank, and a plain run stands for two ranks.
+    num_steps = 5_000 if ARGS.plain else 10_000
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, total_iters=num_steps)
+    data = script_parts.Stream(make_data(203, 0)) if ARGS.stream else make_data(203, 0)
+    shuffle = not (ARGS.stream or ARGS.in_order)
+    loader = job.loader(data, ARGS.batch_size, shuffle=shuffle, accumulate=ARGS.accumulate)
     model, optimizer, scheduler, loader, test_loader = accelerator.prepare(
         model, optimizer, scheduler, loader, DataLoader(make_data(50, 1), 8)
     )
@@ -95,7 +108,7 @@ def main(job: resilient.Job) -> None:
         "accuracies": accuracies,
         "steps": job.step,
     }
-    torch.save(state, ARGS.out / f"final-{job.rank}.pt")
+    torch.save(script_parts.whole(state), ARGS.out / f"final-{job.rank}.pt")
 
 
-main()
+script_parts.run(main, is_plain=ARGS.plain)

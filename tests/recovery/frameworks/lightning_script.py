@@ -13,10 +13,13 @@ import signal
 from pathlib import Path
 
 import lightning as L
+import script_parts
 import torch
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import Logger
+from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy
@@ -27,12 +30,15 @@ from resilient.state.rank_state import RankState
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--options", type=json.loads, default={})
+parser.add_argument("--batch-size", type=int, default=8)
+parser.add_argument("--default-mesh", action="store_true", help="which is tensor-parallel")
 parser.add_argument("--manual", action="store_true")
 parser.add_argument("--resume", type=Path)
 parser.add_argument("--no-stop", action="store_true", help="train all epochs")
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--die", action="append", default=[])
 parser.add_argument("--lose-node", action="store_true", help="a new process finds no small state")
+script_parts.add_arguments(parser)
 ARGS = parser.parse_args()
 
 if ARGS.lose_node:
@@ -56,7 +62,9 @@ class Data(L.LightningDataModule):
         self.train, self.val = TensorDataset(x[:203], y[:203]), TensorDataset(x[203:], y[203:])
 
     def train_dataloader(self):
-        return DataLoader(self.train, 8, shuffle=True)
+        if ARGS.stream:
+            return DataLoader(script_parts.Stream(self.train), ARGS.batch_size)
+        return DataLoader(self.train, ARGS.batch_size, shuffle=not ARGS.in_order)
 
     def val_dataloader(self):
         return DataLoader(self.val, 8)
@@ -72,6 +80,11 @@ class Net(L.LightningModule):
         self.accuracy = MulticlassAccuracy(2)
         self.losses = []
         self.net = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Dropout(rate), nn.Linear(16, 2))
+
+    def configure_model(self):
+        if ARGS.fsdp and self.trainer.state.fn == "fit":
+            for module in (self.net[0], self.net):
+                fully_shard(module, mesh=self.device_mesh["data_parallel"])
 
     def _loss(self, batch):
         x, y = batch
@@ -92,7 +105,8 @@ class Net(L.LightningModule):
         return loss
 
     def validation_step(self, batch, index):
-        die_once("validation")
+        if not self.trainer.sanity_checking:
+            die_once("validation")
         self.log("val_loss", self._loss(batch), sync_dist=True)
 
     def on_train_epoch_end(self):
@@ -128,22 +142,24 @@ class Memory(Logger):
                 print(json.dumps([step, metrics]), file=file)
 
 
-@resilient.train
 def main(job: resilient.Job) -> None:
     L.seed_everything(0, verbose=False)
     model = Net()
     options = {
         "max_epochs": 4,
         "log_every_n_steps": 3,
-        "val_check_interval": 0.5,
+        "val_check_interval": 6 if ARGS.stream else 0.5,
         "enable_progress_bar": False,
         "enable_model_summary": False,
+        "use_distributed_sampler": not ARGS.in_order,  # it would shuffle
     }
     checkpoint = ModelCheckpoint(str(ARGS.out / "checkpoints"), monitor="val_loss", save_top_k=-1)
+    sizes = {"data_parallel_size": job.world_size, "tensor_parallel_size": 1}
+    sharded = ModelParallelStrategy(**({} if ARGS.default_mesh else sizes))
     trainer = L.Trainer(
         accelerator=job.device.type,
         devices=job.world_size,
-        strategy="ddp",
+        strategy=sharded if ARGS.fsdp else "ddp",
         logger=Memory(),
         callbacks=[checkpoint, EarlyStopping("val_loss", patience=99 if ARGS.no_stop else 3)],
         **{**options, **ARGS.options},
@@ -157,8 +173,9 @@ def main(job: resilient.Job) -> None:
         "epochs": trainer.current_epoch,
         "best": checkpoint.best_model_score.item(),
     }
+    state = script_parts.whole(state)
     (test,) = trainer.test(model, datamodule=Data(), verbose=False)
     torch.save({**state, **test}, ARGS.out / f"final-{job.rank}.pt")
 
 
-main()
+script_parts.run(main, is_plain=ARGS.plain)

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.forms import slow
+from tests.recovery.frameworks.runs import PACKAGES
 from tests.recovery.harness import Launch, assert_same_state
 from tests.recovery.test_endurance import kill_one, steps_committed
 
@@ -39,15 +40,24 @@ def wait_both_train(job: Launch) -> None:
     job.wait_until(have_stepped, "a step of both ranks")
 
 
-PACKAGES = {"trainer": "transformers", "accelerate": "accelerate", "lightning": "lightning"}
-
-
 # Several short jobs, because one long job comes close to the time limit of a test.
 @pytest.mark.parametrize("num_kills", [3, slow(10), slow(11), slow(13)])
 @pytest.mark.parametrize("name", PACKAGES)
 def test_random_kills(launch, name, num_kills):
+    check_random_kills(launch, name, num_kills, 10 + 3 * num_kills)
+
+
+@pytest.mark.slow
+@pytest.mark.gpu
+@pytest.mark.parametrize("name", PACKAGES)
+def test_random_kills_with_fsdp(launch, name):
+    num_epochs = 6 if name == "trainer" else 16  # the Trainer has the larger model
+    check_random_kills(launch, name, 3, num_epochs, "--fsdp")
+
+
+def check_random_kills(launch, name: str, num_kills: int, num_epochs: int, *more: str) -> None:
     pytest.importorskip(PACKAGES[name])
-    arguments = arguments_of(name, 10 + 3 * num_kills)
+    arguments = (*arguments_of(name, num_epochs), *more)
     script = Path(__file__).with_name(f"{name}_script.py")
     unbroken = launch(script=script, arguments=arguments, num_ranks=2).wait()
     assert unbroken.code == 0, unbroken.text()

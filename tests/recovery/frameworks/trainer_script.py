@@ -12,8 +12,10 @@ import json
 import os
 import signal
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
+import script_parts
 import torch
 from transformers import (
     EarlyStoppingCallback,
@@ -31,9 +33,11 @@ parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--options", type=json.loads, default={})
 parser.add_argument("--resume", type=Path)
 parser.add_argument("--slow-rank", help="this rank needs 20 ms more for each sample")
+parser.add_argument("--files", type=int, help="train on a stream of `datasets` with these files")
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--no-flos", action="store_true", help="a killed rank may lose those of a step")
 parser.add_argument("--die", action="append", default=[])
+script_parts.add_arguments(parser)
 ARGS = parser.parse_args()
 
 
@@ -53,6 +57,21 @@ class Numbers(torch.utils.data.Dataset):
 
     def __getitem__(self, index: int) -> dict[str, torch.Tensor]:
         return {"input_ids": self.samples[index]}
+
+
+def training_data() -> object:
+    numbers = Numbers(203, 0)
+    if not ARGS.files:
+        return script_parts.Stream(numbers) if ARGS.stream else numbers
+    import datasets
+
+    def read(files: list[int]) -> Iterator[dict[str, torch.Tensor]]:
+        """The files take turns in having a batch of four samples."""
+        for file in files:
+            yield from (numbers[i] for i in range(len(numbers)) if i // 4 % ARGS.files == file)
+
+    files = {"files": list(range(ARGS.files))}
+    return datasets.IterableDataset.from_generator(read, gen_kwargs=files).with_format("torch")
 
 
 def pad(samples: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
@@ -101,7 +120,6 @@ class Counts(Trainer):
         super().log(logs, *args)
 
 
-@resilient.train
 def main(job: resilient.Job) -> None:
     torch.manual_seed(0)
     rate = 0.0 if ARGS.no_dropout else 0.1
@@ -125,10 +143,14 @@ def main(job: resilient.Job) -> None:
         "disable_tqdm": True,
         "use_cpu": job.device.type == "cpu",
     }
+    if ARGS.fsdp:
+        options["fsdp"] = True
+    if ARGS.in_order:
+        options["train_sampling_strategy"] = "sequential"
     trainer = Counts(
         model=GPT2LMHeadModel(config),
         args=TrainingArguments(str(ARGS.out / "checkpoints"), **{**options, **ARGS.options}),
-        train_dataset=Numbers(203, 0),
+        train_dataset=training_data(),
         eval_dataset=Numbers(50, 1),
         data_collator=pad,
         callbacks=[Dies(), EarlyStoppingCallback(10)],
@@ -155,7 +177,7 @@ def main(job: resilient.Job) -> None:
         "steps": trainer.state.global_step,
         "loss": metrics["eval_loss"],
     }
-    torch.save(state, ARGS.out / f"final-{job.rank}.pt")
+    torch.save(script_parts.whole(state), ARGS.out / f"final-{job.rank}.pt")
 
 
-main()
+script_parts.run(main, is_plain=ARGS.plain)
