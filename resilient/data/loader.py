@@ -400,19 +400,17 @@ class FrameworkLoader(JobLoader):
         """Continue after this number of steps of the current epoch."""
         self._num_taken = num_steps
 
-    @property
-    def steps_per_epoch(self) -> int | None:
-        """Number of optimizer steps in an epoch. None: the data is iterable."""
-        return self._source.steps_per_epoch
-
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
+        if not self._hooks.protected:
+            return  # Lightning reads ahead before the position is restored, and starts again then
         for position, batch in self._global_batches():
             self._batch, self._num_begun = batch, 0
             last_start = -1
-            for microbatch in batch.microbatches:
+            for index, microbatch in enumerate(batch.microbatches):
                 data = self._source.load(position, microbatch)
                 is_again = not microbatch.num_samples or microbatch.start == last_start
                 last_start = microbatch.start
+                self._is_step_due = index == len(batch.microbatches) - 1
                 if is_again and self.mask is not None:
                     data = self.mask(data)
                 if not self.is_read_ahead:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 import os
 from typing import Any
 
@@ -23,8 +24,10 @@ import accelerate
 import torch
 import transformers.trainer
 from torch.utils.data import IterableDataset
-from transformers import Trainer, TrainerCallback
+from transformers import Trainer, TrainerCallback, TrainerState
+from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import get_last_checkpoint, has_length
 
 from resilient.data.loader import FrameworkLoader, Normalization
 from resilient.errors import ConfigError
@@ -136,7 +139,8 @@ class HuggingFaceAdapter(TrainerCallback):
         self._job, self._trainer = job, trainer
         self._state, self._sums = _HuggingFaceState(trainer), _SumsOfRank(trainer)
         self._loader: Any = None
-        self._num_epochs_begun = 0
+        self._resume: Any = None  # the argument `resume_from_checkpoint`
+        self._first_epoch = self._num_epochs_begun = 0
         self._section: OpenSection | None = None
         self._continues = job.step > 0  # until the trainer has come to the step
         # The original methods. Those of the trainer are replaced, and not those of its class.
@@ -170,26 +174,29 @@ class HuggingFaceAdapter(TrainerCallback):
         if self._continues:
             resume_from_checkpoint = None
             self._trainer.args.eval_on_start = False
+        self._resume = resume_from_checkpoint
         return self._train(resume_from_checkpoint, *args, **kwargs)
 
     def get_train_dataloader(self) -> FrameworkLoader:
         """Replaces `Trainer.get_train_dataloader`."""
         trainer, args = self._trainer, self._trainer.args
-        loader: Any = self._make_loader()
-        if isinstance(loader.dataset, IterableDataset):
+        # The job divides the data among the ranks, so Accelerate must not do it, too.
+        trainer.accelerator.prepare_data_loader = lambda loader, **_: loader
+        try:
+            loader: Any = self._make_loader()
+        finally:
+            del trainer.accelerator.prepare_data_loader
+        if loader.batch_size is None:
             raise ConfigError(
-                "job.adapt() does not support iterable datasets "
-                f"({type(loader.dataset).__name__}): use a dataset with __len__ and __getitem__"
+                "job.adapt() needs a training DataLoader with a batch_size: remove batch_sampler="
             )
-        batches = loader.batch_sampler
-        batches = getattr(batches, "batch_sampler", batches)  # Accelerate has put one around it
         self._loader = self._job.make_loader(
             loader.dataset,
             args.per_device_train_batch_size,
             accumulate=args.gradient_accumulation_steps,
             seed=args.seed if args.data_seed is None else args.data_seed,
             options={
-                "sampler": batches.sampler,
+                "sampler": None if isinstance(loader.dataset, IterableDataset) else loader.sampler,
                 "drop_last": args.dataloader_drop_last,
                 "collate_fn": loader.collate_fn,
                 "num_workers": args.dataloader_num_workers,
@@ -206,10 +213,8 @@ class HuggingFaceAdapter(TrainerCallback):
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Protect everything. The trainer has made its optimizer and its scheduler by now."""
         trainer = self._trainer
-        if state.global_step:  # of a checkpoint of the trainer
-            num_epochs, num_steps = divmod(state.global_step, self._loader.steps_per_epoch)
-            self._job.skip_to(self._loader, num_epochs, num_steps)
-            self._num_epochs_begun = num_epochs
+        if state.global_step:
+            self._skip_to_checkpoint()
         objects = {
             "model": trainer.model_wrapped,
             "optimizer": trainer.optimizer,
@@ -221,6 +226,21 @@ class HuggingFaceAdapter(TrainerCallback):
         if trainer.accelerator.scaler is not None:
             objects["scaler"] = trainer.accelerator.scaler
         self._job.protect(objects)
+        self._first_epoch = self._job.num_epochs
+
+    def _skip_to_checkpoint(self) -> None:
+        """Move the loader to the position of the checkpoint that the trainer has loaded."""
+        args, state = self._trainer.args, self._trainer.state
+        if has_length(self._loader):
+            per_epoch = len(self._loader) // args.gradient_accumulation_steps
+            epoch, num_steps = divmod(state.global_step, per_epoch)
+            self._num_epochs_begun = epoch
+        else:  # the trainer counts each epoch as `max_steps` long, which may have changed since
+            path = get_last_checkpoint(args.output_dir) if self._resume is True else self._resume
+            saved = TrainerState.load_from_json(os.path.join(path, TRAINER_STATE_NAME))
+            epoch = math.ceil(saved.epoch) - 1
+            num_steps = round((saved.epoch - epoch) * saved.max_steps)
+        self._job.skip_to(self._loader, epoch, 0 if args.ignore_data_skip else num_steps)
 
     # ------------------------------------------------------------ epochs
 
@@ -237,14 +257,15 @@ class HuggingFaceAdapter(TrainerCallback):
         if epoch < self._job.num_epochs or self._state.is_over:
             trainer.control.should_training_stop = self._state.is_over
             return
+        if epoch == self._first_epoch:
+            kwargs["epochs_trained"] = epoch
+            kwargs["steps_trained_in_current_epoch"] = self._loader.num_done
         if self._continues:
             self._job.rewind()
             names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
             self.log_save_evaluate(trainer._tr_loss, None, *[kwargs[name] for name in names])
-            is_stopped = trainer.control.should_training_stop or trainer.control.should_epoch_stop
-            kwargs["epochs_trained"] = epoch
-            num_done = len(self._loader) if is_stopped else self._loader.num_done
-            kwargs["steps_trained_in_current_epoch"] = num_done
+            if trainer.control.should_training_stop or trainer.control.should_epoch_stop:
+                kwargs["steps_trained_in_current_epoch"] = kwargs["steps_in_epoch"]
             trainer.args.ignore_data_skip = False
             # The trainer finds no random numbers there, because the job has restored them already.
             kwargs["resume_from_checkpoint"] = os.devnull
@@ -350,7 +371,6 @@ def _check(job: Loop, trainer: Trainer) -> None:
         "auto_find_batch_size=True": args.auto_find_batch_size,
         'train_sampling_strategy="batch_rebalance"': strategy == "batch_rebalance",
         "accelerator_config with split_batches": args.accelerator_config.split_batches,
-        "accelerator_config with dispatch_batches": args.accelerator_config.dispatch_batches,
     }
     if hasattr(trainer, "_buffered_inputs"):  # GRPO and RLOO
         unsupported[f"{type(trainer).__name__}, which trains several times on a batch"] = True

@@ -9,7 +9,8 @@ validation is a section of the step. If a fault interrupts it, the new trainer v
 
 The adapter replaces methods of the trainer's loops and of its strategy. It imports nothing of
 Lightning, which exists under two names. It uses `_results` of the loop over the batches, with the
-attributes of the metrics in it, and `_sampler` of the wrapper around a sampler of the script.
+attributes of the metrics in it, `_data_fetcher` of the loop over the epochs, and `_sampler` of the
+wrapper around a sampler of the script.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any
 
 import torch
 from torch.optim.swa_utils import AveragedModel
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from resilient.errors import ConfigError
 from resilient.frameworks.attributes import ScriptAttributes
@@ -165,6 +166,7 @@ class LightningAdapter:
         trainer.fit, fit.run, fit.on_advance_end = self.fit, self.run, self.end_epoch
         loop.on_run_start, loop.on_advance_end = self.begin_steps, self.end_step
         loop.val_loop.run, strategy.process_dataloader = self.validate, self.process_dataloader
+        self._to_device, strategy.batch_to_device = strategy.batch_to_device, self.batch_to_device
         strategy.parallel_devices = _Devices([job.device] * job.world_size)
         self._is_after_fault = job.step > 0
         if self._is_after_fault:
@@ -185,10 +187,10 @@ class LightningAdapter:
         """Replaces `Strategy.process_dataloader`. The trainer calls it for each of its loaders."""
         if not self._trainer.training:
             return self._process(dataloader)
-        if self._loader is not None or isinstance(dataloader.dataset, IterableDataset):
+        if self._loader is not None or not isinstance(dataloader, DataLoader):
             raise ConfigError(
-                "job.adapt() supports one training DataLoader, with a dataset that has __len__ and "
-                "__getitem__: combine several datasets with torch.utils.data.ConcatDataset"
+                "job.adapt() supports one training DataLoader: combine several datasets with "
+                "torch.utils.data.ConcatDataset or ChainDataset"
             )
         mesh = self._trainer.lightning_module.device_mesh
         if mesh is not None and mesh["tensor_parallel"].size() > 1:
@@ -198,14 +200,15 @@ class LightningAdapter:
             )
         if dataloader.batch_size is None:
             raise ConfigError(
-                "job.adapt() does not support a training DataLoader with a batch_sampler: pass "
-                "batch_size= and sampler="
+                "job.adapt() needs a training DataLoader with a batch_size: pass batch_size=, and "
+                "sampler= instead of batch_sampler="
             )
         sampler = dataloader.sampler
         # The trainer has wrapped a sampler of the script to divide its samples.
         sampler = getattr(getattr(sampler, "dataset", None), "_sampler", sampler)
         self._loader = self._job.make_loader(
-            dataloader.dataset,
+            # The class of the DataLoader of a stream matters, because it may save its position.
+            dataloader if isinstance(dataloader.dataset, IterableDataset) else dataloader.dataset,
             dataloader.batch_size,
             accumulate=self._trainer.accumulate_grad_batches,
             seed=int(os.environ.get("PL_GLOBAL_SEED", "0")),
@@ -240,10 +243,11 @@ class LightningAdapter:
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         epochs, num_batches = fit.epoch_progress.current, fit.batch_idx + 1
         if epochs.processed or num_batches:  # of a checkpoint of the trainer
-            if epochs.processed > epochs.completed:  # saved at the end of the epoch
-                num_batches = 0
-            steps = num_batches // trainer.accumulate_grad_batches
-            self._job.skip_to(self._loader, epochs.processed, steps)
+            epoch = epochs.completed
+            # With `max_steps`, the trainer continues even an epoch at whose end it has saved.
+            if epochs.processed > epoch and not fit.restarting:
+                epoch, num_batches = epochs.processed, 0
+            self._job.skip_to(self._loader, epoch, num_batches // trainer.accumulate_grad_batches)
         self._job.protect(
             {
                 "model": trainer.lightning_module,
@@ -256,6 +260,9 @@ class LightningAdapter:
                 **averages,
             }
         )
+        # Without a length, the trainer would read a batch ahead, and so commit a step too early.
+        fit._data_fetcher.prefetch_batches = 0
+        iter(fit._data_fetcher)
         self._continues = self._state.is_epoch_open
         if self._is_after_fault and not self._continues:
             self._forget_restart()
@@ -280,6 +287,13 @@ class LightningAdapter:
             if self._state.is_step_open:
                 self.end_step(data_fetcher)
         self._state.is_epoch_open = True
+
+    def batch_to_device(self, *args: Any, **kwargs: Any) -> Any:
+        """Replaces `Strategy.batch_to_device`, which the trainer calls first for each batch. Tells
+        the trainer which batch is the last one, because iterable data may have no length."""
+        if self._trainer.training and self._loader.is_at_end and self._loader.step_due:
+            self._trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+        return self._to_device(*args, **kwargs)
 
     def end_step(self, data_fetcher: Any) -> None:
         """Replaces `on_advance_end` of that loop, which validates."""

@@ -54,6 +54,13 @@ def die_once(place: str) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+class Rotating(script_parts.Stream):
+    """Begins with another sample in each epoch."""
+
+    def set_epoch(self, epoch: int) -> None:
+        self.samples = TensorDataset(*(its.roll(epoch, 0) for its in self.samples.tensors))
+
+
 class Data(L.LightningDataModule):
     def setup(self, stage: str) -> None:
         draw = torch.Generator().manual_seed(0)
@@ -63,7 +70,8 @@ class Data(L.LightningDataModule):
 
     def train_dataloader(self):
         if ARGS.stream:
-            return DataLoader(script_parts.Stream(self.train), ARGS.batch_size)
+            kind = script_parts.Stream if ARGS.in_order else Rotating
+            return DataLoader(kind(self.train), ARGS.batch_size)
         return DataLoader(self.train, ARGS.batch_size, shuffle=not ARGS.in_order)
 
     def val_dataloader(self):
@@ -148,7 +156,7 @@ def main(job: resilient.Job) -> None:
     options = {
         "max_epochs": 4,
         "log_every_n_steps": 3,
-        "val_check_interval": 6 if ARGS.stream else 0.5,
+        "val_check_interval": 1.0 if ARGS.stream else 0.5,
         "enable_progress_bar": False,
         "enable_model_summary": False,
         "use_distributed_sampler": not ARGS.in_order,  # it would shuffle

@@ -13,30 +13,40 @@ import torch
 from tests.recovery.harness import Launch, Run, final_state
 
 PACKAGES = {"trainer": "transformers", "accelerate": "accelerate", "lightning": "lightning"}
+PLACES = {
+    "trainer": ("1@evaluation", "0@saving", "1@end", "0@finished"),
+    "accelerate": ("1@1", "0@3"),
+    "lightning": ("1@validation", "0@end", "0@finished"),
+}
+"""The places outside of the steps at which a rank of each script can die."""
+
+
+def options(**values: object) -> str:
+    return f"--options={json.dumps(values)}"
 
 
 def dies(*places: str) -> list[str]:
     return [f"--die={place}" for place in places]
 
 
-def arguments_for(name: str, batch_size: int, accumulate: int, **options: Any) -> list[str]:
+def arguments_for(name: str, batch_size: int, accumulate: int, **values: Any) -> list[str]:
     """Return arguments with which the result does not depend on the number of ranks."""
     if name == "accelerate":
         return ["--no-dropout", f"--batch-size={batch_size}", f"--accumulate={accumulate}"]
     if name == "lightning":
-        options = {"accumulate_grad_batches": accumulate, **options}
+        values = {"accumulate_grad_batches": accumulate, **values}
         more = ["--no-stop", f"--batch-size={batch_size}"]
     else:
-        options = {
+        values = {
             "per_device_train_batch_size": batch_size,
             "gradient_accumulation_steps": accumulate,
             "load_best_model_at_end": False,
             "optim": "sgd",
             "learning_rate": 0.5,
-            **options,
+            **values,
         }
         more = []
-    return ["--no-dropout", "--options", json.dumps(options), *more]
+    return ["--no-dropout", options(**values), *more]
 
 
 def finish(

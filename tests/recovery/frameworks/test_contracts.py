@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
+from torch.utils.data import DataLoader, SequentialSampler
 
 import resilient
 from tests.worker.harness import run_alone
@@ -26,17 +26,11 @@ class Model(nn.Linear):
         return {"loss": super().forward(x).sum() * 0 + 1}
 
 
-class Endless(IterableDataset):
-    def __iter__(self):
-        while True:
-            yield {"x": torch.ones(1)}
-
-
-def trainer_of_transformers(out: str, data: Any = None, **options: Any) -> Any:
+def trainer_of_transformers(out: str, **options: Any) -> Any:
     from transformers import Trainer, TrainingArguments
 
     args = TrainingArguments(out, max_steps=3, use_cpu=True, save_strategy="no", **options)
-    return Trainer(Model(1, 1), args, train_dataset=data or [{"x": torch.ones(1)}] * 24)
+    return Trainer(Model(1, 1), args, train_dataset=[{"x": torch.ones(1)}] * 24)
 
 
 def check_transformers(out: str) -> None:
@@ -49,7 +43,7 @@ def check_transformers(out: str) -> None:
 
     def check_epoch(**kwargs: Any) -> None:
         position = {"epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint"}
-        assert kwargs.keys() >= {*shared, *position}
+        assert kwargs.keys() >= {*shared, *position, "steps_in_epoch"}
         run_epoch(**kwargs)
 
     def note_sums(*args: Any, **kwargs: Any) -> None:
@@ -93,6 +87,7 @@ def check_lightning(out: str) -> None:
     class Module(lightning.LightningModule):
         def training_step(self, batch: torch.Tensor) -> None:
             self.log("size", batch.sum(), on_epoch=True, batch_size=1)
+            assert self.trainer.fit_loop._data_fetcher.prefetch_batches == 1
             (metric,) = self.trainer.fit_loop.epoch_loop._results.values()
             sums.append((metric.value.item(), metric.cumulated_batch_size.item(), metric.has_reset))
 
@@ -109,9 +104,10 @@ def check_refusals(out: str) -> None:
     def main(job: resilient.Job) -> None:
         with pytest.raises(resilient.ConfigError, match="does not support auto_find_batch_size"):
             job.adapt(trainer_of_transformers(out, auto_find_batch_size=True))
-        trainer = trainer_of_transformers(out, Endless())
+        trainer = trainer_of_transformers(out)
+        trainer.get_train_dataloader = lambda: DataLoader([0], batch_sampler=[[0]])
         job.adapt(trainer)
-        with pytest.raises(resilient.ConfigError, match=r"iterable datasets \("):
+        with pytest.raises(resilient.ConfigError, match="DataLoader with a batch_size"):
             trainer.train()
         sys.modules["transformers"].__version__ = "4.57.0"
         with pytest.raises(resilient.ConfigError, match="install 'transformers>=5"):

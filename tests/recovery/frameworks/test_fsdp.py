@@ -5,30 +5,35 @@ Accelerate, and therefore the Trainer, shards a model only on GPUs.
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from tests.forms import on_gpus
-from tests.recovery.frameworks.runs import arguments_for, assert_close, dies, finish
+from tests.recovery.frameworks.runs import (
+    PLACES,
+    arguments_for,
+    assert_close,
+    dies,
+    finish,
+    options,
+)
 from tests.recovery.harness import assert_same_state
 
 pytestmark = [pytest.mark.any_device, pytest.mark.slow]
 
 NAMES = [on_gpus("trainer"), on_gpus("accelerate"), "lightning"]
-PLACES = {
-    "trainer": ("1@evaluation", "0@saving", "1@end", "0@finished"),
-    "accelerate": ("1@1", "0@3"),
-    "lightning": ("1@validation", "0@end", "0@finished"),
+MIXED = {
+    "bf16": True,
+    "gradient_accumulation_steps": 2,
+    "optim": "sgd",
+    "fsdp_config": {"activation_checkpointing": True},
 }
-MIXED = {"bf16": True, "gradient_accumulation_steps": 2, "optim": "sgd", "fsdp_config": {"activation_checkpointing": True}}
 
 
 @pytest.mark.parametrize(
     "name, arguments",
     [
         on_gpus("trainer", []),
-        on_gpus("trainer", ["--options", json.dumps(MIXED)]),
+        on_gpus("trainer", [options(**MIXED)]),
         on_gpus("accelerate", ["--accumulate=2", "--precision=bf16"]),
         ("lightning", []),
     ],
@@ -77,7 +82,7 @@ def test_a_checkpoint_of_the_framework(launch, name, checkpoint):
 @pytest.mark.parametrize(
     "name, argument, line",
     [
-        on_gpus("trainer", '--options={"fsdp_config": {"version": 1}}', "FSDP1"),
+        on_gpus("trainer", options(fsdp_config={"version": 1}), "FSDP1"),
         on_gpus("accelerate", "--fsdp-version=1", "FSDP1"),
         ("lightning", "--default-mesh", "job.adapt() does not support tensor parallelism"),
     ],
