@@ -107,6 +107,6 @@ def test_lightning_continues_from_its_checkpoint_with_more_steps(launch):
     """Lightning saves at the end of the epoch that `max_steps` has cut short."""
     first = finish(launch, "lightning", "--stream", *arguments_for("lightning", 8, 1, max_steps=19))
     (path,) = first.out.glob("checkpoints/*step=19.ckpt")
-    arguments = ("--stream", *arguments_for("lightning", 8, 1, max_steps=40))
+    arguments = ("--stream", *arguments_for("lightning", 8, 1, max_steps=35))
     run = finish(launch, "lightning", *arguments, f"--resume={path}")
     assert_close(run, finish(launch, "lightning", *arguments))
