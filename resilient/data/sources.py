@@ -76,7 +76,7 @@ class Saved(msgspec.Struct, frozen=True, array_like=True):
     checksum: int | None = None
 
 
-class Reading(NamedTuple):
+class ReadOptions(NamedTuple):
     """The options with which shards are created and read, during one call of the train function.
 
     Attributes:
@@ -93,7 +93,7 @@ class Reading(NamedTuple):
     hooks: Hooks
 
 
-class Shard:
+class OpenShard:
     """One shard. Its source is created when it is needed.
 
     Attributes:
@@ -113,7 +113,7 @@ class Shard:
         self._hooks: Hooks | None = None  # only during a read, as they belong to one generation
         self._waiting_since_s = 0.0
 
-    def read(self, epoch: int, index: int, base: Saved, reading: Reading) -> ShardBatch | None:
+    def read(self, epoch: int, index: int, base: Saved, options: ReadOptions) -> ShardBatch | None:
         """Return the batch at this position, or None if the shard has ended before it.
 
         The caller must not change the containers of the batch. A change of a tensor is noticed.
@@ -129,8 +129,8 @@ class Shard:
         num_deaths = 0
         while True:
             try:
-                self._hooks = reading.hooks
-                return self._read(epoch, index, base, reading)
+                self._hooks = options.hooks
+                return self._read(epoch, index, base, options)
             except BaseException as error:
                 is_brief = time.monotonic() - self._waiting_since_s < _HANGS_S
                 if isinstance(error, Interrupted) and is_brief and data_workers(self._iterator):
@@ -158,31 +158,31 @@ class Shard:
         """Return what was saved before a batch that was just read, if anything."""
         return self._kept[index].saved if index in self._kept else None
 
-    def _read(self, epoch: int, index: int, base: Saved, reading: Reading) -> ShardBatch | None:
-        is_open = self._opened_for == (epoch, reading.cut)
+    def _read(self, epoch: int, index: int, base: Saved, options: ReadOptions) -> ShardBatch | None:
+        is_open = self._opened_for == (epoch, options.cut)
         if is_open and index in self._kept and self._kept[index].is_unchanged():
             return self._kept[index].batch
         if not (is_open and (base.index if base.state else 0) <= self._num_read <= index):
-            self._open(epoch, base, reading)
+            self._open(epoch, base, options)
         while self.length is None:
-            batch = self._next(epoch, base, reading)
+            batch = self._next(epoch, base, options)
             if self._num_read > index:
                 return batch
             if batch is not None:
-                reading.hooks.progress()
-                reading.hooks.check_interrupted()
+                options.hooks.progress()
+                options.hooks.check_interrupted()
         return None
 
-    def _open(self, epoch: int, base: Saved, reading: Reading) -> None:
+    def _open(self, epoch: int, base: Saved, options: ReadOptions) -> None:
         """Create the source, and load its saved state if there is one."""
         self.close()
-        set_seed(mix(_SOURCE, reading.seed, epoch, self._number))
-        self._source, self._stateful = reading.splitter.open(self._number, epoch, reading.cut)
+        set_seed(mix(_SOURCE, options.seed, epoch, self._number))
+        self._source, self._stateful = options.splitter.open(self._number, epoch, options.cut)
         if base.state and self._stateful is not None:
             self._num_read = base.index
             self._doubted_until = base.index + max(1, getattr(self._source, "num_workers", 0))
             self._stateful.load_state_dict(load(base.state))
-        self._iterator, self._opened_for = iter(self._source), (epoch, reading.cut)
+        self._iterator, self._opened_for = iter(self._source), (epoch, options.cut)
         weak = weakref.ref(self)
 
         def check() -> None:
@@ -192,13 +192,13 @@ class Shard:
 
         interrupt_waits(self._iterator, check)
 
-    def _next(self, epoch: int, base: Saved, reading: Reading) -> ShardBatch | None:
+    def _next(self, epoch: int, base: Saved, options: ReadOptions) -> ShardBatch | None:
         """Return the next batch of the source, or None at its end."""
         index = self._num_read
         is_known = base.checksum is not None and index <= base.index
-        is_saved = index % reading.save_every == 0 and not is_known
+        is_saved = index % options.save_every == 0 and not is_known
         state = self._state() if is_saved and index else b""
-        set_seed(mix(_SOURCE, reading.seed, epoch, self._number, index))
+        set_seed(mix(_SOURCE, options.seed, epoch, self._number, index))
         self._waiting_since_s = time.monotonic()
         item = next(self._iterator, _END)
         batch = item if isinstance(item, ShardBatch) else ShardBatch(item)
@@ -216,7 +216,7 @@ class Shard:
         saved = Saved(index, state, checksum_of_batch(batch)) if is_saved else None
         self._num_read += 1
         self._kept[index] = _KeptBatch(batch, saved)
-        self._kept.pop(index - reading.num_kept, None)
+        self._kept.pop(index - options.num_kept, None)
         return batch
 
     def _state(self) -> bytes:
@@ -288,7 +288,7 @@ def _is_at_its_end(state: Any) -> bool:
     return bool(state.get("fetcher_ended")) or any(map(_is_at_its_end, state.values()))
 
 
-Shards = dict[int, Shard]
+Shards = dict[int, OpenShard]
 """The open shards of one stream in this process."""
 
 

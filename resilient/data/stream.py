@@ -30,7 +30,7 @@ import torch.distributed as dist
 from resilient.core.batches import GlobalBatch, Microbatch, batch_seed, mix, run_of, runs_of
 from resilient.data.contents import copy_without_tensors
 from resilient.data.interfaces import Division, Hooks, Position
-from resilient.data.sources import Reading, Saved, Shard, Shards, checksum_of_batch
+from resilient.data.sources import OpenShard, ReadOptions, Saved, Shards, checksum_of_batch
 from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.gather import gather, group_of
@@ -166,7 +166,7 @@ class Stream:
             The batches of each shard, the number of shards that have more, and the new records.
         """
         shards = self._claim_shards() if self._hooks.protected else self._unprotected
-        numbers, reading = self._numbers, self._reading()
+        numbers, options = self._numbers, self._read_options()
         for number in shards.keys() - set(numbers):  # other replicas read these shards now
             shards.pop(number).close()
         start = position.num_before * self.division.accumulate
@@ -174,11 +174,11 @@ class Stream:
         by_shard, num_unfinished, records = [], 0, {}
         for number in numbers:
             old = self._records.get(number, _NO_RECORD)
-            shard = shards.setdefault(number, Shard(number))
+            shard = shards.setdefault(number, OpenShard(number))
             *batches, ahead = (
                 None
                 if old.length is not None and index >= old.length
-                else shard.read(position.epoch, index, old.saved, reading)
+                else shard.read(position.epoch, index, old.saved, options)
                 for index in range(start, stop + 1)
             )
             by_shard.append(batches)
@@ -197,7 +197,7 @@ class Stream:
         if not is_due or not self._is_first_of_replica:
             return 0
         signs = [sign for sign, reader in ((1, 0), (-1, second)) if reader == replica]
-        batches = [Shard(0).read(0, 0, Saved(), self._reading()) for _ in signs]
+        batches = [OpenShard(0).read(0, 0, Saved(), self._read_options()) for _ in signs]
         checksums = [checksum_of_batch(batch) if batch else 0 for batch in batches]
         return sum(sign * checksum for sign, checksum in zip(signs, checksums, strict=True))
 
@@ -238,7 +238,10 @@ class Stream:
     def peek(self, epoch: int) -> Any:
         numbers = self._numbers if self._joins else self._numbers[:1]
         with self._set_apart():
-            found = [Shard(number).read(epoch, 0, Saved(), self._reading()) for number in numbers]
+            found = [
+                OpenShard(number).read(epoch, 0, Saved(), self._read_options())
+                for number in numbers
+            ]
             batches = [batch for batch in found if batch] or [self._first_batch()]
         return self._join(batches, mix(batch_seed(self.division.seed, epoch, 0), 0))
 
@@ -259,18 +262,20 @@ class Stream:
         if not length:
             return self._first_batch()
         index = (position.num_before * accumulate + place % accumulate) % length
-        spare = self._spares.setdefault(number, Shard(number))
-        return spare.read(position.epoch, index, Saved(), self._reading()) or self._first_batch()
+        spare = self._spares.setdefault(number, OpenShard(number))
+        return (
+            spare.read(position.epoch, index, Saved(), self._read_options()) or self._first_batch()
+        )
 
     def _first_batch(self) -> ShardBatch:
-        self._filler = self._filler or Shard(0).read(0, 0, Saved(), self._reading())
+        self._filler = self._filler or OpenShard(0).read(0, 0, Saved(), self._read_options())
         if self._filler is None:
             raise ConfigError("shard 0 of the data is empty: pass a smaller num_replicas=")
         return self._filler
 
-    def _reading(self) -> Reading:
+    def _read_options(self) -> ReadOptions:
         division = self.division
-        return Reading(
+        return ReadOptions(
             self._splitter,
             Cut(division.num_shards, division.batch_size, collates=not self._joins),
             division.seed,

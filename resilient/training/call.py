@@ -158,7 +158,7 @@ class TrainCall:
                 f"job.epochs({num_epochs!r}, max_steps={max_steps!r}): the number of epochs or "
                 "steps must be a whole number"
             ) from None
-        return self.epochs.numbers(epochs.Limits(*limits), line)
+        return self.epochs.numbers(epochs.LoopLimits(*limits), line)
 
     def _at_request(self) -> None:
         """Handle the first request for a protected batch.

@@ -43,7 +43,7 @@ class AlreadyReturned(BaseException):
     """Ends a call of the train function, which had returned None on every rank before."""
 
 
-class Limits(NamedTuple):
+class LoopLimits(NamedTuple):
     """The arguments of `job.epochs`."""
 
     num_epochs: int | None
@@ -119,7 +119,7 @@ class Epochs(Replicated):
     def _next_epoch(self) -> int:
         return self.num_ended + (self._is_in_epoch and not self._is_cut_short)
 
-    def numbers(self, limits: Limits, line: int) -> Iterator[int]:
+    def numbers(self, limits: LoopLimits, line: int) -> Iterator[int]:
         """Return the iterator of `job.epochs`.
 
         Args:
@@ -130,7 +130,7 @@ class Epochs(Replicated):
             return numbers
         return EpochNumbers(numbers, max(0, limits.num_epochs - self._next_epoch))
 
-    def _run(self, limits: Limits, line: int) -> Iterator[int]:
+    def _run(self, limits: LoopLimits, line: int) -> Iterator[int]:
         if not self.loaders:
             raise ConfigError(
                 "job.epochs() needs a protected loader: call job.protect(model=model, "
@@ -156,13 +156,13 @@ class Epochs(Replicated):
             self._begin()
             yield self.num_ended
 
-    def _continues(self, limits: Limits) -> bool:
+    def _continues(self, limits: LoopLimits) -> bool:
         num_steps = self._steps.step + self._steps.is_made
         if limits.max_steps is not None and num_steps >= limits.max_steps:
             return False
         return limits.num_epochs is None or self._next_epoch < limits.num_epochs
 
-    def _show_total(self, limits: Limits) -> None:
+    def _show_total(self, limits: LoopLimits) -> None:
         """Tell the agent how many steps the job will have made after this loop, if possible."""
         totals = [] if limits.max_steps is None else [limits.max_steps]
         if limits.num_epochs is not None:
