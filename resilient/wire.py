@@ -157,8 +157,8 @@ class Start(Message, frozen=True):
         environment: the environment variables of the generation, such as RANK and MASTER_ADDR.
         resume_point: the resume point: the step from which the generation continues, and the ranks
             that have it.
-        first_world_size: the world size of the first generation, from which the size of a
-            microbatch follows. 0: this is the first generation.
+        first_world_size: the world size of the first generation, from which the size of the
+            global batch follows. 0: this is the first generation.
         injections: the faults to inject that are still to happen (`--inject`).
         mesh: the sizes of the axes (pp, dp, tp), or None if the train function needs no mesh.
         donors: for each `Donate` of this generation, in order, the rank that receives the state.

@@ -35,7 +35,8 @@ class Microbatch(NamedTuple):
 
     Attributes:
         number: its number in the global batch, from 0.
-        start, stop: its positions start..stop-1 in the order of the epoch.
+        start, stop: its positions start..stop-1 in the order of the epoch. For iterable data,
+            `start` is its index on this rank.
         counts_for: the number of samples that the gradients count for, if that is not the number of
             positions.
     """

@@ -256,7 +256,7 @@ class Plan:
         store: (host, port) of the TCPStore of this generation.
         resume_point: the resume point.
         first_world_size: world size of the first generation, which determines the size of the
-            microbatches for the whole job. With a mesh, it is the data-parallel size.
+            global batch for the whole job. With a mesh, it is the data-parallel size.
         mesh: sizes of the axes (pp, dp, tp). Rank (p * dp + d) * tp + t is at (p, d, t). None if
             the train function has asked for no mesh.
         idle: slots with a living worker that have no place in the mesh.

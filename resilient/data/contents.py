@@ -42,7 +42,7 @@ def checksum_of(data: Any) -> int:
     return total
 
 
-def copy_without_tensors(data: Any) -> Any:
+def copy_containers(data: Any) -> Any:
     """Return a deep copy whose tensors share their memory with the original ones."""
     copies = {
         id(leaf): leaf.detach() if isinstance(leaf, Tensor) else leaf.copy()

@@ -331,11 +331,13 @@ def _arguments_of(loader: DataLoader) -> tuple[Any, int | None, dict[str, Any]]:
     """Return the data set, the batch size and the options of a DataLoader over iterable data.
 
     Raises:
-        ConfigError: its data set is map-style.
+        ConfigError: its data set is map-style, or its class does more than these arguments say.
     """
-    if not is_stream(loader.dataset):
+    is_plain = is_stateful(loader) or type(loader).__iter__ is DataLoader.__iter__
+    if not is_plain or not is_stream(loader.dataset):
         raise ConfigError(
-            "job.loader() takes the place of this DataLoader: pass its data set and its arguments"
+            f"job.loader() takes the place of this {type(loader).__name__}: pass its data set and "
+            "its arguments"
         )
     names = (*WORKER_OPTIONS, "collate_fn", "pin_memory")
     return loader.dataset, loader.batch_size, {name: getattr(loader, name) for name in names}

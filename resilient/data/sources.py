@@ -176,8 +176,8 @@ class OpenShard:
     def _open(self, epoch: int, base: Saved, options: ReadOptions) -> None:
         """Create the source, and load its saved state if there is one."""
         self.close()
-        set_seed(mix(_SOURCE, options.seed, epoch, self._number))
-        self._source, self._stateful = options.splitter.open(self._number, epoch, options.cut)
+        seed = mix(_SOURCE, options.seed, epoch)
+        self._source, self._stateful = options.splitter.open(self._number, epoch, options.cut, seed)
         if base.state and self._stateful is not None:
             self._num_read = base.index
             self._doubted_until = base.index + max(1, getattr(self._source, "num_workers", 0))

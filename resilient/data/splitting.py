@@ -2,7 +2,8 @@
 
 The script passes the whole data, or a function that returns one shard. A stream of `datasets` and a
 WebDataset are divided by their files. Any other data set is read completely for each shard, which
-keeps only its own batches. Nothing here imports these libraries.
+keeps only its own batches. All shards must then see the same order, so the random numbers of such a
+data set do not depend on the shard. Nothing here imports a library that the script does not use.
 """
 
 from __future__ import annotations
@@ -14,16 +15,22 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+import torch
+from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
+from resilient.core.batches import mix
 from resilient.data.contents import checksum_of
 from resilient.errors import ConfigError
+from resilient.state.rng import set_seed
 
 WORKER_OPTIONS = (
     "num_workers", "drop_last", "timeout", "worker_init_fn", "prefetch_factor",
     "multiprocessing_context",
 )  # fmt: skip
 """The arguments of a DataLoader that the DataLoader of each shard gets as they are."""
+
+_MAX_SEARCHED = 1000
+"""A longer container in a data set holds its samples or files, and no further data sets."""
 
 
 def is_stream(dataset: Any) -> bool:
@@ -96,14 +103,19 @@ class Splitter:
         self._given_collate_fn = options.get("collate_fn")
         self.collate_fn = self._given_collate_fn or default_collate
 
-    def open(self, shard: int, epoch: int, cut: Cut) -> tuple[Any, Any]:
-        """Create the source of a shard.
+    def open(self, shard: int, epoch: int, cut: Cut, seed: int) -> tuple[Any, Any]:
+        """Create the source of a shard, and seed the global generators for its iterator.
+
+        Args:
+            seed: the same for all shards of the epoch.
 
         Returns:
             An iterable of batches, and the object that has its position or None. The batches are
             of the type `ShardBatch`, unless they were ready.
         """
-        source = self._part(shard, epoch, cut)
+        set_seed(mix(seed, shard) if self._is_function else seed)
+        source = self._part(shard, epoch, cut, seed)
+        set_seed(mix(seed, shard, 0))
         if not hasattr(source, "__iter__"):
             raise ConfigError(
                 f"the function of job.loader() returned {type(source).__name__} for shard {shard}: "
@@ -119,27 +131,26 @@ class Splitter:
             collate_fn = functools.partial(_describe, self.collate_fn if cut.collates else list)
         elif collate_fn is None and not has_workers:
             return source, source if is_stateful(source) else None
-        if not isinstance(source, IterableDataset):
-            source = _every_nth(source, 0, 1, 1)
-        loader = self._kind(source, cut.batch_size, collate_fn=collate_fn, **self._options)
+        options = {**self._options, "collate_fn": collate_fn}
+        if isinstance(source, _Part):  # the seeds of the data workers come from this generator
+            options["generator"] = torch.Generator().manual_seed(seed)
+        elif not isinstance(source, IterableDataset):
+            source = _every_nth(source, 0, cut._replace(num_shards=1), mix(seed, shard))
+        loader = self._kind(source, cut.batch_size, **options)
         # The position of a data set with data workers is in these processes.
         owners = [loader] if has_workers else [loader, source]
         return loader, next(filter(is_stateful, owners), None)
 
-    def _part(self, shard: int, epoch: int, cut: Cut) -> Any:
+    def _part(self, shard: int, epoch: int, cut: Cut, seed: int) -> Any:
         """Return the samples of a shard, in an object that no other shard uses."""
         dataset, num_shards = self._dataset, cut.num_shards
         if self._is_function:
             return dataset(shard, num_shards, epoch)
-        datasets, webdataset = sys.modules.get("datasets"), sys.modules.get("webdataset")
-        if datasets is not None and isinstance(dataset, datasets.IterableDataset):
+        part, webdataset = _own_copy(dataset, is_data_set=True), sys.modules.get("webdataset")
+        if is_of_datasets := _is_of_datasets(part):
             from datasets.distributed import split_dataset_by_node
 
-            # `shard` copies the objects in which the stream keeps its position.
-            part = split_dataset_by_node(dataset.shard(1, 0), shard, num_shards)
-            part.set_epoch(epoch)
-            return part
-        part = copy.copy(dataset)
+            part = split_dataset_by_node(part, shard, num_shards)
         if hasattr(part, "set_epoch"):
             part.set_epoch(epoch)
         if webdataset is not None and isinstance(part, webdataset.DataPipeline):
@@ -151,7 +162,32 @@ class Splitter:
                 if stage in (webdataset.split_by_node, webdataset.single_node_only):
                     stages[index] = functools.partial(_files_of, shard, num_shards)
                     return part
-        return _every_nth(part, shard, num_shards, cut.batch_size or 1)
+        return part if is_of_datasets else _every_nth(part, shard, cut, seed)
+
+
+def _is_of_datasets(value: Any) -> bool:
+    datasets = sys.modules.get("datasets")
+    return datasets is not None and isinstance(value, datasets.IterableDataset)
+
+
+def _own_copy(value: Any, *, is_data_set: bool = False) -> Any:
+    """Return a copy of a data set with its own containers and inner data sets, because it may keep
+    its position there. Everything else is shared, such as arrays or a tokenizer."""
+    if _is_of_datasets(value):
+        copied = value.shard(1, 0)
+        copied.set_epoch(value.epoch)
+        return copied
+    if type(value) in (list, dict) and len(value) > _MAX_SEARCHED:
+        return value.copy()
+    if type(value) is list:
+        return [_own_copy(item) for item in value]
+    if type(value) is dict:
+        return {key: _own_copy(item) for key, item in value.items()}
+    if is_data_set or isinstance(value, IterableDataset):
+        value = copy.copy(value)
+        if hasattr(value, "__dict__"):
+            vars(value).update(_own_copy(vars(value)))
+    return value
 
 
 def _is_iterator(dataset: Any) -> bool:
@@ -168,24 +204,30 @@ def _files_of(shard: int, num_shards: int, files: Iterable[Any]) -> Iterator[Any
     return itertools.islice(files, shard, None, num_shards)
 
 
-def _every_nth(samples: Any, shard: int, num_shards: int, batch_size: int) -> IterableDataset:
-    kind = _StatefulPart if is_stateful(samples) else _Part
-    return kind(samples, shard, num_shards, batch_size)
+def _every_nth(samples: Any, shard: int, cut: Cut, seed: int) -> IterableDataset:
+    return (_StatefulPart if is_stateful(samples) else _Part)(samples, shard, cut, seed)
 
 
 class _Part(IterableDataset):
-    """The samples of every `num_shards`-th batch, beginning with the batch `shard`."""
+    """The samples of every `cut.num_shards`-th batch, beginning with the batch `shard`.
 
-    def __init__(self, samples: Any, shard: int, num_shards: int, batch_size: int) -> None:
-        self._samples, self._batch_size = samples, batch_size
-        self._shard, self._num_shards = shard, num_shards
+    The global generators get a seed for each batch, also for those of other shards.
+    """
+
+    def __init__(self, samples: Any, shard: int, cut: Cut, seed: int) -> None:
+        self._samples, self._shard, self._cut, self._seed = samples, shard, cut, seed
         self._num_read = 0
 
     def __iter__(self) -> Iterator[Any]:
+        worker, size = get_worker_info(), self._cut.batch_size or 1
+        seed = mix(self._seed, 0 if worker is None else worker.id)
+        set_seed(mix(seed, self._num_read))
         for sample in self._samples:
-            batch, self._num_read = self._num_read // self._batch_size, self._num_read + 1
-            if batch % self._num_shards == self._shard:
+            batch, self._num_read = self._num_read // size, self._num_read + 1
+            if batch % self._cut.num_shards == self._shard:
                 yield sample
+            if self._num_read % size == 0:
+                set_seed(mix(seed, self._num_read))
 
 
 class _StatefulPart(_Part):

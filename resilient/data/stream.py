@@ -19,6 +19,8 @@ exchange records only when a shard has saved its position, or has ended.
 from __future__ import annotations
 
 import contextlib
+import math
+import operator
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -28,7 +30,7 @@ import torch
 import torch.distributed as dist
 
 from resilient.core.batches import GlobalBatch, Microbatch, batch_seed, mix, run_of, runs_of
-from resilient.data.contents import copy_without_tensors
+from resilient.data.contents import copy_containers
 from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.sources import OpenShard, ReadOptions, Saved, Shards, checksum_of_batch
 from resilient.data.splitting import Cut, ShardBatch, Splitter
@@ -89,6 +91,11 @@ class Stream:
         is_first_of_replica: bool,
         claim_shards: Callable[[], Shards],
     ) -> None:
+        if (division.batch_size or 0) > (division.max_batch_size or math.inf):
+            raise ConfigError(
+                "the batches of iterable data cannot be divided: pass a batch_size of at most "
+                "max_batch_size, and accumulate="
+            )
         self.division = division
         self._splitter, self._hooks, self._state_every = splitter, hooks, state_every
         self._is_first_of_replica, self._claim_shards = is_first_of_replica, claim_shards
@@ -96,7 +103,7 @@ class Stream:
         self._unprotected: Shards = {}  # these shards do not outlive the loader
         self._spares: Shards = {}  # second readers of shards, which leave the position as it is
         self._records: dict[int, _Record] = {}
-        self._encoded = b""  # the records; a single value costs nothing to keep at each commit
+        self._encoded = b""  # the records as one value, which a commit need not copy
         self._contents: list[list[ShardBatch]] = []  # of each microbatch in the newest step
         self._filler: ShardBatch | None = None  # the padding of a rank without any data
         self._is_checked = False
@@ -191,15 +198,23 @@ class Stream:
         return by_shard, num_unfinished, records
 
     def _check_repeats(self) -> int:
-        """Let two replicas read the first batch of the data once, and return `_Sums.mismatch`."""
+        """Read the first batch of the data at the first call, and return `_Sums.mismatch`.
+
+        Replica 0 reads it once. Another replica reads it twice, and uses the second result. This
+        also shows whether a pass over the data changes the next one.
+        """
         is_due, self._is_checked = not self._is_checked, True
-        replica, second = self.division.replica, min(1, self.division.num_replicas - 1)
         if not is_due or not self._is_first_of_replica:
             return 0
-        signs = [sign for sign, reader in ((1, 0), (-1, second)) if reader == replica]
-        batches = [OpenShard(0).read(0, 0, Saved(), self._read_options()) for _ in signs]
+        replica, other = self.division.replica, min(1, self.division.num_replicas - 1)
+        factors = [1] * (replica == 0) + [0, -1] * (replica == other)
+        batches = [self._read_first(0, 0) for _ in factors]
         checksums = [checksum_of_batch(batch) if batch else 0 for batch in batches]
-        return sum(sign * checksum for sign, checksum in zip(signs, checksums, strict=True))
+        return sum(map(operator.mul, factors, checksums))
+
+    def _read_first(self, number: int, epoch: int) -> ShardBatch | None:
+        """Return the first batch of a shard, from a source of its own."""
+        return OpenShard(number).read(epoch, 0, Saved(), self._read_options())
 
     def _exchange(self, own: _Sums, records: dict[int, _Record]) -> _Sums:
         """Return the sums over all replicas, and take the new records of all shards.
@@ -217,8 +232,8 @@ class Stream:
         if sums.mismatch:
             raise ConfigError(
                 "the iterable data of job.loader() gives other samples each time, or on each rank. "
-                "Give its shuffling a fixed seed. Pass all data instead of the part of one rank, "
-                "or a function make(shard, num_shards, epoch) that returns one part"
+                "Give its shuffling a fixed seed, and create its generators in __iter__. Pass all "
+                "data instead of the part of one rank, or a function make(shard, num_shards, epoch)"
             )
         if sums.num_records:
             for data in filter(None, found):
@@ -238,18 +253,15 @@ class Stream:
     def peek(self, epoch: int) -> Any:
         numbers = self._numbers if self._joins else self._numbers[:1]
         with self._set_apart():
-            found = [
-                OpenShard(number).read(epoch, 0, Saved(), self._read_options())
-                for number in numbers
-            ]
+            found = [self._read_first(number, epoch) for number in numbers]
             batches = [batch for batch in found if batch] or [self._first_batch()]
         return self._join(batches, mix(batch_seed(self.division.seed, epoch, 0), 0))
 
     def _join(self, batches: list[ShardBatch], seed: int) -> Any:
         """Return the data of one microbatch, in containers that the script may change."""
         if not self._joins:
-            return copy_without_tensors(batches[0].data)
-        samples = copy_without_tensors([sample for batch in batches for sample in batch.data])
+            return copy_containers(batches[0].data)
+        samples = copy_containers([sample for batch in batches for sample in batch.data])
         with self._set_apart():
             set_seed(seed)
             return self._splitter.collate_fn(samples)
@@ -263,12 +275,11 @@ class Stream:
             return self._first_batch()
         index = (position.num_before * accumulate + place % accumulate) % length
         spare = self._spares.setdefault(number, OpenShard(number))
-        return (
-            spare.read(position.epoch, index, Saved(), self._read_options()) or self._first_batch()
-        )
+        batch = spare.read(position.epoch, index, Saved(), self._read_options())
+        return batch or self._first_batch()
 
     def _first_batch(self) -> ShardBatch:
-        self._filler = self._filler or OpenShard(0).read(0, 0, Saved(), self._read_options())
+        self._filler = self._filler or self._read_first(0, 0)
         if self._filler is None:
             raise ConfigError("shard 0 of the data is empty: pass a smaller num_replicas=")
         return self._filler

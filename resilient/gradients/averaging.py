@@ -43,6 +43,7 @@ from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
 from resilient.gradients.weights import LossWeights
 from resilient.state.rng import set_seed
 from resilient.stderr import say
+from resilient.torch_private.tensors import fsdp_modules
 
 
 class Gradients:
@@ -67,7 +68,9 @@ class Gradients:
         self._reducers: list[BackwardHooks] = []
         self._weights = LossWeights(generation_context.replica[1])
         self._self_checks: list[SelfCheck] = []
-        self._seed: int | None = None  # with `exact`, that of the step until its microbatches end
+        self._seed: int | None = None  # with `exact`: the seed of the step in progress
+        self._untrained: list[tuple[str, nn.Parameter]] = []  # nobody averages their gradients
+        self._optimizers: list[torch.optim.Optimizer] = []
 
     @property
     def are_exchanged(self) -> bool:
@@ -131,7 +134,7 @@ class Gradients:
         _, num_replicas = self._generation_context.replica
         group = data_axis.get_group() if num_replicas > 1 else None
         optimizers = [its for its in objects.values() if isinstance(its, torch.optim.Optimizer)]
-        stepped = {id(p) for its in optimizers for kind in its.param_groups for p in kind["params"]}
+        self._optimizers, stepped = optimizers, _ids_in(optimizers)
         for module in _without_common_parameters(objects):
             if any(module is reducer.module for reducer in self._reducers):  # DDP has wrapped it
                 continue
@@ -140,6 +143,8 @@ class Gradients:
             # A module that is not trained, such as a frozen stage, has only buffers to exchange.
             if not is_trained or is_averaged_by_fsdp(module, data_axis):
                 self._weights.add_sharded(module, group)
+                if group is not None and not fsdp_modules(module):
+                    self._untrained += module.named_parameters()
                 continue
             self._weights.add(module, is_stage=True)
             self._reducers.append(
@@ -182,7 +187,7 @@ class Gradients:
                     what = names.get(id(param), f"a parameter of shape {tuple(param.shape)}")
                     return (
                         f"{name} trains {what}, which is in no DistributedDataParallel module: "
-                        "each rank has another gradient. Wrap that module too"
+                        "each rank has another gradient. Wrap that module in one"
                     )
         return ""
 
@@ -213,7 +218,18 @@ class Gradients:
         self._end_microbatches()
 
     def settle(self) -> None:
-        """End the step before its commit: make the buffers of the modules equal on all replicas."""
+        """End the step before its commit: make the buffers of the modules equal on all replicas.
+
+        Raises:
+            ConfigError: the script has begun to train a module whose gradients nobody averages.
+        """
+        if found := [(name, param) for name, param in self._untrained if param.requires_grad]:
+            stepped = _ids_in(self._optimizers)
+            for name in (name for name, param in found if id(param) in stepped):
+                raise ConfigError(
+                    f"{name} is trained now, but its module was not at job.protect(), so nobody "
+                    "averages its gradients: train it from the start, with a learning rate of 0"
+                )
         for reducer in self._reducers:
             reducer.settle()
         self._weights.settle()
@@ -238,7 +254,13 @@ class Gradients:
         for reducer in self._reducers:
             reducer.detach()
         self._weights.detach()
-        self._self_checks, self._reducers = [], []
+        self._self_checks, self._reducers, self._untrained, self._optimizers = [], [], [], []
+
+
+def _ids_in(optimizers: list[torch.optim.Optimizer]) -> set[int]:
+    """Return the identities of the parameters of these optimizers."""
+    groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+    return {id(param) for group in groups for param in group["params"]}
 
 
 def _without_common_parameters(objects: Mapping[str, Any]) -> list[nn.Module]:

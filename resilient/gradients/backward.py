@@ -47,7 +47,8 @@ class BackwardHooks:
         """Register the hooks. All ranks must create the object together.
 
         Args:
-            group: process group of the ranks that exchange gradients. None: the default group.
+            group: process group of the ranks that exchange gradients. None: the default group, or
+                none if there is only one rank.
             on_last_bucket: is called just before this rank sends the last bucket of a step. From
                 then on, other ranks may commit this step.
             follow_buffers: whether to handle the buffers of the module also if there is only one

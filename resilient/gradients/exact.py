@@ -15,7 +15,7 @@ If each rank has one subtree, this moves as many bytes as a ring all-reduce: 2 *
 the size of the bucket, for W ranks. The order of the collectives depends only on the module: first
 the all-to-all of a bucket, then the all-gather of the bucket before it.
 
-Padding counts as a leaf of zeros, or not at all if it is no microbatch of the global batch.
+A microbatch without samples is a leaf of zeros. The padding after the run of a rank is no leaf.
 
 If the script calls `backward()` several times for each microbatch, the n-th calls of all
 microbatches form a *round*. Each round has a sum of its own. Gradients from before the round are

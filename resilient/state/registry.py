@@ -302,7 +302,7 @@ class ProtectedObjects:
     def begin_scales(self) -> None:
         """Initialize the scale of each scaler, which normally happens at its first loss.
 
-        A rank without a microbatch scales no loss, but must unscale the gradients of other ranks.
+        So the state of a scaler consists of the same tensors in every step.
         """
         for scaler in self.scalers:
             init_scale(scaler)

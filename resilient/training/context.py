@@ -86,7 +86,7 @@ class ProcessContext:
         protected: the training state.
         step: number of committed steps in this state.
         first_world_size: number of ranks (with a mesh: of replicas) with which the job began. The
-            default size of a microbatch follows from it.
+            default size of the global batch follows from it.
         exact, parallel: the arguments of `@resilient.train`.
         ran_out_of_memory: the device of this process had too little memory for a step.
         has_result: the train function has returned something else than None.

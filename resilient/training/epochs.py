@@ -286,12 +286,14 @@ class Epochs(Replicated):
             return
 
         def advance() -> None:
+            # A later job repeats the beginning of an epoch that was cut short, as after a fault.
+            if not (self._is_cut_short and has_returned):
+                self._rank_state.epoch_start = None
             if not self._is_cut_short:
                 self.num_ended += 1
                 for loader in self.loaders:
                     loader.end_epoch()
             self._is_in_epoch, self.has_returned = False, has_returned
-            self._rank_state.epoch_start = None
 
         self.close()
         self._steps.end_epoch(advance)

@@ -91,8 +91,8 @@ class Job:
 
         After a fault, the next call of the train function gets the same module again. This saves
         the time to initialise a large model. `factory` is called again if the script changed the
-        module between `build` and `protect`. With `parallel=`, it is always called again, because
-        the module depends on the mesh.
+        module between `build` and `protect`. With `parallel=` or FSDP2, it is always called again,
+        because the module depends on the mesh.
 
         Args:
             factory: function without arguments that returns a module. The train function must build

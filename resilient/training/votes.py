@@ -130,7 +130,7 @@ class Votes:
 
     @contextmanager
     def in_section(self) -> Iterator[None]:
-        """Confirm the collectives of the block. A rank without any votes, but does not wait."""
+        """Confirm the collectives of the block. If it has none, the rank votes without waiting."""
         if not self.in_each_step:
             yield
             return

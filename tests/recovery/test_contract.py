@@ -160,3 +160,37 @@ def test_a_rank_that_is_lost_after_all_have_returned(launch, launcher, tmp_path,
     assert run.code == 0 and run.generations == 2, run.text()
     expected = ["4"] * 4 + ["returned 4"] * 2 if result else ["4"] * 2 + ["returned None"] * 2
     assert sorted(run.stdout.splitlines()) == expected, run.text()
+
+
+LONGER = """
+import sys, torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1).to(job.device))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    loader, log = job.loader(lambda shard, num_shards, epoch: range(4)), []
+    job.protect(model=model, optimizer=optimizer, loader=loader, log=log)
+    for epoch in job.epochs(max_steps=int(sys.argv[1])):
+        log.append("begin")
+        for x in loader:
+            log.append(x.item())
+            model(x.float().to(job.device)).backward()
+            optimizer.step()
+        if loader.is_at_end:
+            log.append("end")
+    if job.rank == 0:
+        print(*log)
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_job_with_more_steps_continues_the_epoch_that_was_cut_short(launch, launcher, tmp_path):
+    script = launcher.script(LONGER)
+    for max_steps in ("2", "6"):
+        option = f"--checkpoint-dir={tmp_path / 'disk'}"
+        run = launch(option, script=script, arguments=(max_steps,), num_ranks=2).wait()
+        assert run.code == 0, run.text()
+    assert run.stdout == "begin 0 1 2 3 end begin 0 1\n"

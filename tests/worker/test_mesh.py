@@ -19,6 +19,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 from resilient import wire
+from resilient.core.batches import BatchSchedule
 from resilient.core.layout import MeshLayout, choose
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.parallel import Parallel
@@ -31,6 +32,7 @@ from tests.warm import WarmServer
 from tests.worker.harness import BEGINNING, Agent, Worker
 from tests.worker.mesh_results import compare
 from tests.worker.ranks import run_ranks
+from tests.worker.stepping import Stepper
 
 TOY = Path(__file__).with_name("mesh_toy.py")
 Mesh = tuple[int, int, int]
@@ -428,3 +430,22 @@ def test_a_parameter_of_several_protected_modules_is_averaged_once() -> None:
     objects = {"inner": model.inner, "tied": tied, "other": other, "model": model, "count": 3}
     modules = _without_common_parameters(objects)
     assert [len(list(module.parameters())) for module in modules] == [2, 5]
+
+
+def unfreeze_late(rank: int) -> str:
+    trained, frozen = nn.Linear(2, 2), nn.Linear(2, 2).requires_grad_(False)
+    optimizer = torch.optim.SGD([*trained.parameters(), *frozen.parameters()])
+    gradients = Stepper(rank, 2, BatchSchedule(4, 4)).gradients
+    objects = {"trained": trained, "frozen": frozen, "optimizer": optimizer}
+    gradients.add_protected(objects, init_device_mesh("cpu", (2,)), lambda: None)
+    gradients.settle()
+    frozen.requires_grad_(True)
+    with pytest.raises(ConfigError) as raised:
+        gradients.settle()
+    return str(raised.value)
+
+
+def test_a_module_that_is_trained_only_later_is_refused(tmp_path):
+    """The replicas would silently train different models."""
+    for line in run_ranks(tmp_path, 2, unfreeze_late):
+        assert "weight is trained now, but its module was not at job.protect()" in line

@@ -184,6 +184,46 @@ def test_a_whole_data_set_is_divided_by_batches():
         len(stream(Making()))
 
 
+class Permuted(IterableDataset):
+    def __iter__(self) -> Iterator[int]:
+        return iter(torch.randperm(40).tolist())
+
+
+class Buffered(IterableDataset):
+    """It shuffles an attribute in place, and draws a number for each sample."""
+
+    def __init__(self) -> None:
+        self.files = [range(0, 25), range(25, 40)]
+
+    def __iter__(self) -> Iterator[int]:
+        random.shuffle(self.files)
+        buffer = joined(self.files)
+        while buffer:
+            yield buffer.pop(random.randrange(min(9, len(buffer))))
+
+
+class Nested(IterableDataset):
+    """It keeps its position in a dict and in an inner data set."""
+
+    def __init__(self) -> None:
+        self.state, self.inner = {"num_read": 0}, StatefulItems(0, 26)
+
+    def __iter__(self) -> Iterator[int]:
+        for item in self.inner:
+            self.state["num_read"] += 1
+            yield (int(item[2]) + self.state["num_read"]) // 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "num_workers"), [(Permuted, 0), (Buffered, 0), (Nested, 0), slow(Buffered, 1)]
+)
+def test_all_shards_see_the_same_order_of_a_whole_data_set(kind, num_workers):
+    steps = as_lists(stream(kind(), batch_size=3, num_workers=num_workers))
+    first, second = joined(joined(steps[:5])), joined(joined(steps[5:]))
+    assert sorted(first) == sorted(second) == list(range(40))
+    assert (first == second) == (kind is Nested)
+
+
 @pytest.mark.parametrize(
     ("make", "has_state"),
     [
@@ -363,15 +403,17 @@ def test_worlds_that_change_see_the_same(tmp_path, kind):
     assert seen == whole
 
 
-def split_by_rank(rank: int) -> str:
+def read_refused(rank: int, is_split: bool) -> str:
     with pytest.raises(ConfigError) as raised:
-        next(iter(stream(Items(rank, 0), batch_size=2, rank=rank, world_size=3)))
+        data = Items(rank, 0) if is_split else OwnGenerator()
+        next(iter(stream(data, batch_size=2, rank=rank, world_size=3)))
     torch.distributed.barrier()
     return str(raised.value)
 
 
-def test_data_that_depends_on_the_rank_is_refused_at_the_first_batch(tmp_path):
-    for line in run_ranks(tmp_path, 3, split_by_rank):
+@pytest.mark.parametrize("is_split", [True, False])
+def test_data_that_depends_on_the_rank_or_the_pass_is_refused_at_once(tmp_path, is_split):
+    for line in run_ranks(tmp_path, 3, read_refused, is_split):
         assert "Pass all data instead of the part of one rank" in line
 
 
@@ -549,6 +591,19 @@ def give(*batches: Any) -> Callable[..., Any]:
 USED_UP = iter(range(100))
 
 
+class OwnGenerator(IterableDataset):
+    def __init__(self) -> None:
+        self.generator = random.Random(0)
+
+    def __iter__(self) -> Iterator[float]:
+        yield self.generator.random()
+
+
+class OwnLoader(DataLoader):
+    def __iter__(self) -> Any:
+        return (batch + 1 for batch in super().__iter__())
+
+
 @pytest.mark.parametrize(
     ("data", "options", "words"),
     [
@@ -558,6 +613,9 @@ USED_UP = iter(range(100))
         (iter([1]), {}, "cannot read a list_iterator again"),
         (Count(), {"shuffle": True}, "remove shuffle="),
         (Making("loader-0"), {"batch_size": 2}, "pass batch_size=None"),
+        (Count(), {"batch_size": 4, "max_batch_size": 2}, "cannot be divided"),
+        (OwnGenerator(), {}, "create its generators in __iter__"),
+        (OwnLoader(Count()), {}, "takes the place of this OwnLoader"),
         (lambda *_: USED_UP, {}, "gives other samples each time"),
         (lambda *_: [random.SystemRandom().random()], {}, "Give its shuffling a fixed seed"),
     ],
