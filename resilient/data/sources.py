@@ -18,7 +18,6 @@ and the shard.
 
 from __future__ import annotations
 
-import logging
 import time
 import weakref
 from typing import Any, NamedTuple
@@ -35,6 +34,7 @@ from resilient.data.workers import MAX_DEATHS
 from resilient.errors import ConfigError, Interrupted
 from resilient.state.rng import set_seed
 from resilient.state.values import dump, load
+from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     are_all_working,
     data_workers,
@@ -43,8 +43,6 @@ from resilient.torch_private.data_loader import (
     kill_data_workers,
 )
 from resilient.torch_private.tensors import version_of
-
-log = logging.getLogger("resilient")
 
 _POLL_S = 0.01
 _DEATH_TIMEOUT_S = 1.0
@@ -55,11 +53,6 @@ not used again."""
 _SOURCE = 0x50CE
 """Makes the seeds of a source differ from other seeds."""
 _END = object()
-_DIED = "a data worker of shard %d died (%s); its source is created again"
-_NOT_RESTORED = (
-    "shard %d does not continue correctly after load_state_dict(), for example because of a "
-    "shuffle buffer. So it is read again from the beginning of the epoch"
-)
 
 
 class Saved(msgspec.Struct, frozen=True, array_like=True):
@@ -145,9 +138,13 @@ class OpenShard:
                         "memory"
                     ) from error
                 if death:
-                    log.warning(_DIED, self._number, death)
+                    say(f"a data worker of shard {self._number} died ({death}); it is replaced")
                 elif is_doubted:
-                    log.warning(_NOT_RESTORED, self._number)
+                    say(
+                        f"shard {self._number} of the data does not continue correctly after "
+                        "load_state_dict(), for example because of a shuffle buffer. So it is read "
+                        "again from the beginning of the epoch"
+                    )
                     base = replace(base, state=b"")
                 else:
                     raise

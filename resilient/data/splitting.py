@@ -135,6 +135,11 @@ class Splitter:
         if isinstance(source, _Part):  # the seeds of the data workers come from this generator
             options["generator"] = torch.Generator().manual_seed(seed)
         elif not isinstance(source, IterableDataset):
+            if options.get("num_workers", 0) > 1:
+                raise ConfigError(
+                    f"each data worker would read the whole {type(source).__name__} of a shard: "
+                    "return an IterableDataset that uses get_worker_info(), or pass num_workers=1"
+                )
             source = _every_nth(source, 0, cut._replace(num_shards=1), mix(seed, shard))
         loader = self._kind(source, cut.batch_size, **options)
         # The position of a data set with data workers is in these processes.

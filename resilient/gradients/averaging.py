@@ -163,7 +163,7 @@ class Gradients:
             ConfigError: a parameter is missing, and `exact` is set. Otherwise there is a warning.
         """
         generation_context = self._generation_context
-        if generation_context.mesh is not None or not (self._reducers or self._exact):
+        if not (self._reducers or self._exact):
             return
         uncovered = self._find_uncovered(objects)
         if uncovered and self._exact:

@@ -17,6 +17,7 @@ from types import FrameType
 
 from resilient.core.batches import GlobalBatch
 from resilient.data.loader import JobLoader
+from resilient.data.splitting import is_stream
 from resilient.errors import ConfigError, Interrupted
 from resilient.imports import is_script_module
 from resilient.page import Page
@@ -152,6 +153,12 @@ class BatchHooks:
 
     def begin_step(self, batch: GlobalBatch) -> None:
         if self.protected:
+            together = [self, *(its for its in self._steps.pending if isinstance(its, BatchHooks))]
+            if len(together) > 1 and any(is_stream(its.loader.dataset) for its in together):
+                raise ConfigError(
+                    "a step cannot use iterable data together with another protected loader, "
+                    "because their padding differs: combine the data in one data set"
+                )
             is_last = batch.is_last or self._epochs.has_made(self._steps.step + 1)
             self._steps.begin_step(self, ends_epoch=is_last and self.loader in self._epochs.loaders)
 

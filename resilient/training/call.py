@@ -196,6 +196,8 @@ class TrainCall:
         self.before_protect()
         objects = self._with_own_objects(objects)
         self._find_shards(objects)
+        if not context.protected.HAS_MESH:
+            steps.gradients.check_covers(objects)
         steps.watch([value for value in objects.values() if isinstance(value, Optimizer)])
         context.builds.begin_protect()
         context.page.act(Activity.RESTORING)
@@ -257,7 +259,6 @@ class TrainCall:
         objects = {
             name: accelerate.unwrap(ddp.unwrap(value), num_ranks) for name, value in objects.items()
         }
-        self.steps.gradients.check_covers(objects)
         if self.steps.sections.recurring.tasks:
             objects[sections.NAME] = self.steps.sections.recurring
         if loaders:
@@ -268,6 +269,8 @@ class TrainCall:
         """Prepare for a sharded state, if the job has a mesh or the script has used FSDP2."""
         context, steps = self.context, self.steps
         if is_fully_sharded(objects.values(), self.generation_context.world_size):
+            if context.exact:
+                raise ConfigError("exact=True does not support FSDP2: use DistributedDataParallel")
             ShardedState.convert(context.protected)
         if context.protected.HAS_MESH:
             context.builds.drop()  # a sharded module belongs to one generation

@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import (
@@ -120,6 +121,15 @@ class WouldStepTooEarlyLater(Script):
         return job.loader(DATA, 8, max_batch_size=8)
 
 
+class ZipsTwoStreams(Script):
+    def loader(self, job):
+        self.loaders = [job.loader(lambda *_: iter(DATA), 8) for _ in range(2)]
+        return (batch for batch, _ in zip(*self.loaders, strict=True))
+
+    def protect(self, job, *, loader, **objects):
+        job.protect(first=self.loaders[0], second=self.loaders[1], **objects)
+
+
 class ProtectsAKeptDataLoader(Script):
     def loader(self, job):
         return DataLoader(DATA, 8)
@@ -183,6 +193,7 @@ MISTAKES: dict[Callable[[], Script], str] = {
     AccumulatesWithoutSayingSo: "pass accumulate= to job.loader()",
     StepsTooEarly: "more batches belong to this step",
     WouldStepTooEarlyLater: "write `if loader.step_due:` before optimizer.step()",
+    ZipsTwoStreams: "cannot use iterable data together with another protected loader",
     ProtectsAKeptDataLoader: "replace DataLoader(...) by job.loader(...)",
     ForgetsTheScheduler: "a fault would reset the StepLR, because it is not protected",
     ForgetsTheAverage: "a fault would reset the AveragedModel, because it is not protected",
@@ -386,6 +397,16 @@ def test_max_steps_ends_a_loop_and_the_next_loop_continues_its_epoch(data):
 
     assert main() == 16
     assert seen == [(0, [0, 1, 2]), (0, [3, 4, 5, 6, 7]), (1, [0, 1, 2]), (1, [3, 4, 5, 6, 7])]
+
+
+def test_exact_refuses_fsdp(capfd):
+    class Sharded(Script):
+        def model(self, job):
+            return fully_shard(nn.Linear(4, 2), mesh=job.mesh)
+
+    with pytest.raises(SystemExit):
+        resilient.train(Sharded().run, exact=True)()
+    assert "exact=True does not support FSDP2" in capfd.readouterr().err
 
 
 def test_exact_ends_the_microbatches_also_if_a_scaler_skips_the_step():

@@ -250,7 +250,7 @@ def test_a_whole_data_set_continues_from_its_state(make, has_state):
 
 @pytest.mark.parametrize("state_every", [slow(1), 3, slow(100)])
 @pytest.mark.parametrize("kind", KINDS)
-def test_another_process_goes_on_from_any_step(kind, state_every, caplog):
+def test_another_process_goes_on_from_any_step(kind, state_every, capfd):
     """Sources with a state load it, and the others are read from their beginning."""
     whole = as_lists(stream(Making(kind)))
     for stop in range(len(whole) + 1):
@@ -261,7 +261,7 @@ def test_another_process_goes_on_from_any_step(kind, state_every, caplog):
         if kind in ("object", "stateful-0") and stop < 5:  # later, the padding is read, too
             assert hooks.num_skipped <= 3 * state_every
         assert as_lists(again) == whole[stop + 1 :]
-    assert "is read again" not in caplog.text
+    assert "is read again" not in capfd.readouterr().err
 
 
 @pytest.mark.slow
@@ -364,14 +364,17 @@ class Unloadable(StatefulItems):
 
 
 @pytest.mark.parametrize("kind", [Shuffled, Unloadable])
-def test_a_state_that_does_not_work_is_not_used(kind, caplog):
+def test_a_state_that_does_not_work_is_not_used(kind, capfd):
     def loader() -> JobLoader:
         return stream(lambda shard, _, epoch: kind(shard, epoch), batch_size=1, state_every=2)
 
     whole, first = as_lists(loader()), loader()
     as_lists(first, 4)
     assert as_lists(hand_over(first, loader())) == whole[4:]
-    assert "shard 0 does not continue correctly after load_state_dict()" in caplog.text
+    assert (
+        "shard 0 of the data does not continue correctly after load_state_dict()"
+        in capfd.readouterr().err
+    )
 
 
 # ---------------------------------------------------------------- several ranks
@@ -451,7 +454,7 @@ def harmed(kind: str, *harm: Any) -> Making:
 @pytest.mark.usefixtures("torch_never_looks")
 @pytest.mark.parametrize("kind", [KINDS_WITH_WORKERS[0], *map(slow, KINDS_WITH_WORKERS[1:])])
 @pytest.mark.parametrize("how", ["kill", "exit"])
-def test_a_dead_data_worker_is_replaced(kind, how, tmp_path, caplog):
+def test_a_dead_data_worker_is_replaced(kind, how, tmp_path, capfd):
     handler = signal.getsignal(signal.SIGCHLD)
     whole = as_lists(stream(Making(kind), num_replicas=2))
     making = harmed(kind, how, tmp_path / "deaths", 1)
@@ -460,7 +463,7 @@ def test_a_dead_data_worker_is_replaced(kind, how, tmp_path, caplog):
         return (making if shard else Making(kind))(shard, *others)
 
     assert as_lists(stream(make, num_replicas=2)) == whole
-    assert ("signal 9" if how == "kill" else "exit code 3") in caplog.text
+    assert ("signal 9" if how == "kill" else "exit code 3") in capfd.readouterr().err
     assert signal.getsignal(signal.SIGCHLD) is handler
 
 
@@ -616,6 +619,7 @@ class OwnLoader(DataLoader):
         (Count(), {"batch_size": 4, "max_batch_size": 2}, "cannot be divided"),
         (OwnGenerator(), {}, "create its generators in __iter__"),
         (OwnLoader(Count()), {}, "takes the place of this OwnLoader"),
+        (give(1, 2), {"num_workers": 2}, "each data worker would read the whole"),
         (lambda *_: USED_UP, {}, "gives other samples each time"),
         (lambda *_: [random.SystemRandom().random()], {}, "Give its shuffling a fixed seed"),
     ],
