@@ -619,8 +619,7 @@ class Protected:
         )
 
     def _collectives(self) -> int | None:
-        """Return how many collectives this rank has started over gloo, or None without a group. A
-        collective over NCCL is followed by a vote over gloo, so it counts, too."""
+        """Return how many collectives this rank has started over gloo, or None without a group."""
         return sum(map(num_collectives, self._backends)) if self._backends else None
 
     def end_step(self) -> None:

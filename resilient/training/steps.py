@@ -501,7 +501,9 @@ class Steps:
     def _close_step(self) -> None:
         """End the work on the batch."""
         self.gradients.settle()
-        self._protected.end_step()
+        self._protected.end_step()  # this notices the collectives over gloo, but not those on GPUs
+        if self._protected.stepped and not self.votes.is_step_confirmed:
+            self._protected.copy_each_step("a collective")
         self.pending.clear()
         self.clock.commit(self._context.step + 1)
 
