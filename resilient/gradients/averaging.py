@@ -153,6 +153,13 @@ class Gradients:
                 )
             )
 
+    def add_unwrapped(self, objects: Mapping[str, Any]) -> None:
+        """Weight the gradients of the protected modules also if a single rank has no DDP module.
+        Accelerate leaves DDP out then, but the batches of a step may still differ in size."""
+        if not self._reducers and self._generation_context.world_size == 1:
+            for module in _without_common_parameters(objects):
+                self._weights.add(module)
+
     def check_covers(self, objects: Mapping[str, Any]) -> None:
         """Check that all parameters of the protected optimizers are in modules that were added.
 

@@ -198,6 +198,7 @@ class TrainCall:
         self._find_shards(objects)
         if not context.protected.HAS_MESH:
             steps.gradients.check_covers(objects)
+            steps.gradients.add_unwrapped(objects)
         steps.watch([value for value in objects.values() if isinstance(value, Optimizer)])
         context.builds.begin_protect()
         context.page.act(Activity.RESTORING)
