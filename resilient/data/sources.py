@@ -87,7 +87,7 @@ class ReadOptions(NamedTuple):
 
 
 class OpenShard:
-    """One shard. Its source is created when it is needed.
+    """Reads the batches of one shard, and creates its source when it is needed.
 
     Attributes:
         length: the number of batches in the epoch. None: the end was not reached yet.

@@ -42,7 +42,7 @@ from resilient.torch_private.data_loader import keeping_child_handler
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True):
-    """What all ranks know about a shard in the current epoch.
+    """The saved position and the length of a shard in this epoch, which all ranks know.
 
     Attributes:
         length: its number of batches. None: it has not ended.
