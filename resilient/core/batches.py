@@ -1,15 +1,14 @@
-"""The division of the data: which rank trains on which samples in which step.
+"""The division of a step: which rank trains on which samples, and with which weight.
 
-Everything here depends only on the number of global batches so far. An epoch is one order of the
-samples. A global batch is the next `global_batch_size` samples in this order. The number of ranks
-only determines which rank computes a sample. So a world of another size trains on the same global
-batches, and no sample is skipped or repeated.
+The data has one *shard* for each rank with which the job began. A shard is the sequence of batches
+that this rank gets under torchrun. A *round* is one batch of each shard, and a global batch is
+`accumulate` rounds. The number of ranks only determines which rank computes a sample. So a world of
+another size trains on the same global batches, and a fault skips or repeats no sample.
 
-Every rank gets the same number of *microbatches* in a step, because each backward pass may have
-collectives. A microbatch that a rank gets only for this reason is *padding*, with the weight zero.
-
-A position here is a position in the order of an epoch. The order itself, a permutation with the
-seed `epoch_seed`, is made in resilient/data, because this needs torch.
+As under torchrun, all batches of the shards have the same weight, also the short ones at the end of
+an epoch. Every rank gets the same number of *microbatches* in a step, because each backward pass
+may have collectives. A microbatch that a rank gets only for this reason is *padding*, with the
+weight zero.
 """
 
 from __future__ import annotations
@@ -22,12 +21,11 @@ _MASK_64 = (1 << 64) - 1
 _GOLDEN_GAMMA = 0x9E3779B97F4A7C15
 
 LARGEST_SHARE = 1.5
-"""A fast rank gets at most this many times as many samples as without `BatchSchedule.rebalance`.
+"""A fast rank gets at most this many times as many samples as without `Dealer.rebalance`.
 Its device may not have enough memory for more."""
 
 MIN_GAIN = 0.05
-"""`BatchSchedule.rebalance` changes nothing if a step would become shorter by less than this
-fraction."""
+"""`Dealer.rebalance` changes nothing if a step would become shorter by less than this fraction."""
 
 
 class Microbatch(NamedTuple):
@@ -35,8 +33,8 @@ class Microbatch(NamedTuple):
 
     Attributes:
         number: its number in the global batch, from 0.
-        start, stop: its positions start..stop-1 in the order of the epoch. For iterable data,
-            `start` is its index on this rank.
+        start, stop: its positions start..stop-1 among the samples of the global batch. If the
+            batches stay whole, a position is that of a batch.
         counts_for: the number of samples that the gradients count for, if that is not the number of
             positions.
     """
@@ -52,30 +50,20 @@ class Microbatch(NamedTuple):
         return self.stop - self.start if self.counts_for is None else self.counts_for
 
 
-class Span(NamedTuple):
-    """Global batch: the positions start..stop-1 in the order of an epoch."""
-
-    epoch: int
-    start: int
-    stop: int
-
-    @property
-    def num_samples(self) -> int:
-        return self.stop - self.start
-
-
 class GlobalBatch(NamedTuple):
     """The data of one step, as one rank sees it.
 
     Attributes:
         microbatches: those of this rank, in order.
         num_samples: the gradients of a microbatch are weighted with its number of samples, divided
-            by this number. It is the size of the global batch, divided by `accumulate`, because the
-            script has already divided the loss by `accumulate`.
+            by this number. It is the size of one round, because the script has already divided the
+            loss by `accumulate`.
         is_last: the epoch has no further global batch.
         seed: depends only on the seed of the loader and on the position in the data.
         runs: with `exact=True`, the length of the run of each rank. The further microbatches of a
             rank are padding.
+        sizes: the real number of samples for which each microbatch counts, if its weight has
+            another unit.
     """
 
     microbatches: tuple[Microbatch, ...]
@@ -83,140 +71,128 @@ class GlobalBatch(NamedTuple):
     is_last: bool
     seed: int
     runs: tuple[int, ...] = ()
+    sizes: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True)
-class BatchSchedule:
-    """The division of a data set into global batches and microbatches, for the whole job.
+class Dealer:
+    """Deals the batches of the shards out to the ranks.
 
     Attributes:
-        num_samples: number of samples in the data set.
-        global_batch_size: number of samples in a step, over all ranks.
-        drop_last: leave out the shorter batch at the end of an epoch.
-        per_rank: each rank gets this number of microbatches of every batch, or more because of
-            `max_microbatch`. The samples are divided as evenly as possible.
-        min_microbatch: the smallest microbatch if the batch has enough samples.
+        batch_size: number of samples in a full batch of a shard.
+        is_whole: the batches are never cut or joined. With fewer ranks, each rank gets more.
+        is_equal: all microbatches of a round have the same size and the same weight. The first
+            samples of the round are used twice if that is necessary.
         max_microbatch: the largest microbatch. With fewer ranks, each rank gets more microbatches.
-        min_last: the last batch of an epoch gets samples of the batch before it, if it has fewer
-            than this number.
-        shares: the number of samples of each rank in a full global batch. Empty: the samples are
-            divided as evenly as possible.
-        fixed_size: if not 0, the global batch is cut into microbatches of this size, which are the
-            same for any number of ranks. Each rank gets a run of neighbouring ones.
+        shares: the number of samples of each rank in a full round. Empty: the samples are divided
+            as evenly as possible.
     """
 
-    num_samples: int
-    global_batch_size: int
-    drop_last: bool = False
-    per_rank: int = 1
-    min_microbatch: int = 1
+    num_shards: int
+    world_size: int
+    batch_size: int
+    is_whole: bool = False
+    is_equal: bool = False
     max_microbatch: int | None = None
-    min_last: int = 0
     shares: tuple[int, ...] = ()
-    fixed_size: int = 0
 
     @property
-    def steps_per_epoch(self) -> int:
-        whole, rest = divmod(self.num_samples, self.global_batch_size)
-        return whole if self.drop_last or rest == 0 else whole + 1
+    def cuts(self) -> bool:
+        """Whether the samples of a round are divided anew. Otherwise the batches stay whole."""
+        is_usual = self.world_size == self.num_shards and not self.shares and self._per_round == 1
+        return not self.is_whole and not is_usual
 
-    def batch(self, step: int) -> Span:
-        """Return the global batch that comes after this number of others."""
-        epoch, index = divmod(step, self.steps_per_epoch)
-        size, num_samples = self.global_batch_size, self.num_samples
-        start, stop = index * size, min((index + 1) * size, num_samples)
-        num_last = num_samples % size
-        if not self.drop_last and 0 < num_last < self.min_last and size < num_samples:
-            middle = num_samples - (size + num_last) // 2
-            last = self.steps_per_epoch - 1
-            start, stop = (middle, stop) if index == last else (start, min(stop, middle))
-        return Span(epoch, start, stop)
+    @property
+    def _per_round(self) -> int:
+        """The number of microbatches into which each rank cuts its samples of a round."""
+        largest_share = -(-self.batch_size * self.num_shards // self.world_size)
+        return -(-largest_share // (self.max_microbatch or largest_share))
 
-    def microbatches(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
-        """Return the microbatches of this rank, in order.
+    def num_microbatches(self, num_rounds: int) -> int:
+        """Return the number of microbatches that each rank gets in a step of so many rounds."""
+        if self.cuts:
+            return num_rounds * self._per_round
+        return -(-num_rounds * self.num_shards // self.world_size)
 
-        Invariant: for every world size, the weights of each position of the batch add up to 1.
-        """
-        if not self.fixed_size:
-            return self._even_microbatches(span, rank, world_size)
-        size = self.fixed_size
-        first, end = run_of(rank, world_size, self.global_batch_size // size)
-        microbatches = []
-        for number in range(first, first + self.num_microbatches_per_rank(world_size)):
-            start = span.start + number * size
-            if number < end and start < span.stop:
-                microbatches.append(Microbatch(number, start, min(start + size, span.stop)))
-            else:
-                stop = min(span.start + size, span.stop)
-                microbatches.append(Microbatch(number, span.start, stop, counts_for=0.0))
-        return tuple(microbatches)
-
-    def num_microbatches_per_rank(self, world_size: int) -> int:
-        """Return the number of microbatches that each rank gets of every batch."""
-        if self.fixed_size:
-            return -(-self.global_batch_size // (self.fixed_size * world_size))
-        if self.max_microbatch is None:
-            return self.per_rank
-        largest_share = -(-self.global_batch_size // world_size)
-        return max(self.per_rank, -(-largest_share // self.max_microbatch))
-
-    def largest_microbatch(self, world_size: int) -> int:
+    def largest_microbatch(self) -> int:
         """Return the number of samples in the largest microbatch that any rank gets."""
-        return max(
-            microbatch.stop - microbatch.start
-            for step in (0, self.steps_per_epoch - 1)
-            for rank in range(world_size)
-            for microbatch in self.microbatches(self.batch(step), rank, world_size)
+        if not self.cuts:
+            return self.batch_size
+        parts = self.cut(self.batch_size * self.num_shards, 0)
+        return max(part.stop - part.start for part in parts)
+
+    def whole(self, num_rounds: int, rank: int) -> tuple[Microbatch, ...]:
+        """Return the microbatches of a rank if the batches stay whole.
+
+        The batches of a step are numbered shard by shard, and each rank gets a run of them. So with
+        as many ranks as shards, each rank gets its own shard. Padding repeats the first batch of
+        the run, so that the rank needs no further shard.
+        """
+        num_batches = num_rounds * self.num_shards
+        first, end = run_of(rank, self.world_size, num_batches)
+        filler = first % num_batches
+        return tuple(
+            Microbatch(number, number, number + 1)
+            if number < end
+            else Microbatch(number, filler, filler + 1, counts_for=0.0)
+            for number in range(first, first + self.num_microbatches(num_rounds))
         )
 
-    def _even_microbatches(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
-        """Return the microbatches of a rank if the samples are divided as evenly as possible.
+    def cut(self, num_samples: int, rank: int) -> tuple[Microbatch, ...]:
+        """Return the microbatches of a rank in a round with this number of samples.
 
-        BatchNorm cannot train on one sample, and the last batch of an epoch may have too few
+        BatchNorm cannot train on one sample, and the last round of an epoch may have too few
         samples to avoid that. Then some ranks get padding, and a rank gets the same samples in
         several microbatches, where they count for a fraction.
+
+        Invariant: the weights of all microbatches add up to `num_samples`. Without `is_equal`, the
+        weights of each position add up to 1. With it, the positions after the round wrap around.
         """
-        num_microbatches = self.num_microbatches_per_rank(world_size)
-        num_ranks = min(world_size, max(1, span.num_samples // self.min_microbatch))
-        start, stop = run_of(rank, num_ranks, span.num_samples) if rank < num_ranks else (0, 0)
-        if self.shares and span.num_samples == self.global_batch_size:
+        per_round, smallest = self._per_round, self._smallest
+        numbers = range(rank * per_round, (rank + 1) * per_round)
+        if self.is_equal:
+            weight = num_samples / (self.world_size * per_round)
+            size = max(smallest, -(-num_samples // (self.world_size * per_round)))
+            return tuple(Microbatch(i, i * size, (i + 1) * size, weight) for i in numbers)
+        num_ranks = min(self.world_size, max(1, num_samples // smallest))
+        start, stop = run_of(rank, num_ranks, num_samples) if rank < num_ranks else (0, 0)
+        if num_samples == sum(self.shares):
             start = sum(self.shares[:rank])
             stop = start + self.shares[rank]
-        num_samples, first = stop - start, rank * num_microbatches
-        if not num_samples:
-            stop = min(self.min_microbatch, span.num_samples)
-        num_runs = min(num_microbatches, max(1, num_samples // self.min_microbatch))
+        if start == stop:
+            return tuple(Microbatch(i, 0, min(smallest, num_samples), 0.0) for i in numbers)
+        num_runs = min(per_round, max(1, (stop - start) // smallest))
         microbatches = []
         for run in range(num_runs):
             begin, end = run_of(run, num_runs, stop - start)
-            positions = span.start + start + begin, span.start + start + end
-            numbers = range(*run_of(run, num_runs, num_microbatches))
-            weight = (end - begin) / len(numbers) if num_samples else 0.0
-            counts_for = None if num_samples and len(numbers) == 1 else weight
-            microbatches += [
-                Microbatch(first + number, *positions, counts_for) for number in numbers
-            ]
+            same = numbers[slice(*run_of(run, num_runs, per_round))]
+            weight = (end - begin) / len(same)
+            microbatches += [Microbatch(i, start + begin, start + end, weight) for i in same]
         return tuple(microbatches)
 
-    def rebalance(self, times_s: Sequence[float]) -> BatchSchedule:
+    @property
+    def _smallest(self) -> int:
+        """The smallest microbatch if the round has enough samples. If a microbatch may have at most
+        three samples, some shares cannot be cut into parts of at least two."""
+        return min(2, self.batch_size) if (self.max_microbatch or 4) >= 4 else 1
+
+    def rebalance(self, times_s: Sequence[float]) -> Dealer:
         """Return a division with which all ranks need about the same time for a step.
 
         Args:
             times_s: the time that each rank has needed for its samples.
         """
-        world_size = len(times_s)
-        runs = [run_of(rank, world_size, self.global_batch_size) for rank in range(world_size)]
-        even = [stop - start for start, stop in runs]
-        shares = self.shares or tuple(even)
-        num_microbatches = self.num_microbatches_per_rank(world_size)
-        smallest = num_microbatches * self.min_microbatch
-        if even[-1] < smallest:  # there are not enough samples to choose from
+        num_samples = self.batch_size * self.num_shards
+        even = runs_of(self.world_size, num_samples)
+        shares = self.shares or even
+        smallest = self._per_round * self._smallest
+        if self.is_whole or self.is_equal or even[-1] < smallest:  # there is no choice
             return self
         largest = int(LARGEST_SHARE * even[0])
         if self.max_microbatch is not None:
-            largest = min(largest, num_microbatches * self.max_microbatch)
+            largest = min(largest, self._per_round * self.max_microbatch)
         speeds = [share / time_s for share, time_s in zip(shares, times_s, strict=True)]
-        new = _divide(self.global_batch_size, speeds, smallest, largest)
+        new = _divide(num_samples, speeds, smallest, largest)
         expected_s = max(share / speed for share, speed in zip(new, speeds, strict=True))
         return replace(self, shares=new) if expected_s < (1 - MIN_GAIN) * max(times_s) else self
 
@@ -280,15 +256,10 @@ def mix(*numbers: int) -> int:
     return state >> 1
 
 
-def epoch_seed(seed: int, epoch: int) -> int:
-    """Return the seed for the order of one epoch. It does not depend on the world size."""
-    return mix(0x0DE5, seed, epoch)
-
-
-def microbatch_seed(seed: int, step: int, microbatch: int) -> int:
+def microbatch_seed(seed: int, microbatch: int) -> int:
     """Return the seed for the random numbers while a microbatch is loaded, for example for random
-    crops."""
-    return mix(0xDA7A, seed, step, microbatch)
+    crops. `seed` is that of its global batch."""
+    return mix(0xDA7A, seed, microbatch)
 
 
 def batch_seed(seed: int, epoch: int, num_before: int) -> int:

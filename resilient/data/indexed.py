@@ -1,21 +1,28 @@
 """The global batches of a map-style data set.
 
-Everything follows from the position in the data; see `core.batches`. So after a fault, the loop
-continues at the right batch, also with another number of ranks. `sampling` determines the samples
-of each microbatch, and `workers` has the data workers.
+Everything follows from the order of the epoch and the position in it. So after a fault, the loop
+continues at the right batch, also with another number of ranks. `sampling` has the shards,
+`core.batches` deals them out to the ranks, and `workers` has the data workers.
+
+An evaluation has no position to keep. So it has as many shards as the job has ranks now, and each
+rank gets what a DataLoader with a `DistributedSampler` would give it.
 """
 
 from __future__ import annotations
 
+import bisect
+import functools
+import itertools
 import time
-from collections.abc import Sequence
-from dataclasses import replace
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
 
-from torch.utils.data import DistributedSampler, RandomSampler, SequentialSampler, default_collate
+import torch
+from torch.utils.data import BatchSampler, DataLoader
 
 from resilient.core.batches import (
-    BatchSchedule,
+    Dealer,
     GlobalBatch,
     Microbatch,
     batch_seed,
@@ -23,57 +30,154 @@ from resilient.core.batches import (
     runs_of,
 )
 from resilient.data.interfaces import Division, Hooks, Position
-from resilient.data.sampling import RankSampling, SamplerOrder
-from resilient.data.workers import Loader, LoaderCache, Loading
+from resilient.data.sampling import EpochSampler, Shuffler, Start
+from resilient.data.workers import Loader, Loading, LoadRequest
 from resilient.errors import ConfigError
-from resilient.state.rng import RandomState, set_seed
+from resilient.state.rng import Generators, RandomState, set_seed
+from resilient.stderr import say
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
 
 
+@dataclass(frozen=True, eq=False)
+class _Pass:
+    """The microbatches of one rank in one pass over the data.
+
+    Attributes:
+        shard: returns the batches of a shard.
+        num_batches: number of batches in each shard.
+        accumulate: number of rounds in a step. The last step may have fewer.
+        is_even, is_batched: see `Shuffler` and `Loading`.
+        is_seeded: each microbatch has its own seed, so that it repeats after a fault.
+    """
+
+    shard: Callable[[int], list[Any]]
+    num_batches: int
+    dealer: Dealer
+    accumulate: int
+    division: Division
+    epoch: int
+    is_even: bool
+    is_batched: bool
+    is_seeded: bool
+
+    @property
+    def num_steps(self) -> int:
+        return -(-self.num_batches // self.accumulate)
+
+    def step(self, step: int) -> tuple[GlobalBatch, list[LoadRequest]]:
+        """Return a global batch of the pass, and the request for each microbatch of this rank."""
+        dealer, first = self.dealer, step * self.accumulate
+        rounds = range(first, min(first + self.accumulate, self.num_batches))
+        unit, found = self._cut(rounds) if dealer.cuts else self._deal(rounds)
+        microbatches, sizes, indices = zip(*found, strict=True)
+        seed, is_last = batch_seed(self.division.seed, self.epoch, step), step + 1 == self.num_steps
+        num_batches = len(rounds) * dealer.num_shards
+        runs = runs_of(dealer.world_size, num_batches) if self.division.exact else ()
+        before = step * dealer.num_microbatches(self.accumulate)
+        requests = [
+            LoadRequest(
+                before + place,
+                microbatch_seed(seed, microbatch.number) if self.is_seeded else None,
+                indices[place],
+                is_checked=self.division.exact and self.epoch == step == microbatch.number == 0,
+            )
+            for place, microbatch in enumerate(microbatches)
+        ]
+        return GlobalBatch(microbatches, unit, is_last, seed, runs, sizes), requests
+
+    def _deal(self, rounds: range) -> tuple[int, list[tuple[Microbatch, float, Any]]]:
+        """Return the weight of a round, and each whole batch with its size and its indices."""
+        found = []
+        for microbatch in self.dealer.whole(len(rounds), self.division.replica):
+            shard, index = divmod(microbatch.start, len(rounds))
+            indices = self.shard(shard)[rounds[index]]
+            size = len(indices) if self.is_batched else 1
+            found.append((microbatch, size * microbatch.num_samples, indices))
+        return self.dealer.num_shards, found
+
+    def _cut(self, rounds: range) -> tuple[int, list[tuple[Microbatch, float, Any]]]:
+        """Return the same as `_deal`, if the samples of each round are divided anew."""
+        dealer, found, unit, offset = self.dealer, [], 0, 0
+        per_round = dealer.num_microbatches(1) * dealer.world_size
+        for index in rounds:
+            if self.is_even:  # then this rank need not draw all shards
+                size = len(self.shard(0)[index])
+                ends: Sequence[int] = range(size, size * dealer.num_shards + 1, size)
+            else:
+                sizes = (len(self.shard(its)[index]) for its in range(dealer.num_shards))
+                ends = list(itertools.accumulate(sizes))
+            unit = unit or ends[-1]
+            for part in dealer.cut(ends[-1], self.division.replica):
+                number = (index - rounds.start) * per_round + part.number
+                weight = part.num_samples * unit / ends[-1]
+                microbatch = Microbatch(number, offset + part.start, offset + part.stop, weight)
+                found.append((microbatch, part.num_samples, self._indices(index, ends, part)))
+            offset += ends[-1]
+        return unit, found
+
+    def _indices(self, index: int, ends: Sequence[int], part: Microbatch) -> list[Any]:
+        """Return the indices of a part of a round.
+
+        Args:
+            ends: for each shard, the position after its batch.
+        """
+        indices: list[Any] = []
+        while len(indices) < part.stop - part.start:
+            position = (part.start + len(indices)) % ends[-1]
+            shard = bisect.bisect(ends, position)
+            begin, batch = ends[shard - 1] if shard else 0, self.shard(shard)[index]
+            if begin + len(batch) != ends[shard]:
+                raise ConfigError(
+                    "the job cannot continue on another number of ranks, because its sampler gives "
+                    "the ranks unequal numbers of samples: pad them, as DistributedSampler does"
+                )
+            indices.extend(batch[position - begin :])
+        return indices[: part.stop - part.start]
+
+    def requests(self, first: int) -> Iterator[LoadRequest]:
+        """Yield the requests of the pass, from the one with this number on."""
+        first_step = first // self.dealer.num_microbatches(self.accumulate)
+        for step in range(first_step, self.num_steps):
+            yield from (request for request in self.step(step)[1] if request.number >= first)
+
+
 class Indexed:
-    """Implements `Source` for a data set with `__len__` and `__getitem__`.
+    """Implements `Source` for a data set with `__getitem__`.
 
     Args:
-        options: the arguments of a DataLoader, with `shuffle`.
-        loaders: keeps the data workers between generations.
+        plain: has the arguments of the script. It is not kept.
 
     Raises:
         ConfigError: an argument is not supported.
     """
 
-    def __init__(
-        self,
-        dataset: Any,
-        division: Division,
-        options: dict[str, Any],
-        hooks: Hooks,
-        loaders: LoaderCache,
-    ) -> None:
-        if division.batch_size is None:
-            raise ConfigError("batch_size=None needs iterable data: pass a number")
-        if options.get("shuffle") and options.get("sampler") is not None:
-            raise ConfigError("pass either shuffle=True or sampler= to job.loader(), not both")
-        self._order = _Order.of(
-            dataset, options.get("sampler"), bool(options.get("shuffle")), division.seed
-        )
-        counted = dataset if self._order.sampler is None else self._order.sampler
-        try:
-            self._num_samples = len(counted)
-        except TypeError:
-            raise ConfigError(
-                f"{type(counted).__name__} has no length: give it a __len__ method"
-            ) from None
-        if not self._num_samples:
-            raise ConfigError("the data set is empty")
-        self._hooks, self._drop_last = hooks, bool(options.get("drop_last"))
-        self.division = division
-        collate_fn = options.get("collate_fn") or default_collate
-        self._loading = Loading(dataset, collate_fn, division.exact)
+    def __init__(self, plain: DataLoader, division: Division, hooks: Hooks) -> None:
+        self._hooks = hooks
+        is_batched = plain.batch_sampler is not None
+        self._loading = Loading(plain.dataset, plain.collate_fn, is_batched)
+        self._sampler: Any = plain.batch_sampler if is_batched else plain.sampler
+        self._is_persistent = plain.persistent_workers
         self._workers: Loader | None = None
-        if num_workers := options.get("num_workers"):
-            given = {key: options[key] for key in _WORKER_OPTIONS if options.get(key) is not None}
-            self._workers = loaders.claim(self._loading, num_workers, self, given)
+        if plain.num_workers:
+            given = {name: getattr(plain, name) for name in _WORKER_OPTIONS}
+            self._workers = Loader(self._loading, plain.num_workers, given)
+        self._pass: _Pass | None = None
+        self._requests: dict[int, LoadRequest] = {}  # of the newest step, by microbatch
+        self._shares: tuple[int, ...] = ()
+        self._start: Start | None = None  # of the draw of this epoch
+        self._prepare: Callable[[Division], Any] | None = None
+        self.division = division
+        self._identity = _identity_of(plain, self._shuffler)
+        try:
+            length = self._length(self._dealer(division.num_replicas))
+        except TypeError:
+            raise ConfigError(f"{self._shuffler.name} has no length: give it __len__") from None
+        if not length:
+            raise ConfigError(
+                "the data has too few samples for one batch on each rank: lower batch_size, or "
+                "pass drop_last=False"
+            )
 
     @property
     def division(self) -> Division:
@@ -81,148 +185,201 @@ class Indexed:
 
     @division.setter
     def division(self, division: Division) -> None:
-        size, largest = division.batch_size or 1, division.max_batch_size
-        plain = BatchSchedule(
-            self._num_samples,
-            division.global_batch_size,
-            self._drop_last,
-            per_rank=division.accumulate,
-            max_microbatch=largest,
-        )
-        if not plain.steps_per_epoch:
-            raise ConfigError(
-                f"the data set has {self._num_samples} samples, fewer than one global batch of "
-                f"{division.global_batch_size}: lower batch_size, or pass drop_last=False"
-            )
-        # BatchNorm cannot train on a single sample, so a local batch has at least two. If it may
-        # have at most three, some shares of the samples cannot be divided in this way.
-        smallest = 1 if largest is not None and largest < 4 else min(2, size)
-        training = replace(plain, min_microbatch=smallest, fixed_size=size if division.exact else 0)
-        shuffle, seed, sampler = self._order
-        self._division = division
-        self._training = RankSampling(
-            training,
-            division.replica,
-            division.num_replicas,
-            shuffle,
-            seed,
-            None if sampler is None else SamplerOrder(sampler),
-        )
-        # Padding would count in the result of an evaluation, so every rank needs a real sample.
-        evaluation = replace(plain, min_last=division.num_replicas)
-        self._evaluation = replace(self._training, schedule=evaluation)
-        self._runs = runs_of(division.num_replicas, division.global_batch_size // size)
+        """Arrange the shards. Their batch size is that with which the training began."""
+        sampler, size = self._sampler, division.batch_size
+        self._division, self._prepared = division, self._prepare and self._prepare(division)
+        if self._prepared is not None:
+            is_batched = self._loading.is_batched
+            sampler = self._prepared.batch_sampler if is_batched else self._prepared.sampler
+        elif size is not None:
+            sampler = BatchSampler(sampler.sampler, size, sampler.drop_last)
+        self._shuffler = Shuffler(sampler, size, self._loading.dataset)
+        self._attributes = self._shuffler.read()
 
-    @property
-    def _sampling(self) -> RankSampling:
-        return self._training if self._hooks.protected else self._evaluation
+    def follow(self, prepare: Callable[[Division], Any]) -> None:
+        """Take the order from the loader of Accelerate that this function returns."""
+        self._prepare = prepare
+        self.division = self._division
+
+    def _dealer(self, num_replicas: int, *, trains: bool = True) -> Dealer:
+        division = self.division
+        if not trains:
+            return Dealer(num_replicas, num_replicas, 1)
+        is_whole = division.exact or division.whole_batches or not self._loading.is_batched
+        return Dealer(
+            division.num_shards, num_replicas, division.batch_size or 1, is_whole,
+            division.equal_batches, division.max_batch_size, self._shares,
+        )  # fmt: skip
+
+    def _length(self, dealer: Dealer) -> int:
+        """Return the number of batches in a shard. A sampler may know it only after its draw."""
+        if self._pass is not None and self._hooks.protected:
+            return self._pass.num_batches
+        is_moved = dealer.num_shards != self.division.num_replicas
+        return self._shuffler.length(dealer.num_shards, is_moved=is_moved)
 
     @property
     def num_per_step(self) -> int:
-        sampling = self._training if self._hooks.trains else self._evaluation
-        return sampling.schedule.num_microbatches_per_rank(sampling.world_size)
+        return self._dealer(self.division.num_replicas).num_microbatches(self.division.accumulate)
 
     @property
     def steps_per_epoch(self) -> int:
-        return self._training.schedule.steps_per_epoch
+        length = self._length(self._dealer(self.division.num_replicas))
+        return -(-length // self.division.accumulate)
 
-    def _step_of(self, position: Position) -> int:
-        return position.epoch * self.steps_per_epoch + position.num_before
+    def __len__(self) -> int:
+        dealer = self._dealer(self.division.num_replicas, trains=self._hooks.trains)
+        num_full, rest = divmod(self._length(dealer), self.division.accumulate)
+        per_step = dealer.num_microbatches(self.division.accumulate)
+        return num_full * per_step + dealer.num_microbatches(rest)
+
+    # ------------------------------------------------------------ a pass
+
+    def _draw(self, position: Position, *, is_alone: bool = False) -> _Pass:
+        """Draw the order of an epoch, or repeat its draw if the epoch has begun.
+
+        Args:
+            is_alone: the other ranks may not draw now, so there must be no collective.
+        """
+        division, shuffler, trains = self.division, self._shuffler, self._hooks.protected
+        dealer = self._dealer(division.num_replicas, trains=trains)
+        is_moved = not shuffler.is_whole and dealer.num_shards != division.num_replicas
+        start = self._start if position.num_before else None
+        if start is not None:
+            drawn = shuffler.repeat(start)
+        else:
+            for part in shuffler.parts:
+                if isinstance(part, EpochSampler) and part.follows_job:
+                    part.epoch = position.epoch
+            if self._prepared is not None:
+                self._prepared.set_epoch(position.epoch)
+            if is_alone or not (trains or shuffler.is_whole):
+                start = Start(RandomState().read(), shuffler.read())
+                drawn = shuffler.draw()
+            else:
+                drawn, start = shuffler.draw_together()
+                self._start = start
+            self._attributes = shuffler.read()
+        if trains and (is_moved or position == (0, 0)):
+            self._is_movable(must=is_moved, says=division.replica == 0 and not is_alone)
+
+        @functools.cache
+        def shard(number: int) -> list[Any]:
+            if shuffler.is_whole:
+                return shuffler.shard_of(drawn, number, dealer.num_shards)
+            if number == division.replica and not is_moved:
+                return drawn
+            return shuffler.repeat(start, (number, dealer.num_shards))
+
+        num_batches = len(shard(0 if is_moved else division.replica % dealer.num_shards))
+        return _Pass(
+            shard, num_batches, dealer, division.accumulate if trains else 1, division,
+            position.epoch, shuffler.is_even, self._loading.is_batched, trains,
+        )  # fmt: skip
+
+    def _is_movable(self, *, must: bool = False, says: bool = False) -> bool:
+        """Return whether this rank can draw the shards of other ranks.
+
+        Args:
+            must, says: otherwise raise ConfigError, or print its line.
+        """
+        try:
+            self._shuffler.check_movable()
+        except ConfigError as error:
+            if must:
+                raise
+            if says:
+                say(str(error))
+            return False
+        return True
+
+    def seed_workers(self, generator: torch.Generator) -> None:
+        """Let the next data workers get their seed from the current state of this generator."""
+        if self._workers is not None:
+            self._workers.generator_state = generator.get_state()
 
     def batch(self, position: Position) -> GlobalBatch | None:
-        num_left, sampling = self.steps_per_epoch - position.num_before, self._sampling
-        if num_left <= 0:
+        if self._pass is None or not position.num_before:
+            self.end_pass()  # new data workers see what the script has changed in the data set
+            self._pass = self._draw(position)
+        if position.num_before >= self._pass.num_steps:
             return None
-        span = sampling.schedule.batch(self._step_of(position))
-        return GlobalBatch(
-            sampling.schedule.microbatches(span, sampling.rank, sampling.world_size),
-            span.num_samples / self._division.accumulate,
-            num_left == 1,
-            batch_seed(sampling.seed, *position),
-            self._runs,
-        )
+        batch, requests = self._pass.step(position.num_before)
+        numbers = (microbatch.number for microbatch in batch.microbatches)
+        self._requests = dict(zip(numbers, requests, strict=True))
+        return batch
 
     def load(self, position: Position, microbatch: Microbatch) -> Any:
-        began_ns, step = time.perf_counter_ns(), self._step_of(position)
-        if self._workers is None:
-            data = self._load_here(step, microbatch)
+        assert self._pass is not None
+        return self._load(self._pass, self._requests[microbatch.number])
+
+    def _load(self, current: _Pass, request: LoadRequest) -> Any:
+        began_ns = time.perf_counter_ns()
+        if self._workers is not None:
+            data = self._workers.get(request, current.requests, self._hooks.check_interrupted)
         else:
-            check = self._hooks.check_interrupted
-            data = self._workers.get(step, microbatch.number, self._sampling, check)
-        self._hooks.loaded(began_ns, microbatch.stop - microbatch.start)
+            if self.division.exact and request.seed is not None:  # as in a data worker
+                set_seed(request.seed)
+            data = self._loading.load(request)
+        if current.dealer.cuts and self.division.batch_size == 1:
+            self._loading.check_joins(request.indices)
+        self._hooks.loaded(began_ns, len(request.indices) if current.is_batched else 1)
         return data
 
-    def _load_here(self, step: int, microbatch: Microbatch) -> Any:
-        sampling = self._sampling
-        if sampling.schedule.fixed_size:  # a data worker uses the same seed
-            set_seed(microbatch_seed(sampling.seed, step, microbatch.number))
-        indices = sampling.indices(step, microbatch)
-        if step == microbatch.number == 0:
-            generators = RandomState()
-            now = generators.read()
-            self._loading.check_repeats(indices, lambda: generators.write(now))
-        return self._loading.load(indices)
-
     def peek(self, epoch: int) -> Any:
-        position = Position(epoch, 0)
-        batch = self.batch(position)
-        assert batch is not None
-        return self.load(position, batch.microbatches[0])
+        current = self._draw(Position(epoch, 0), is_alone=True)
+        try:
+            return self._load(current, next(current.requests(0)))
+        finally:
+            self.end_pass()
+
+    def end_pass(self, *, is_final: bool = False) -> None:
+        """Stop the data workers, unless they are persistent and the loader may be read again."""
+        if self._workers is not None and (is_final or not self._is_persistent):
+            self._workers.close()
 
     def rebalance(self, times_s: Sequence[float]) -> tuple[int, ...]:
-        schedule = self._training.schedule.rebalance(times_s)
-        if schedule is self._training.schedule:
+        if self.division.batch_size is None or not self._is_movable():
             return ()
-        self._training = replace(self._training, schedule=schedule)
-        return schedule.shares
+        dealer = self._dealer(self.division.num_replicas).rebalance(times_s)
+        if dealer.shares == self._shares:
+            return ()
+        self._shares = dealer.shares
+        self._pass = self._pass and replace(self._pass, dealer=dealer)
+        return tuple(share * self.division.accumulate for share in dealer.shares)
 
     def largest_batch(self, num_replicas: int) -> int:
-        return self._training.schedule.largest_microbatch(num_replicas)
+        if self.division.batch_size is None:
+            raise ConfigError("job.pipeline() needs a loader with a batch_size")
+        return self._dealer(num_replicas).largest_microbatch()
+
+    # ------------------------------------------------------------ state
 
     def end_epoch(self) -> None:
-        pass
+        self.end_pass()
+        self._pass, self._start, self._attributes = None, None, self._shuffler.read()
 
     def identity(self) -> dict[str, Any]:
-        shuffle, seed, sampler = self._order
-        return {
-            "num_samples": self._num_samples,
-            "seed": seed,
-            "shuffle": shuffle if sampler is None else type(sampler).__name__,
-            "drop_last": self._drop_last,
-        }
+        return self._identity
 
     def state_dict(self) -> dict[str, Any]:
-        return {}
+        start = self._start and [list(self._start.generators), self._start.attributes]
+        return {"sampler": self._attributes, "start": start}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        pass
+        start, self._attributes, self._pass = state["start"], state["sampler"], None
+        self._start = start and Start(Generators(*start[0]), start[1])
+        self._shuffler.write(self._attributes)
 
 
-class _Order(NamedTuple):
-    """The order of the samples. If `sampler` is None, `shuffle` and `seed` determine the order."""
-
-    shuffle: bool
-    seed: int
-    sampler: Any = None
-
-    @classmethod
-    def of(cls, dataset: Any, sampler: Any, shuffle: bool, seed: int) -> _Order:
-        """Return the order that a DataLoader with these arguments would use.
-
-        Raises:
-            ConfigError: the sampler gives each rank only a part of the samples.
-        """
-        if type(sampler) is DistributedSampler:
-            return cls(sampler.shuffle, sampler.seed)
-        if isinstance(sampler, DistributedSampler):
-            raise ConfigError(
-                f"{type(sampler).__name__} divides the samples among the ranks itself: pass a "
-                "sampler for a single process, which gives all indices"
-            )
-        is_whole = sampler is not None and getattr(sampler, "data_source", None) is dataset
-        if is_whole and type(sampler) is SequentialSampler:
-            return cls(False, seed)
-        is_random = is_whole and isinstance(sampler, RandomSampler) and not sampler.replacement
-        if is_random and sampler.num_samples == len(dataset):
-            return cls(True, seed)
-        return cls(shuffle, seed, sampler)
+def _identity_of(plain: DataLoader, shuffler: Shuffler) -> dict[str, Any]:
+    """Return the arguments of a loader that determine the order of its samples."""
+    data: Any = plain.dataset
+    seed = getattr(plain.sampler, "seed", None)
+    return {
+        "num_samples": len(data) if hasattr(data, "__len__") else None,
+        "sampler_class": shuffler.name,
+        "seed": seed if type(seed) is int else None,
+        "shuffle": bool(getattr(plain.sampler, "shuffle", False)),
+        "drop_last": plain.drop_last,
+    }

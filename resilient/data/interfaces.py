@@ -14,7 +14,8 @@ class Division:
     """The numbers that divide the data into steps, and each step among the replicas.
 
     Attributes:
-        batch_size, accumulate, max_batch_size, seed: see `Job.loader`.
+        batch_size, accumulate, max_batch_size, seed, whole_batches, equal_batches: see
+            `Job.loader`.
         global_batch_size: number of samples in a step. A ready batch counts as one sample.
         replica: the number of the replica to which this rank belongs.
         num_replicas: the number of replicas in this generation.
@@ -29,6 +30,8 @@ class Division:
     replica: int
     num_replicas: int
     exact: bool
+    whole_batches: bool = False
+    equal_batches: bool = False
 
     @property
     def num_shards(self) -> int:
@@ -38,7 +41,7 @@ class Division:
     @property
     def needs_step_due(self) -> bool:
         """Whether the number of local batches in a step depends on the number of replicas."""
-        return self.exact or self.batch_size is None or self.max_batch_size is not None
+        return self.exact or self.whole_batches or self.max_batch_size is not None
 
 
 class Position(NamedTuple):
@@ -63,7 +66,7 @@ class Source(Protocol):
 
     @property
     def num_per_step(self) -> int:
-        """Number of local batches in each step, on each rank."""
+        """Number of local batches in a full step, on each rank."""
 
     @property
     def steps_per_epoch(self) -> int | None:
@@ -121,6 +124,9 @@ class Hooks(Protocol):
 
     def begin_pass(self) -> bool:
         """Handle a new iterator. Return False if it may only show the first batch of the epoch."""
+
+    def is_first_pass(self) -> bool:
+        """Return whether this is the first call for this loader, also before a fault."""
 
     def ask(self) -> bool:
         """Handle the request for the next global batch, which commits the last step.

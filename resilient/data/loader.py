@@ -1,9 +1,10 @@
 """The data loader of `job.loader`, which gives each rank its share of every global batch.
 
-It is a real `torch.utils.data.DataLoader`, so scripts and frameworks can read its attributes. Only
-the assignment of the samples differs. A global batch keeps its size when the number of ranks
-changes. The remaining ranks share its samples, and their gradients are weighted by the number of
-samples. The loader keeps the position in the data, and a `Source` turns it into batches.
+It is a real `torch.utils.data.DataLoader`, so scripts and frameworks can read its attributes. On
+the first number of ranks, it yields what a DataLoader with a `DistributedSampler` would. A global
+batch keeps its samples when the number of ranks changes. The remaining ranks share them, and their
+gradients are weighted by the number of samples. The loader keeps the position in the data, and a
+`Source` turns it into batches.
 
 Here, a *local batch* is what the loop receives on one rank, for one backward pass. An optimizer
 step can have several local batches. On a mesh, the samples are divided among the replicas, and all
@@ -13,11 +14,10 @@ ranks of a replica get the same local batches.
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch.utils.data import DataLoader
@@ -25,10 +25,10 @@ from torch.utils.data import DataLoader
 from resilient.core.batches import GlobalBatch
 from resilient.data.indexed import Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
+from resilient.data.sampling import EpochSampler
 from resilient.data.sources import Shards
 from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stateful, is_stream
 from resilient.data.stream import Stream
-from resilient.data.workers import LoaderCache
 from resilient.errors import ConfigError
 from resilient.state.checkpoint_reader import saved_batch_size
 from resilient.state.objects import Replicated
@@ -46,7 +46,6 @@ class LoaderContext(NamedTuple):
         first_world_size: the number of replicas with which this start of the job began.
         checkpoint_directory: the directory from which the job continues. Its checkpoints show with
             how many replicas the job began. None: the job has no checkpoint yet.
-        loaders: keeps the data workers of map-style data between generations.
         claim_shards: returns the open shards that the protected loader had in the last generation.
     """
 
@@ -56,8 +55,20 @@ class LoaderContext(NamedTuple):
     exact: bool
     first_world_size: int
     checkpoint_directory: str | None
-    loaders: LoaderCache
     claim_shards: Callable[[], Shards]
+
+
+class Wrapper(Protocol):
+    """The changes that Accelerate makes to a loader."""
+
+    def length(self, usual: int) -> int:
+        """Return the length that the script expects."""
+
+    def evaluation(self) -> Iterator[Any] | None:
+        """Return the iterator of Accelerate's own loader, if this one is for an evaluation."""
+
+    def wrap(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Return the iterator that the script gets."""
 
 
 class JobLoader(DataLoader, Replicated):
@@ -65,14 +76,15 @@ class JobLoader(DataLoader, Replicated):
 
     A loader that the script does not pass to `job.protect` is for an evaluation. Then each pass
     covers the whole data set. Every rank gets the same number of batches, because the loop of the
-    evaluation may have a collective. So if there are too few samples, some ranks get padding.
+    evaluation may have a collective.
 
     Attributes:
         batch_weight: number of samples for which the current batch counts. It is 0 for padding,
             which a rank gets if it has fewer batches in a step than another rank.
         is_at_end: the loop has received the last global batch of the epoch.
         seed: the argument of `Job.loader`.
-        device: if Accelerate has prepared the loader, the device for the batches.
+        source: turns the position into batches.
+        wrapper: is set if the script uses Accelerate.
     """
 
     def __init__(
@@ -83,6 +95,8 @@ class JobLoader(DataLoader, Replicated):
         *,
         accumulate: int = 1,
         max_batch_size: int | None = None,
+        whole_batches: bool = False,
+        equal_batches: bool = False,
         num_replicas: int | None = None,
         seed: int = 0,
         state_every: int = 100,
@@ -92,7 +106,12 @@ class JobLoader(DataLoader, Replicated):
         kind = DataLoader
         if isinstance(dataset, DataLoader):
             kind = type(dataset) if is_stateful(dataset) else kind
-            dataset, batch_size, options = _arguments_of(dataset)
+            if type(dataset).__iter__ is not kind.__iter__:
+                raise ConfigError(
+                    f"job.loader() takes the place of this {type(dataset).__name__}: pass its data "
+                    "set and its arguments"
+                )
+            dataset, batch_size, options = arguments_of(dataset)
         _check_options(options)
         _check_numbers(
             batch_size=batch_size,
@@ -101,39 +120,52 @@ class JobLoader(DataLoader, Replicated):
             num_replicas=num_replicas,
             state_every=state_every,
         )
-        generator = options.get("generator")
-        self.seed = seed if generator is None else generator.initial_seed()
+        has_sampler = any(options.get(name) is not None for name in ("sampler", "batch_sampler"))
+        if is_stream(dataset):
+            splitter = Splitter(dataset, options, kind)
+            seed = options["generator"].initial_seed() if options.get("generator") else seed
+        elif not has_sampler:
+            if not hasattr(dataset, "__len__"):
+                raise ConfigError(f"{type(dataset).__name__} has no length: give it __len__")
+            rank, world_size = context.replica
+            shuffle = bool(options.pop("shuffle", False))
+            options["sampler"] = EpochSampler(dataset, world_size, rank, shuffle, seed)
+        try:
+            super().__init__(dataset, batch_size, **options)
+        except ValueError as error:
+            raise ConfigError(f"job.loader(): {error}") from None
+        self.seed = seed
         size = (batch_size or 1) * accumulate * (num_replicas or context.first_world_size)
         division = Division(
-            batch_size, accumulate, max_batch_size, size, self.seed, *context.replica, context.exact
-        )
-        self._source: Source
+            self.batch_size, accumulate, max_batch_size, size, seed, *context.replica,
+            context.exact, whole_batches or batch_size is None, equal_batches,
+        )  # fmt: skip
+        _check_division(division, is_stream(dataset))
+        self.source: Source
         if is_stream(dataset):
-            self._source = Stream(
-                Splitter(dataset, options, kind),
+            self.source = Stream(
+                splitter,
                 division,
                 context.hooks,
                 state_every=state_every,
                 is_first_of_replica=context.is_first_of_replica,
                 claim_shards=context.claim_shards,
             )
+            # Scripts for DDP call `sampler.set_epoch` at the beginning of each epoch.
+            self.sampler.set_epoch = lambda epoch: None  # type: ignore[attr-defined]
         else:
-            self._source = Indexed(dataset, division, options, context.hooks, context.loaders)
+            self.source = Indexed(self, division, context.hooks)
         self._hooks, self._is_size_given = context.hooks, num_replicas is not None
         if context.checkpoint_directory is not None and num_replicas is None:
             wanted = self._identity()
             del wanted["global_batch_size"]
             if saved := saved_batch_size(context.checkpoint_directory, wanted):
-                self._source.division = replace(division, global_batch_size=saved)
+                self.source.division = replace(division, global_batch_size=saved)
         self._num_taken = 0  # number of global batches of this epoch that the loop has received
         self.batch_weight, self.is_at_end = 0.0, False
         self._is_step_due, self._must_ask = True, division.needs_step_due
-        self._pins_memory = bool(options.get("pin_memory")) and torch.accelerator.is_available()
-        self.device: torch.device | None = None
-        super().__init__(dataset, batch_size, **options)
-        if options.get("sampler") is None:
-            # Scripts for DDP call `sampler.set_epoch` at the beginning of each epoch.
-            self.sampler.set_epoch = lambda epoch: None  # type: ignore[attr-defined]
+        self._pins_memory = self.pin_memory and torch.accelerator.is_available()
+        self.wrapper: Wrapper | None = None
 
     def __len__(self) -> int:
         """Return the number of local batches in an epoch. For iterable data, it is an estimate.
@@ -141,17 +173,17 @@ class JobLoader(DataLoader, Replicated):
         Raises:
             TypeError: the data is iterable, and has no length.
         """
-        num_steps = self._source.steps_per_epoch
-        if num_steps is None:
-            size = self._source.division.global_batch_size
-            num_steps = -(-len(self.dataset) // size)  # type: ignore[arg-type]
-        return num_steps * self._source.num_per_step
+        if isinstance(self.source, Indexed):
+            length = len(self.source)
+            return length if self.wrapper is None else self.wrapper.length(length)
+        size = self.source.division.global_batch_size
+        return -(-len(self.dataset) // size) * self.source.num_per_step  # type: ignore[arg-type]
 
     @property
     def first_world_size(self) -> int:
         """The number of replicas on which each local batch has `batch_size` samples. It stays the
         same if the job is stopped, and later continues with another number of ranks."""
-        return self._source.division.num_shards
+        return self.source.division.num_shards
 
     @property
     def step_due(self) -> bool:
@@ -161,6 +193,11 @@ class JobLoader(DataLoader, Replicated):
         return self._is_step_due
 
     @property
+    def is_last_batch(self) -> bool:
+        """Whether the current batch is the last one of the epoch."""
+        return self.is_at_end and self._is_step_due
+
+    @property
     def num_done(self) -> int:
         """Number of local batches of the current epoch for which the optimizer has stepped.
 
@@ -168,14 +205,31 @@ class JobLoader(DataLoader, Replicated):
         """
         if not self._hooks.protected:
             return 0
-        return (self._num_taken - self._hooks.has_unused_batch) * self._source.num_per_step
+        num_done = (self._num_taken - self._hooks.has_unused_batch) * self.source.num_per_step
+        return min(num_done, len(self.source)) if isinstance(self.source, Indexed) else num_done
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
+        if self.wrapper is not None and (batches := self.wrapper.evaluation()):
+            return batches
+        self._draw_seed()
+        return self._batches() if self.wrapper is None else self.wrapper.wrap(self._batches())
+
+    def _draw_seed(self) -> None:
+        """Draw the seed of the data workers, as each iterator of torch does, also without data
+        workers. Otherwise dropout would get other random numbers than under torchrun."""
+        if self.persistent_workers and not self._hooks.is_first_pass():
+            return
+        generator = self.generator or torch.default_generator
+        if isinstance(self.source, Indexed):
+            self.source.seed_workers(generator)
+        torch.empty((), dtype=torch.int64, device=generator.device).random_(generator=generator)
+
+    def _batches(self) -> Iterator[Any]:
         hooks = self._hooks
         if not hooks.protected:
             self.end_epoch()
         if not hooks.begin_pass():
-            yield self._place(self._source.peek(hooks.epoch))
+            yield self._place(self.source.peek(hooks.epoch))
             raise ConfigError(
                 "the script reads the protected loader a second time in the same epoch. Read it "
                 "once in each epoch of job.epochs(). To train on two data sets, use "
@@ -184,46 +238,38 @@ class JobLoader(DataLoader, Replicated):
         try:
             for position, batch in self._global_batches():
                 for index, microbatch in enumerate(batch.microbatches):
-                    data = self._source.load(position, microbatch)
+                    data = self.source.load(position, microbatch)
                     hooks.begin_microbatch(batch, index)
-                    self.batch_weight = microbatch.num_samples
+                    self.batch_weight = (
+                        batch.sizes[index] if batch.sizes else microbatch.num_samples
+                    )
                     self._is_step_due = index == len(batch.microbatches) - 1
                     yield self._place(data)
                 self._check_asked()
         except GeneratorExit:
             hooks.abandon_pass()
             raise
+        finally:
+            self.close(is_final=False)
         hooks.end_pass()
 
     def _global_batches(self) -> Iterator[tuple[Position, GlobalBatch]]:
         """Yield the remaining global batches of the epoch. Each request commits the last step."""
         while self._hooks.ask() and not self.is_at_end:
             position = Position(self._hooks.epoch, self._num_taken)
-            batch = self._source.batch(position)
+            batch = self._batch_at(position)
             if batch is None:
                 return
             self._num_taken, self.is_at_end = self._num_taken + 1, batch.is_last
             self._hooks.begin_step(batch)
             yield position, batch
 
+    def _batch_at(self, position: Position) -> GlobalBatch | None:
+        return self.source.batch(position)
+
     def _place(self, data: Any) -> Any:
-        """Move the batch to pinned memory or to the device, if the script has asked for that."""
-        if self._pins_memory:
-            data = pin_memory(data)
-        if self.device is None:
-            return data
-        return sys.modules["accelerate.utils"].send_to_device(data, self.device, non_blocking=True)
-
-    @property
-    def _is_accelerate_prepared(self) -> bool:
-        """Whether Accelerate has already prepared the loader. Because this is always True,
-        `Accelerator.prepare` returns the loader unchanged."""
-        return True
-
-    @_is_accelerate_prepared.setter
-    def _is_accelerate_prepared(self, value: bool) -> None:
-        """Move the batches to the device from now on. `Accelerator.prepare` sets this attribute."""
-        self.device = sys.modules["accelerate.state"].AcceleratorState().device
+        """Move the batch to pinned memory, if the script has asked for that."""
+        return pin_memory(data) if self._pins_memory else data
 
     def _check_asked(self) -> None:
         """Check that the script reads `step_due` if it must.
@@ -235,12 +281,17 @@ class JobLoader(DataLoader, Replicated):
         """
         if self._must_ask and self._hooks.protected:
             raise ConfigError(
-                "with exact=True, max_batch_size= or batch_size=None, a step has more batches on "
-                "fewer ranks: write `if loader.step_due:` before optimizer.step() and "
-                "optimizer.zero_grad()"
+                "with exact=True, max_batch_size=, whole_batches=True or batch_size=None, a step "
+                "has more batches on fewer ranks: write `if loader.step_due:` before "
+                "optimizer.step() and optimizer.zero_grad()"
             )
 
     # ------------------------------------------------------------ the calls of the job
+
+    def close(self, *, is_final: bool = True) -> None:
+        """Stop the data workers of map-style data. Persistent ones stop only if `is_final`."""
+        if isinstance(self.source, Indexed):
+            self.source.end_pass(is_final=is_final)
 
     def take_back(self) -> None:
         """Return to the position before the last global batch, because no step has used it."""
@@ -249,11 +300,11 @@ class JobLoader(DataLoader, Replicated):
     def end_epoch(self) -> None:
         """Skip the remaining batches, because the next epoch begins."""
         self._num_taken, self.is_at_end = 0, False
-        self._source.end_epoch()
+        self.source.end_epoch()
 
     def steps_until(self, num_epochs: int) -> int | None:
         """Return the number of steps until `num_epochs` epochs are complete, if it is known."""
-        per_epoch = self._source.steps_per_epoch
+        per_epoch = self.source.steps_per_epoch
         return per_epoch and (num_epochs - self._hooks.epoch) * per_epoch - self._num_taken
 
     def rebalance(self, times_s: Sequence[float]) -> tuple[int, ...]:
@@ -266,7 +317,7 @@ class JobLoader(DataLoader, Replicated):
         Returns:
             The number of samples of each rank, or () if the division has not changed.
         """
-        return self._source.rebalance(times_s)
+        return self.source.rebalance(times_s)
 
     def largest_batch(self, num_replicas: int | None = None) -> int:
         """Return the number of samples in the largest local batch that any replica gets.
@@ -274,21 +325,21 @@ class JobLoader(DataLoader, Replicated):
         Args:
             num_replicas: the number of replicas that share a global batch. None: the current one.
         """
-        return self._source.largest_batch(num_replicas or self._source.division.num_replicas)
+        return self.source.largest_batch(num_replicas or self.source.division.num_replicas)
 
     def _identity(self) -> dict[str, Any]:
         """Return the values that determine which samples a step has."""
-        division = self._source.division
+        division = self.source.division
         return {
             "global_batch_size": division.global_batch_size,
             "batch_size": division.batch_size,
             "accumulate": division.accumulate,
-            **self._source.identity(),
+            **self.source.identity(),
         }
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in the epoch, and the options that determine the samples."""
-        return {"num_taken": self._num_taken, **self._identity(), **self._source.state_dict()}
+        return {"num_taken": self._num_taken, **self._identity(), **self.source.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from the position of this state.
@@ -309,7 +360,7 @@ class JobLoader(DataLoader, Replicated):
                 "or start without the old state"
             )
         self._num_taken, self.is_at_end = state["num_taken"], False
-        self._source.load_state_dict(state)
+        self.source.load_state_dict(state)
 
     def _adopt_size(self, size: int, batch_size: int | None) -> None:
         """Keep the size of the global batch, because the job may have begun with other ranks.
@@ -317,30 +368,25 @@ class JobLoader(DataLoader, Replicated):
         Many scripts compute `batch_size` from the number of ranks. So another `batch_size` is
         allowed if it leads to the same global batch. The script may have rounded both of them.
         """
-        old = self._source.division
+        old = self.source.division
         new = replace(old, global_batch_size=size)
         if old.batch_size and batch_size:
             per_sample = old.accumulate * old.num_replicas
             if abs(old.batch_size * per_sample - size) < max(per_sample, size // batch_size):
                 new = replace(new, batch_size=batch_size)
         if new != old:
-            self._source.division = new
+            self.source.division = new
 
 
-def _arguments_of(loader: DataLoader) -> tuple[Any, int | None, dict[str, Any]]:
-    """Return the data set, the batch size and the options of a DataLoader over iterable data.
-
-    Raises:
-        ConfigError: its data set is map-style, or its class does more than these arguments say.
-    """
-    is_plain = is_stateful(loader) or type(loader).__iter__ is DataLoader.__iter__
-    if not is_plain or not is_stream(loader.dataset):
-        raise ConfigError(
-            f"job.loader() takes the place of this {type(loader).__name__}: pass its data set and "
-            "its arguments"
-        )
-    names = (*WORKER_OPTIONS, "collate_fn", "pin_memory")
-    return loader.dataset, loader.batch_size, {name: getattr(loader, name) for name in names}
+def arguments_of(loader: DataLoader) -> tuple[Any, int | None, dict[str, Any]]:
+    """Return the data set, the batch size and the other arguments of a DataLoader."""
+    names = (*WORKER_OPTIONS, "collate_fn", "pin_memory", "persistent_workers", "generator")
+    options = {name: getattr(loader, name) for name in names}
+    if is_stream(loader.dataset):
+        return loader.dataset, loader.batch_size, options
+    if loader.batch_size is None and loader.batch_sampler is not None:
+        return loader.dataset, 1, options | {"batch_sampler": loader.batch_sampler}
+    return loader.dataset, loader.batch_size, options | {"sampler": loader.sampler}
 
 
 def _check_options(options: dict[str, Any]) -> None:
@@ -348,14 +394,20 @@ def _check_options(options: dict[str, Any]) -> None:
         raise ConfigError(
             f"job.loader() has no argument {unknown[0]}=: it takes those of a DataLoader"
         )
-    if options.get("batch_sampler") is not None:
-        raise ConfigError(
-            "job.loader() does not support batch_sampler: pass sampler= to choose the order, or a "
-            "function make(shard, num_shards, epoch) that returns the batches, and batch_size=None"
-        )
     num_workers = options.get("num_workers", 0)
     if not isinstance(num_workers, int) or num_workers < 0:
         raise ConfigError(f"num_workers must be 0 or more, not {num_workers!r}")
+
+
+def _check_division(division: Division, is_iterable: bool) -> None:
+    is_whole = division.exact or division.whole_batches
+    if division.equal_batches and (is_whole or is_iterable or division.batch_size is None):
+        raise ConfigError(
+            "equal_batches=True needs a map-style data set and a batch_size, and works neither "
+            "with whole_batches=True nor with exact=True"
+        )
+    if division.max_batch_size and division.batch_size is None and not is_whole:
+        raise ConfigError("with batch_sampler=, pass whole_batches=True instead of max_batch_size=")
 
 
 def _check_numbers(**numbers: int | None) -> None:
@@ -409,7 +461,7 @@ class FrameworkLoader(JobLoader):
             self._batch, self._num_begun = batch, 0
             last_start = -1
             for index, microbatch in enumerate(batch.microbatches):
-                data = self._source.load(position, microbatch)
+                data = self.source.load(position, microbatch)
                 is_again = not microbatch.num_samples or microbatch.start == last_start
                 last_start = microbatch.start
                 self._is_step_due = index == len(batch.microbatches) - 1
@@ -419,6 +471,12 @@ class FrameworkLoader(JobLoader):
                     self.begin_backward()
                 yield self._place(data)
 
+    def _batch_at(self, position: Position) -> GlobalBatch | None:
+        # The frameworks create further iterators after a fault, so these must not draw the seed.
+        if not position.num_before:
+            self._draw_seed()
+        return super()._batch_at(position)
+
     def begin_backward(self, normalization: Normalization = Normalization.BATCH) -> None:
         """Set the weight for the gradients of the next backward pass."""
         batch = self._batch
@@ -427,7 +485,7 @@ class FrameworkLoader(JobLoader):
         if normalization is not Normalization.BATCH:
             weight = sum(microbatch.num_samples for microbatch in own) / len(own)
             if normalization is Normalization.STEP:
-                weight, batch = 1.0, batch._replace(num_samples=self._source.division.num_replicas)
+                weight, batch = 1.0, batch._replace(num_samples=self.source.division.num_replicas)
             own = tuple(microbatch._replace(counts_for=weight) for microbatch in own)
         self._hooks.begin_microbatch(batch._replace(microbatches=own), self._num_begun)
         self._num_begun += 1

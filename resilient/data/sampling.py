@@ -1,140 +1,263 @@
-"""The samples of each microbatch, and the order in which a rank loads its microbatches.
+"""The shards of a map-style data set: the batches that each rank would get under torchrun.
 
-The order of the samples depends only on the seed and the epoch. Which microbatches a rank gets
-depends only on its rank and the world size. So data workers can load data ahead from any step.
+The samplers of torch and of the script produce them. A sampler that knows its rank, such as a
+`DistributedSampler`, describes one shard. On another number of ranks, its constructor runs again
+for each shard that this rank needs. Any other sampler describes the whole data. The shards take its
+indices or batches in turns, and the first ones fill up the last turn.
+
+A sampler is read to its end when a pass begins, which is called a *draw*. After a fault, the draw
+is repeated. So the state of the loader has the `Start` of the draw: the global generators that the
+draw has used, and the attributes of the sampler that it has changed.
 """
 
 from __future__ import annotations
 
-import functools
-import itertools
+import contextlib
+import inspect
 from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy
 import torch
+import torch.distributed as dist
+from torch.utils.data import BatchSampler, DistributedSampler, SequentialSampler
 
-from resilient.core.batches import BatchSchedule, Microbatch, epoch_seed, microbatch_seed
+from resilient.data.contents import checksum_of
 from resilient.errors import ConfigError
-from resilient.state.rng import RandomState, set_seed
+from resilient.state.gather import gather, gather_words
+from resilient.state.rng import Generators, RandomState
+from resilient.state.values import Converter, dump, fill, is_generator, load
+
+_PLACES = (("rank", "num_replicas"), ("rank", "world_size"), ("process_index", "num_processes"))
+"""The attributes in which samplers keep their rank and the number of ranks."""
+
+_INNER = ("batch_sampler", "sampler", "_sampler", "dataset")
+"""The attributes in which samplers keep other samplers. Lightning uses the last two."""
+
+_ALWAYS_KEPT = ("epoch", "initial_seed")
+"""Attributes that determine the order, although a draw may not change them."""
 
 
-class LoadRequest(NamedTuple):
-    """A request to load one microbatch.
+class EpochSampler(DistributedSampler):
+    """The sampler of a loader without one. It gets the epoch of the job, unless the script sets
+    the epoch itself."""
+
+    follows_job = True
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch, self.follows_job = epoch, False
+
+
+class Start(NamedTuple):
+    """Everything that a draw depends on. `attributes` is a result of `Shuffler.read`."""
+
+    generators: Generators
+    attributes: dict[str, bytes]
+
+
+class Shuffler:
+    """Draws the shards from a sampler, and keeps the state that this sampler has between the draws.
 
     Attributes:
-        microbatch: number of the microbatch in its global batch.
-        seed: seed for the random numbers that are drawn while it is loaded.
-        indices: indices of its samples in the data set.
+        is_whole: the sampler describes the whole data, and not one shard.
+        is_even: all batches of a round have the same size.
+
+    Args:
+        sampler: the batch sampler of a DataLoader, or its sampler if it does not make batches.
+        batch_size: the batch size of this DataLoader.
     """
 
-    step: int
-    microbatch: int
-    seed: int
-    indices: list[int]
+    def __init__(self, sampler: Any, batch_size: int | None, dataset: Any) -> None:
+        self._sampler, self._batch_size, self._dataset = sampler, batch_size, dataset
+        self.parts = list(_parts_of(sampler, dataset))
+        self._placed = [part for part in reversed(self.parts) if _place_of(part)]
+        self.is_whole = not self._placed
+        self.is_even = batch_size is not None and all(
+            isinstance(part, (DistributedSampler, BatchSampler)) for part in self._placed
+        )
+        self._changed: set[str] = set()  # the attributes that a draw has changed
+        self._is_checked = all(type(part) in _REPEATABLE for part in self.parts)
 
-
-@dataclass(frozen=True)
-class RankSampling:
-    """Determines what one rank loads in one generation, and in which order.
-
-    The object does not refer to its loader, because the data workers keep it for longer than the
-    loader exists.
-    """
-
-    schedule: BatchSchedule
-    rank: int
-    world_size: int
-    shuffle: bool
-    seed: int
-    sampler: SamplerOrder | None = None
-
-    def requests(self, step: int, first_microbatch: int) -> Iterator[LoadRequest]:
-        """Yield the requests for all microbatches of this rank from this step on.
+    def length(self, num_shards: int, *, is_moved: bool) -> int:
+        """Return the number of batches in a shard.
 
         Args:
-            first_microbatch: number of the first microbatch to load in this step.
+            is_moved: the sampler was created for another number of ranks than `num_shards`.
         """
-        for later in itertools.count(step):
-            for microbatch in self.schedule.microbatches(
-                self.schedule.batch(later), self.rank, self.world_size
-            ):
-                if later > step or microbatch.number >= first_microbatch:
-                    seed = microbatch_seed(self.seed, later, microbatch.number)
-                    yield LoadRequest(
-                        later, microbatch.number, seed, self.indices(later, microbatch)
-                    )
+        if not self.is_whole:
+            with self._moved(0, num_shards) if is_moved else contextlib.nullcontext():
+                return len(self._sampler)
+        whole = self._sampler.sampler if self._batch_size else self._sampler
+        return len(self._batches_of(range(-(-len(whole) // num_shards))))
 
-    def indices(self, step: int, microbatch: Microbatch) -> list[int]:
-        """Return the indices of the samples of a microbatch."""
-        if self.sampler is not None:
-            order = self.sampler.of_epoch(self.seed, self.schedule.batch(step).epoch)
-        elif self.shuffle:
-            order = order_of_epoch(
-                self.schedule.num_samples, self.seed, self.schedule.batch(step).epoch
-            )
-        else:
-            return list(range(microbatch.start, microbatch.stop))
-        return order[microbatch.start : microbatch.stop].tolist()
+    def _batches_of(self, items: Any) -> Any:
+        size = self._batch_size
+        return BatchSampler(items, size, self._sampler.drop_last) if size else items
 
+    def shard_of(self, whole: list[Any], shard: int, num_shards: int) -> list[Any]:
+        """Return the batches of a shard, from the draw of a sampler for the whole data."""
+        places = range(shard, len(whole) + -len(whole) % num_shards, num_shards)
+        return list(self._batches_of([whole[place % len(whole)] for place in places]))
 
-class SamplerOrder:
-    """The order of the samples, if a sampler of the script determines it.
+    # ------------------------------------------------------------ draws
 
-    The order must be the same on every rank and after a fault. So the random numbers that the
-    sampler draws depend only on the seed and the epoch.
-    """
+    def draw(self) -> list[Any]:
+        """Read the sampler, as a DataLoader would."""
+        return list(self._sampler.sampler if self.is_whole and self._batch_size else self._sampler)
 
-    def __init__(self, sampler: Any) -> None:
-        self._sampler = sampler
-        self._orders: dict[int, numpy.ndarray] = {}  # by epoch
+    def draw_together(self) -> tuple[list[Any], Start]:
+        """Draw with the random numbers of rank 0, and return the start of the draw, too.
 
-    def __len__(self) -> int:
-        return len(self._sampler)
-
-    def of_epoch(self, seed: int, epoch: int) -> numpy.ndarray:
-        """Return the indices of the samples of one epoch.
+        The global generators of each rank advance as with a DataLoader. The call is a collective if
+        the sampler uses these generators, or has not shown yet that it repeats itself.
 
         Raises:
-            ConfigError: the sampler gives another number of indices than its length.
+            ConfigError: the draw cannot be repeated, or the ranks have other data.
         """
-        if epoch not in self._orders:
-            order = torch.tensor(self._draw(epoch_seed(seed, epoch), epoch), dtype=torch.int64)
-            if len(order) != len(self):
-                raise ConfigError(
-                    f"the length of {type(self._sampler).__name__} is {len(self)}, but it gave "
-                    f"{len(order)} indices: correct its __len__ method"
-                )
-            # Keep the order of the last epoch, because data workers load the next epoch ahead.
-            self._orders = {old: kept for old, kept in self._orders.items() if old >= epoch - 1}
-            self._orders[epoch] = order.numpy()
-        return self._orders[epoch]
-
-    def _draw(self, seed: int, epoch: int) -> list[int]:
-        """Return the indices that the sampler gives with this seed."""
-        if hasattr(self._sampler, "set_epoch"):
-            self._sampler.set_epoch(epoch)
-        generator = getattr(self._sampler, "generator", None)
-        if isinstance(generator, torch.Generator):
-            generator.manual_seed(seed)
         generators = RandomState()
-        before = generators.read()
-        set_seed(seed)
+        before, attributes = generators.read(), self.read(is_all=True)
+        drawn = self.draw()
+        pairs = zip(before, generators.read(), strict=True)
+        used = Generators(*(b"" if old == new else old for old, new in pairs))
+        self._changed |= {key for key, _ in attributes.items() - self.read(is_all=True).items()}
+        start = Start(used, {key: attributes[key] for key in self.read() if key in attributes})
+        if self._is_checked and not any(used):
+            return drawn, start
+        if not self._is_checked and checksum_of(self.repeat(start)) != checksum_of(drawn):
+            raise ConfigError(
+                f"{self.name} could not repeat its order after a fault: let it use the global "
+                "random number generators, or a seed and the epoch, and do not shuffle its lists "
+                "in place"
+            )
+        self._is_checked = True
+        if dist.is_initialized() and dist.get_world_size() > 1:
+            first = gather(b"" if dist.get_rank() else msgspec.msgpack.encode(used), None)[0]
+            start = start._replace(generators=msgspec.msgpack.decode(first, type=Generators))
+            drawn = drawn if start.generators == used else self.repeat(start)
+            if (
+                self.is_whole
+                and len({its for (its,) in gather_words([checksum_of(drawn)], None)}) > 1
+            ):
+                raise ConfigError(
+                    f"{self.name} gives other indices on each rank, but job.loader() divides them "
+                    "itself: pass all indices, or a sampler with the attributes rank and "
+                    "num_replicas"
+                )
+        return drawn, start
+
+    def repeat(self, start: Start, place: tuple[int, int] | None = None) -> list[Any]:
+        """Repeat a draw, and leave the sampler and the global generators as they are.
+
+        Args:
+            place: draw for this shard and this number of shards, instead of those of the sampler.
+        """
+        generators = RandomState()
+        now = Start(generators.read(), self.read())
         try:
-            return list(self._sampler)
+            with self._moved(*place) if place else contextlib.nullcontext():
+                self.write(start.attributes)
+                generators.write(start.generators)
+                return self.draw()
         finally:
+            self.write(now.attributes)
+            generators.write(now.generators)
+
+    # ------------------------------------------------------------ other shards
+
+    @property
+    def name(self) -> str:
+        """The name of the class that determines the order."""
+        names = [type(part).__name__ for part in self.parts if type(part) is not BatchSampler]
+        return names[0]
+
+    def check_movable(self) -> None:
+        """Raise ConfigError if the sampler cannot describe the shards of other ranks."""
+        for part in self._placed:
+            length = len(part)
+            with self._moved(*(getattr(part, name) for name in _place_of(part))):
+                if len(part) != length:
+                    raise self._cannot_move()
+
+    def _cannot_move(self) -> ConfigError:
+        return ConfigError(
+            f"the job cannot continue on another number of ranks with {self.name}: give its "
+            "constructor the arguments rank and num_replicas, and keep each argument in an "
+            "attribute of the same name"
+        )
+
+    @contextlib.contextmanager
+    def _moved(self, shard: int, num_shards: int) -> Iterator[None]:
+        """Let the sampler describe another shard in this block.
+
+        A constructor of its class or of a base class runs again, because it computes the length.
+        """
+        saved, generators = [dict(vars(part)) for part in self._placed], RandomState()
+        before = generators.read()
+        try:
+            for part, attributes in zip(self._placed, saved, strict=True):
+                place = dict(zip(_place_of(part), (shard, num_shards), strict=True))
+                for kind in type(part).__mro__:
+                    names = list(inspect.signature(kind.__init__).parameters)[1:]  # type: ignore[misc]
+                    if place.keys() <= set(names) <= attributes.keys():
+                        kind.__init__(part, **{name: attributes[name] for name in names} | place)  # type: ignore[misc]
+                        break
+                else:
+                    raise self._cannot_move()
+            yield
+        finally:
+            for part, attributes in zip(self._placed, saved, strict=True):
+                vars(part).update(attributes)
             generators.write(before)
 
+    # ------------------------------------------------------------ the state of the sampler
 
-@functools.lru_cache(maxsize=4)  # enough for two data sets, and two epochs of each
-def order_of_epoch(num_samples: int, seed: int, epoch: int) -> numpy.ndarray:
-    """Return the order of the samples in one epoch.
+    def _attributes(self) -> Iterator[tuple[str, Any, str]]:
+        """Yield the key, the owner and the name of each attribute of the sampler."""
+        for number, part in enumerate(self.parts):
+            yield from ((f"{number}.{name}", part, name) for name in getattr(part, "__dict__", ()))
 
-    Returns:
-        A permutation of the indices (int64). It is cached, so the caller must not change it. It
-        is a NumPy array, because slicing a tensor is much slower.
-    """
-    generator = torch.Generator()
-    generator.manual_seed(epoch_seed(seed, epoch))
-    return torch.randperm(num_samples, generator=generator).numpy()
+    def read(self, *, is_all: bool = False) -> dict[str, bytes]:
+        """Return the generators of the sampler, its epoch, and what its draws have changed.
+
+        Args:
+            is_all: return everything that a draw might change. The state is equal on all ranks, so
+                it cannot have the containers of a sampler that knows its rank.
+        """
+        found = {}
+        for key, part, name in self._attributes():
+            value = getattr(part, name)
+            kinds: tuple[type, ...] = (int, float)
+            if self.is_whole and not type(part).__module__.startswith("torch."):
+                kinds += (list, dict, numpy.ndarray, torch.Tensor)
+            may_change = is_all and isinstance(value, kinds) and value is not self._dataset
+            if may_change or is_generator(value) or name in _ALWAYS_KEPT or key in self._changed:
+                with contextlib.suppress(ConfigError):  # `draw_together` notices if it matters
+                    found[key] = dump(Converter().to_plain(value, key), key)
+        return found
+
+    def write(self, values: dict[str, bytes]) -> None:
+        """Give the sampler the attributes of a result of `read`, from this or another process."""
+        self._changed |= values.keys()
+        for key, part, name in list(self._attributes()):
+            if key in values:
+                value = Converter().from_plain(load(values[key]), key)
+                setattr(part, name, fill(getattr(part, name), value))
+
+
+_REPEATABLE = (BatchSampler, DistributedSampler, EpochSampler, SequentialSampler)
+
+
+def _parts_of(sampler: Any, dataset: Any) -> Iterator[Any]:
+    """Yield a sampler and the samplers in it."""
+    yield sampler
+    for name in _INNER:
+        inner = getattr(sampler, "__dict__", {}).get(name)
+        is_data = inner is dataset or (name == "dataset" and not hasattr(inner, "_sampler"))
+        if inner is not None and not is_data:
+            yield from _parts_of(inner, dataset)
+
+
+def _place_of(part: Any) -> tuple[str, ...]:
+    """Return the names of the attributes with the rank and the number of ranks, or ()."""
+    return next((names for names in _PLACES if all(hasattr(part, its) for its in names)), ())

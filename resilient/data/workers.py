@@ -4,9 +4,8 @@ A request to a data worker contains all that a microbatch depends on: the indice
 and a seed. So the data does not depend on which data worker loads it, on the number of ranks, or on
 earlier faults.
 
-The data workers are those of torch's `DataLoader`, with three differences:
+The data workers are those of torch's `DataLoader`, with two differences:
 
-* The data workers continue to run after a fault, and the next generation uses them.
 * A wait for data can be interrupted, see resilient/torch_private/data_loader.py.
 * If a data worker dies, all data workers are replaced, and the missing microbatches are requested
   again. The others cannot continue, because the dead one may have held the lock of the pipe that
@@ -17,6 +16,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import itertools
 import logging
 import multiprocessing
 import os
@@ -24,16 +24,15 @@ import pickle
 import signal
 import threading
 import traceback
-import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from multiprocessing.reduction import ForkingPickler
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from torch.utils.data import get_worker_info
 
 from resilient.data.contents import checksum_of
-from resilient.data.sampling import LoadRequest, RankSampling
 from resilient.errors import ConfigError
 from resilient.state.rng import RandomState, set_seed
 from resilient.stderr import say
@@ -52,8 +51,32 @@ MAX_DEATHS = 3
 
 _PR_SET_PDEATHSIG = 1
 _NUM_REPEATED = 8
-"""Number of samples that `check_repeats` compares. With fewer samples, random values could be equal
-by chance."""
+"""Number of samples that `_check_repeats` compares. With fewer samples, random values could be
+equal by chance."""
+
+
+class LoadRequest(NamedTuple):
+    """A request to load one microbatch.
+
+    Attributes:
+        number: its place among the requests of this rank in the pass.
+        seed: seed for the random numbers that are drawn while it is loaded. None: the generators
+            continue.
+        indices: indices of its samples in the data set, or the index of a ready batch.
+        is_checked: the data set must return the same samples twice, because of `exact=True`.
+    """
+
+    number: int
+    seed: int | None
+    indices: Any
+    is_checked: bool = False
+
+
+_NOTHING = LoadRequest(-1, None, None)
+"""A request that only passes the turn to the next data worker."""
+
+Requests = Callable[[int], Iterator[LoadRequest]]
+"""A function that yields the requests of a pass, from the one with this number on."""
 
 
 class Loading:
@@ -62,73 +85,70 @@ class Loading:
     The `DataLoader` of the data workers gets this object as its data set. The index is a
     `LoadRequest`, and the item is the microbatch.
 
-    Args:
-        exact: raise an error if the data set returns other values for the same index the second
-            time. Otherwise, only print a warning.
+    Attributes:
+        is_batched: False: each item of the data set is a ready batch.
     """
 
-    def __init__(
-        self, dataset: Any, collate_fn: Callable[[list[Any]], Any], exact: bool = False
-    ) -> None:
-        self.dataset = dataset
-        self.collate_fn = collate_fn
-        self._exact = exact
-        self._get_many = getattr(dataset, "__getitems__", None)
+    def __init__(self, dataset: Any, collate_fn: Callable[[Any], Any], is_batched: bool) -> None:
+        self.dataset, self.collate_fn, self.is_batched = dataset, collate_fn, is_batched
+        self._is_join_checked = False
 
-    def is_same(self, other: Loading) -> bool:
-        """Return whether both objects load the same data in the same way."""
-        return self.dataset is other.dataset and self.collate_fn == other.collate_fn
+    def load(self, request: LoadRequest) -> Any:
+        """Return the microbatch of a request."""
+        if request.is_checked and request.seed is not None:
+            self._check_repeats(request.indices, request.seed)
+        return self.collate_fn(self._samples(request.indices))
 
-    def load(self, indices: list[int]) -> Any:
-        """Return the microbatch that consists of these samples."""
-        return self.collate_fn(self._samples(indices))
+    def _samples(self, indices: Any) -> Any:
+        if not self.is_batched:
+            return self.dataset[indices]
+        if get_many := getattr(self.dataset, "__getitems__", None):
+            return get_many(indices)
+        return [self.dataset[index] for index in indices]
 
-    def _samples(self, indices: list[int]) -> Any:
-        if self._get_many is not None:
-            return self._get_many(indices)
-        dataset = self.dataset
-        return [dataset[index] for index in indices]
+    def _check_repeats(self, indices: Any, seed: int) -> None:
+        """Raise ConfigError if the data set returns other values for the same index and seed."""
+        checksums = set()
+        for _ in range(2):
+            few = indices[:_NUM_REPEATED] if self.is_batched else indices
+            checksums.add(checksum_of(self._samples(few)))
+            set_seed(seed)
+        if len(checksums) > 1:
+            raise ConfigError(
+                f"the data set {type(self.dataset).__name__} returns other values for the same "
+                "index, also after a fault: it probably has its own generator (numpy.random."
+                "default_rng, torch.Generator). Use the global generators, which are restored"
+            )
 
-    def check_repeats(self, indices: list[int], rewind: Callable[[], object]) -> None:
-        """Check that the data set returns the same values again for the same index and the same
-        random numbers. This is called before the first microbatch of a job is loaded.
-
-        Args:
-            rewind: sets the random number generators to their state for this microbatch.
-
-        Raises:
-            ConfigError: the data set returns other values, and `exact` is set.
-        """
-        few = indices[:_NUM_REPEATED]
-        first = checksum_of(self._samples(few))
-        rewind()
-        again = checksum_of(self._samples(few))
-        rewind()
-        if first == again:
+    def check_joins(self, indices: list[Any]) -> None:
+        """Raise ConfigError if `collate_fn` was written for one sample, and ignores the others."""
+        if self._is_join_checked or len(indices) < 2:
             return
-        line = (
-            f"the data set {type(self.dataset).__name__} returns other values for the same index, "
-            "also after a fault: it probably has its own generator (numpy.random.default_rng, "
-            "torch.Generator). Use the global generators, which are restored"
-        )
-        if self._exact:
-            raise ConfigError(line)
-        say(line)
+        self._is_join_checked, generators = True, RandomState()
+        before = generators.read()
+        checksums = []
+        for count in (1, 2):
+            checksums.append(checksum_of(self.collate_fn(self._samples(indices[:1] * count))))
+            generators.write(before)
+        if checksums[0] == checksums[1] != 0:
+            raise ConfigError(
+                "collate_fn uses only one sample, but a batch has more on fewer ranks: pass "
+                "whole_batches=True to job.loader(), and write `if loader.step_due:` before "
+                "optimizer.step()"
+            )
 
     def __getitem__(self, request: LoadRequest) -> bytes:
         """Load a microbatch. This runs in a data worker.
 
         Returns:
-            The pickled tuple (step, number of the microbatch, microbatch or `_Raised`). The tuple
-            is pickled here and not in the thread of the queue, because this thread ignores errors
-            of pickle. The rank would then wait for ever. Tensors are still sent through shared
-            memory.
+            The pickled tuple (number of the request, microbatch or `_Raised`). The tuple is pickled
+            here and not in the thread of the queue, because this thread ignores errors of pickle.
+            The rank would then wait for ever. Tensors are still sent through shared memory.
         """
-        set_seed(request.seed)
+        if request.seed is not None:
+            set_seed(request.seed)
         try:
-            if request.step == request.microbatch == 0:
-                self.check_repeats(request.indices, lambda: set_seed(request.seed))
-            answer = request.step, request.microbatch, self.load(request.indices)
+            answer = request.number, None if request.number < 0 else self.load(request)
             return bytes(ForkingPickler.dumps(answer))
         except Exception as error:
             text = traceback.format_exc()
@@ -138,7 +158,7 @@ class Loading:
             except Exception:
                 substitute = RuntimeError(f"{type(error).__qualname__} in a data worker: {error}")
                 data = pickle.dumps(_Raised(substitute, text))
-            return pickle.dumps((request.step, request.microbatch, pickle.loads(data)))
+            return pickle.dumps((request.number, pickle.loads(data)))
 
 
 class _Raised:
@@ -172,13 +192,14 @@ class Loader:
     """The data workers of one data set, and the requests to them.
 
     The requests are sent in advance, in the order in which the rank needs the microbatches. If the
-    rank needs another microbatch than the next one, for example in a new generation, the requests
-    start again with this microbatch.
+    rank needs another microbatch than the next one, for example in a new pass, the requests start
+    again with this microbatch.
+
+    Attributes:
+        generator_state: of the generator from which torch draws the seed of new data workers.
     """
 
-    def __init__(
-        self, loading: Loading, num_workers: int, options: dict[str, Any] | None = None
-    ) -> None:
+    def __init__(self, loading: Loading, num_workers: int, options: dict[str, Any]) -> None:
         """Create the object. The data workers start at the first request.
 
         Args:
@@ -186,10 +207,11 @@ class Loader:
         """
         self.loading = loading
         self.num_workers = num_workers
-        self.options = options or {}
+        self.options = options
+        self.generator_state = torch.Generator().get_state()
         self._requests: Iterator[LoadRequest] = iter(())
-        self._sampling: RankSampling | None = None  # determines the requests
-        self._outstanding: deque[tuple[int, int]] = deque()  # (step, microbatch), the next first
+        self._source: Requests | None = None  # has yielded the requests
+        self._outstanding: deque[LoadRequest] = deque()  # the next one is the first
         self._loader: InterruptibleLoader | None = None
         self._stream: InterruptibleIterator | None = None
         self._has_warned = False
@@ -200,18 +222,11 @@ class Loader:
         return [int(worker.pid or 0) for worker in data_workers(self._stream)]
 
     def get(
-        self,
-        step: int,
-        microbatch: int,
-        sampling: RankSampling,
-        check_interrupted: Callable[[], object] | None,
+        self, request: LoadRequest, requests: Requests, check_interrupted: Callable[[], object]
     ) -> Any:
         """Return a microbatch, and request the following ones in advance.
 
         Args:
-            step: number of the global batch.
-            microbatch: number of the microbatch in it.
-            sampling: determines the next microbatches.
             check_interrupted: is called often during the wait, and can end it by raising an
                 exception.
 
@@ -221,27 +236,27 @@ class Loader:
         """
         for attempt in range(1, MAX_DEATHS + 1):
             try:
-                if self._sampling is not sampling or not self._is_next(step, microbatch):
-                    self._restart(step, microbatch, sampling, check_interrupted)
+                if requests != self._source or not self._is_next(request):
+                    self._restart(request.number, requests, check_interrupted)
                 answer = self._next(check_interrupted)
                 if not isinstance(answer, _Raised):
                     return answer
                 if type(answer.error) not in (OSError, RuntimeError):
                     raise answer.error from _DataWorkerTraceback(answer.text)
                 # torch raises a RuntimeError if /dev/shm has no space for the microbatch.
-                return self._load_here(next(sampling.requests(step, microbatch)), answer.error)
+                return self._load_here(request, answer.error)
             except _CannotStart as error:
                 self.close()
-                return self._load_here(next(sampling.requests(step, microbatch)), error)
+                return self._load_here(request, error)
             except DataWorkerDied as died:
                 self.close()
                 if attempt == MAX_DEATHS:
                     raise RuntimeError(
-                        f"data workers died {attempt} times while loading microbatch {microbatch} "
-                        f"of step {step}; the last one: {died}. Try num_workers=0 to see what "
+                        f"data workers died {attempt} times while loading batch {request.number} "
+                        f"of the epoch; the last one: {died}. Try num_workers=0 to see what "
                         "happens, and look for a lack of memory"
                     ) from None
-                log.warning("%s; it is replaced, and loading resumes at step %d", str(died), step)
+                log.warning("%s; it is replaced, and its batches are loaded again", str(died))
         raise AssertionError("unreachable")
 
     def _load_here(self, request: LoadRequest, why: Exception) -> Any:
@@ -253,9 +268,9 @@ class Loader:
         """
         generators = RandomState()
         before = generators.read()
-        set_seed(request.seed)
+        set_seed(request.number if request.seed is None else request.seed)
         try:
-            microbatch = self.loading.load(request.indices)
+            microbatch = self.loading.load(request)
         finally:
             generators.write(before)
         if not self._has_warned:
@@ -266,25 +281,22 @@ class Loader:
     def close(self) -> None:
         """Kill the data workers."""
         stream, self._stream, self._loader = self._stream, None, None
-        self._sampling = None
-        self._requests = iter(())
+        self._source, self._requests = None, iter(())
         self._outstanding.clear()
         if stream is not None:
             stream.kill()
 
-    def _is_next(self, step: int, microbatch: int) -> bool:
-        return bool(self._outstanding) and self._outstanding[0] == (step, microbatch)
+    def _is_next(self, request: LoadRequest) -> bool:
+        return bool(self._outstanding) and self._outstanding[0].number == request.number
 
     def _restart(
-        self,
-        step: int,
-        microbatch: int,
-        sampling: RankSampling,
-        check_interrupted: Callable[[], object] | None,
+        self, first: int, requests: Requests, check_interrupted: Callable[[], object]
     ) -> None:
-        """Begin the requests with this microbatch."""
-        self._sampling = None  # stays None if an exception ends this method
-        self._requests = sampling.requests(step, microbatch)
+        """Begin the requests with the one of this number. It goes to the same data worker as in a
+        pass from the beginning, because `worker_init_fn` may have made the data workers differ."""
+        self._source = None  # stays None if an exception ends this method
+        passed = [_NOTHING] * (first % self.num_workers)
+        self._requests = itertools.chain(passed, requests(first))
         self._outstanding.clear()
         if self._stream is None:
             self._start()
@@ -298,7 +310,9 @@ class Loader:
             except BaseException:
                 self.close()  # the next answers could belong to the old requests
                 raise
-        self._sampling = sampling
+        for _ in passed:
+            self._next(check_interrupted)
+        self._source = requests
 
     def _start(self) -> None:
         """Start the data workers.
@@ -323,7 +337,7 @@ class Loader:
             sampler=self,
             collate_fn=_identity,
             persistent_workers=True,
-            generator=torch.Generator(),  # the default is the generator of the training
+            generator=torch.Generator().set_state(self.generator_state),
             num_workers=self.num_workers,
             worker_init_fn=functools.partial(_init_data_worker, parent_pid, of_script),
             **options,
@@ -339,7 +353,7 @@ class Loader:
     def __iter__(self) -> Iterator[LoadRequest]:
         """Yield the requests. This object is the sampler of the DataLoader."""
         for request in self._requests:
-            self._outstanding.append((request.step, request.microbatch))
+            self._outstanding.append(request)
             yield request
 
     def _next(self, check_interrupted: Callable[[], object] | None) -> Any:
@@ -348,12 +362,12 @@ class Loader:
         with self._stream.interruptible(check_interrupted):
             answer = next(self._stream)
         try:
-            step, microbatch, data = ForkingPickler.loads(answer)
+            number, data = ForkingPickler.loads(answer)
         except (OSError, EOFError):
             # To read a tensor, this process needs its data worker, which may have died.
             self._stream.raise_if_dead(timeout_ms=1000)
             raise
-        assert (step, microbatch) == self._outstanding.popleft()
+        assert number == self._outstanding.popleft().number
         return data
 
 
@@ -364,7 +378,8 @@ def _identity(microbatch: Any) -> Any:
 def _init_data_worker(
     parent_pid: int | None, of_script: Callable[[int], object] | None, worker_id: int
 ) -> None:
-    """Prepare a new data worker, so that it ends together with its rank.
+    """Prepare a new data worker, so that it ends together with its rank, and the script finds its
+    own data set in `get_worker_info()`.
 
     Args:
         parent_pid: the pid of the rank. None: the kernel cannot kill this data worker.
@@ -374,57 +389,7 @@ def _init_data_worker(
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         if os.getppid() != parent_pid:
             os._exit(1)
+    info: Any = get_worker_info()
+    object.__setattr__(info, "dataset", info.dataset.dataset)  # the object is frozen
     if of_script is not None:
         of_script(worker_id)
-
-
-class LoaderCache:
-    """Keeps the data workers of this process from one generation to the next.
-
-    If the data set object, `collate_fn` and the options are the same, the data workers are used
-    again. A new data set object gets new data workers. Unused data workers of another data set of
-    the same class are then killed.
-    """
-
-    def __init__(self) -> None:
-        self._loaders: list[tuple[Loader, weakref.ref[Any] | None]] = []
-
-    def claim(
-        self,
-        loading: Loading,
-        num_workers: int,
-        user: Any,
-        options: dict[str, Any] | None = None,
-    ) -> Loader:
-        """Return a loader that nobody else uses.
-
-        Args:
-            user: the object that uses the loader. The loader is free again when this object is
-                deleted, or after `reclaim`.
-            options: see `Loader`.
-        """
-        options = options or {}
-        free = [entry for entry in self._loaders if entry[1] is None or entry[1]() is None]
-        for entry in free:
-            loader = entry[0]
-            is_same = loader.num_workers == num_workers and loader.options == options
-            if is_same and loader.loading.is_same(loading):
-                self._loaders[self._loaders.index(entry)] = (loader, weakref.ref(user))
-                return loader
-        for entry in free:
-            if type(entry[0].loading.dataset) is type(loading.dataset):
-                self._loaders.remove(entry)
-                entry[0].close()
-        loader = Loader(loading, num_workers, options)
-        self._loaders.append((loader, weakref.ref(user)))
-        return loader
-
-    def reclaim(self) -> None:
-        """Make all loaders free, because the generation has ended."""
-        self._loaders = [(loader, None) for loader, _ in self._loaders]
-
-    def close(self) -> None:
-        """Kill all data workers."""
-        for loader, _ in self._loaders:
-            loader.close()
-        self._loaders = []

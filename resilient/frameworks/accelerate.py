@@ -3,17 +3,28 @@
 Accelerate keeps the number of ranks in the process, and gives wrappers to the script. Nothing here
 imports it: a script that does not use it pays nothing.
 
-Private name of Accelerate that is used here: `_reset_state` of its states.
+Accelerate divides a DataLoader in `Accelerator.prepare`. For a loader of the job, it divides a
+DataLoader with the same arguments, and the loader of the job takes the sampler of the result.
+
+Private names of Accelerate that are used here: `_reset_state` and `_shared_state` of its states.
 """
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
+from resilient.data.indexed import Indexed
+from resilient.data.interfaces import Division, Hooks
+from resilient.data.loader import JobLoader, arguments_of
+from resilient.data.sampling import EpochSampler
+from resilient.errors import ConfigError
 from resilient.frameworks import check_release
 
 
@@ -29,6 +40,141 @@ def begin_generation(device: torch.device) -> None:
     if state is not None:
         state.AcceleratorState._reset_state(reset_partial_state=True)
         state.GradientState._reset_state()
+
+
+def watch(loader: JobLoader, hooks: Hooks) -> None:
+    """Let `Accelerator.prepare` handle a new loader, if the script has imported Accelerate."""
+    accelerate = sys.modules.get("accelerate")
+    if accelerate is None:
+        return
+    loader.wrapper = _Preparation(loader, hooks)
+    original = accelerate.Accelerator.prepare_data_loader
+    if hasattr(original, "handles_job_loaders"):
+        return
+
+    @functools.wraps(original)
+    def prepare_data_loader(accelerator: Any, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(data_loader, JobLoader):
+            return original(accelerator, data_loader, *args, **kwargs)
+        prepare(data_loader, accelerator)
+        return data_loader
+
+    prepare_data_loader.handles_job_loaders = True  # type: ignore[attr-defined]
+    accelerate.Accelerator.prepare_data_loader = prepare_data_loader
+
+
+def prepare(loader: JobLoader, accelerator: Any) -> None:
+    """Give a loader the order that it would have with Accelerate."""
+    assert isinstance(loader.wrapper, _Preparation)
+    loader.wrapper.prepare(accelerator)
+
+
+def check_length(loader: JobLoader) -> None:
+    """Raise ConfigError if the script has read the undivided length, and has never divided it."""
+    wrapper = loader.wrapper
+    if isinstance(wrapper, _Preparation) and wrapper.accelerator is None and wrapper.was_whole:
+        raise ConfigError(
+            "with an Accelerator, len(loader) is that of the whole data until the loader is "
+            "prepared: pass the loader to accelerator.prepare() before job.protect()"
+        )
+
+
+class _Preparation:
+    """Implements `loader.Wrapper`.
+
+    Attributes:
+        accelerator: it has prepared the loader.
+        was_whole, was_divided: the script has read such a length, and the two lengths differ.
+    """
+
+    def __init__(self, loader: JobLoader, hooks: Hooks) -> None:
+        self.accelerator: Any = None
+        self.was_whole = self.was_divided = False
+        self._loader, self._hooks = loader, hooks
+        self._shard: Any = None  # Accelerate's loader for the current number of ranks
+
+    def _plain(self, batch_size: int | None = None) -> DataLoader:
+        """Return the loader that the script would have created without the job."""
+        dataset, size, options = arguments_of(self._loader)
+        if isinstance(options.get("sampler"), EpochSampler):
+            options["shuffle"] = options.pop("sampler").shuffle
+        return DataLoader(dataset, batch_size or size, **options)
+
+    def length(self, usual: int) -> int:
+        if self.accelerator is not None:
+            return usual if self._hooks.trains else len(self._shard)
+        is_divided = hasattr(self._loader.sampler, "rank")  # by the script
+        is_divided &= not isinstance(self._loader.sampler, EpochSampler)
+        if self._hooks.protected or not self._hooks.trains or is_divided:
+            return usual
+        whole = len(self._plain())
+        if not sys.modules["accelerate.state"].AcceleratorState._shared_state:
+            self.was_divided |= whole != usual
+            return usual
+        self.was_whole |= whole != usual
+        return whole
+
+    def prepare(self, accelerator: Any) -> None:
+        if self.was_divided:
+            raise ConfigError(
+                "len(loader) was read before the Accelerator existed, so it was already divided "
+                "among the ranks: create the Accelerator first"
+            )
+        is_new, self.accelerator = self.accelerator is None, accelerator
+        source = self._loader.source
+        if is_new and isinstance(source, Indexed):
+            self._shard = self._divide(self._plain())
+            source.follow(self._for_training)
+
+    def _for_training(self, division: Division) -> Any:
+        """Return Accelerate's loader for the number of ranks with which the training began."""
+        plain = self._plain(division.batch_size)
+        if (division.num_shards, plain.batch_size) == (
+            division.num_replicas,
+            self._loader.batch_size,
+        ):
+            return self._shard
+        with torch.random.fork_rng(devices=[]):
+            index = division.replica if division.num_shards == division.num_replicas else 0
+            return self._divide(plain, num_processes=division.num_shards or 1, process_index=index)
+
+    def _divide(self, plain: DataLoader, **place: int) -> Any:
+        accelerator = self.accelerator
+        return sys.modules["accelerate.data_loader"].prepare_data_loader(
+            plain,
+            accelerator.device,
+            split_batches=accelerator.split_batches,
+            put_on_device=accelerator.device_placement,
+            rng_types=accelerator.rng_types.copy(),
+            dispatch_batches=False,
+            even_batches=accelerator.even_batches,
+            use_seedable_sampler=accelerator.use_seedable_sampler,
+            data_seed=accelerator.dataloader_config.data_seed,
+            **place,
+        )
+
+    def evaluation(self) -> Iterator[Any] | None:
+        return None if self._shard is None or self._hooks.protected else iter(self._shard)
+
+    def wrap(self, batches: Iterator[Any]) -> Iterator[Any]:
+        return batches if self.accelerator is None else self._on_device(batches)
+
+    def _on_device(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Move the batches to the device, and tell Accelerate which one is the last of the epoch.
+        `Accelerator.accumulate` ends a step there, even if the step has fewer batches."""
+        send, shard = sys.modules["accelerate.utils"].send_to_device, self._shard
+        if shard is not None:
+            shard.begin()
+        try:
+            for batch in batches:
+                if shard is not None:
+                    shard.end_of_dataloader = self._loader.is_last_batch
+                if self.accelerator.device_placement:
+                    batch = send(batch, self.accelerator.device, non_blocking=True)
+                yield batch
+        finally:
+            if shard is not None and shard in shard.gradient_state.dataloader_references:
+                shard.end()
 
 
 def unwrap(value: Any, first_world_size: int) -> Any:

@@ -23,7 +23,6 @@ from typing import Any
 import accelerate
 import torch
 import transformers.trainer
-from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback, TrainerState
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
@@ -31,6 +30,7 @@ from transformers.trainer_utils import get_last_checkpoint, has_length
 
 from resilient.data.loader import FrameworkLoader, Normalization
 from resilient.errors import ConfigError
+from resilient.frameworks.accelerate import prepare
 from resilient.frameworks.attributes import ScriptAttributes
 from resilient.frameworks.loop import Loop, OpenSection
 from resilient.state.objects import Fields, Replicated
@@ -180,31 +180,22 @@ class HuggingFaceAdapter(TrainerCallback):
     def get_train_dataloader(self) -> FrameworkLoader:
         """Replaces `Trainer.get_train_dataloader`."""
         trainer, args = self._trainer, self._trainer.args
-        # The job divides the data among the ranks, so Accelerate must not do it, too.
-        trainer.accelerator.prepare_data_loader = lambda loader, **_: loader
+        # Accelerate prepares the loader of the job instead of this one.
+        prepared = []
+        trainer.accelerator.prepare_data_loader = lambda its, **_: prepared.append(its) or its
         try:
             loader: Any = self._make_loader()
         finally:
             del trainer.accelerator.prepare_data_loader
-        if loader.batch_size is None:
-            raise ConfigError(
-                "job.adapt() needs a training DataLoader with a batch_size: remove batch_sampler="
-            )
         self._loader = self._job.make_loader(
-            loader.dataset,
-            args.per_device_train_batch_size,
+            loader,
             accumulate=args.gradient_accumulation_steps,
             seed=args.seed if args.data_seed is None else args.data_seed,
-            options={
-                "sampler": None if isinstance(loader.dataset, IterableDataset) else loader.sampler,
-                "drop_last": args.dataloader_drop_last,
-                "collate_fn": loader.collate_fn,
-                "num_workers": args.dataloader_num_workers,
-                "prefetch_factor": args.dataloader_prefetch_factor,
-                "multiprocessing_context": loader.multiprocessing_context,
-                "pin_memory": args.dataloader_pin_memory,
-            },
         )
+        if prepared:
+            prepare(self._loader, trainer.accelerator)
+        else:
+            self._loader.wrapper = None
         self._loader.is_read_ahead = True
         if trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None:
             self._loader.mask = _without_labels
@@ -232,7 +223,7 @@ class HuggingFaceAdapter(TrainerCallback):
         """Move the loader to the position of the checkpoint that the trainer has loaded."""
         args, state = self._trainer.args, self._trainer.state
         if has_length(self._loader):
-            per_epoch = len(self._loader) // args.gradient_accumulation_steps
+            per_epoch = math.ceil(len(self._loader) / args.gradient_accumulation_steps)
             epoch, num_steps = divmod(state.global_step, per_epoch)
             self._num_epochs_begun = epoch
         else:  # the trainer counts each epoch as `max_steps` long, which may have changed since

@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 from torch.optim.swa_utils import AveragedModel
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from resilient.errors import ConfigError
 from resilient.frameworks.attributes import ScriptAttributes
@@ -198,30 +198,10 @@ class LightningAdapter:
                 "job.adapt() does not support tensor parallelism: write ModelParallelStrategy("
                 "data_parallel_size=job.world_size, tensor_parallel_size=1)"
             )
-        if dataloader.batch_size is None:
-            raise ConfigError(
-                "job.adapt() needs a training DataLoader with a batch_size: pass batch_size=, and "
-                "sampler= instead of batch_sampler="
-            )
-        sampler = dataloader.sampler
-        # The trainer has wrapped a sampler of the script to divide its samples.
-        sampler = getattr(getattr(sampler, "dataset", None), "_sampler", sampler)
         self._loader = self._job.make_loader(
-            # The class of the DataLoader of a stream matters, because it may save its position.
-            dataloader if isinstance(dataloader.dataset, IterableDataset) else dataloader.dataset,
-            dataloader.batch_size,
+            dataloader,
             accumulate=self._trainer.accumulate_grad_batches,
             seed=int(os.environ.get("PL_GLOBAL_SEED", "0")),
-            options={
-                "sampler": sampler,
-                "drop_last": dataloader.drop_last,
-                "collate_fn": dataloader.collate_fn,
-                "num_workers": dataloader.num_workers,
-                "prefetch_factor": dataloader.prefetch_factor,
-                "worker_init_fn": dataloader.worker_init_fn,
-                "multiprocessing_context": dataloader.multiprocessing_context,
-                "pin_memory": dataloader.pin_memory,
-            },
         )
         return self._loader
 
@@ -247,7 +227,8 @@ class LightningAdapter:
             # With `max_steps`, the trainer continues even an epoch at whose end it has saved.
             if epochs.processed > epoch and not fit.restarting:
                 epoch, num_batches = epochs.processed, 0
-            self._job.skip_to(self._loader, epoch, num_batches // trainer.accumulate_grad_batches)
+            num_steps = -(-num_batches // trainer.accumulate_grad_batches)
+            self._job.skip_to(self._loader, epoch, num_steps)
         self._job.protect(
             {
                 "model": trainer.lightning_module,
@@ -291,7 +272,7 @@ class LightningAdapter:
     def batch_to_device(self, *args: Any, **kwargs: Any) -> Any:
         """Replaces `Strategy.batch_to_device`, which the trainer calls first for each batch. Tells
         the trainer which batch is the last one, because iterable data may have no length."""
-        if self._trainer.training and self._loader.is_at_end and self._loader.step_due:
+        if self._trainer.training and self._loader.is_last_batch:
             self._trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
         return self._to_device(*args, **kwargs)
 

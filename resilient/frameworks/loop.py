@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 import torch
+from torch.utils.data import DataLoader
 
 from resilient.data.loader import FrameworkLoader
 
@@ -49,10 +50,8 @@ class Loop(Protocol):
     def is_after_batches(self) -> bool:
         """Whether `end_batches` was called, and `end_epoch` not yet."""
 
-    def make_loader(
-        self, dataset: Any, batch_size: int, *, accumulate: int, seed: int, options: dict[str, Any]
-    ) -> FrameworkLoader:
-        """Return the loader for the training. `Job.loader` describes the arguments."""
+    def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> FrameworkLoader:
+        """Return the loader that takes the place of the framework's; see `Job.loader`."""
 
     def skip_to(self, loader: FrameworkLoader, epoch: int, num_steps: int) -> None:
         """Continue from a checkpoint of the framework, after so many steps of this epoch."""

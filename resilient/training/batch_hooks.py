@@ -30,6 +30,7 @@ class BatchHooks:
 
     Attributes:
         name: the name of the loader in `job.protect`; "" if it is not protected.
+        number: its place among the loaders that were created before `job.protect`, or None.
 
     Args:
         at_first_request: is called when the script requests its first protected batch.
@@ -49,6 +50,8 @@ class BatchHooks:
         self.name, self.trains = "", True
         self._steps, self._epochs, self._page = steps, epochs, page
         self._at_first_request, self._verify = at_first_request, verify
+        self.number: int | None = None
+        self._was_read = False
         self._place = ""  # the lines of the script that have begun the current pass
 
     @property
@@ -76,6 +79,14 @@ class BatchHooks:
         ]
         self._place = " ".join(map(str, lines))
         return self._epochs.may_train(self._place)
+
+    def is_first_pass(self) -> bool:
+        if self.number is None:
+            was_read, self._was_read = self._was_read, True
+        else:
+            was_read = self.number in self._epochs.read_loaders
+            self._epochs.read_loaders = sorted({*self._epochs.read_loaders, self.number})
+        return not was_read
 
     def end_pass(self) -> None:
         if self.protected:

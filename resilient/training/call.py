@@ -139,10 +139,11 @@ class TrainCall:
             context.exact,
             context.first_world_size,
             checkpoints.directory if checkpoints else None,
-            context.loaders,
             lambda: context.streams.claim(hooks.name),
         )
         loader = hooks.loader = kind(of_job, *arguments, **options)
+        hooks.number = None if self.steps.is_protected else len(self._batch_hooks)
+        accelerate.watch(loader, hooks)
         self._batch_hooks.append(hooks)
         return loader
 
@@ -240,7 +241,7 @@ class TrainCall:
             if isinstance(value, DataLoader) and not hasattr(value, "state_dict"):
                 raise ConfigError(
                     f"job.protect({name}=...) is a DataLoader: replace DataLoader(...) by "
-                    "job.loader(...), which takes the same arguments except batch_sampler"
+                    "job.loader(...), which takes the same arguments"
                 )
 
     def _with_own_objects(self, objects: dict[str, Any]) -> dict[str, Any]:
@@ -256,6 +257,7 @@ class TrainCall:
         num_ranks = self.context.first_world_size
         for loader in self.epochs.loaders:
             loader.end_epoch()  # the script may have read batches from it
+            accelerate.check_length(loader)
             num_ranks = loader.first_world_size
         objects = {
             name: accelerate.unwrap(ddp.unwrap(value), num_ranks) for name, value in objects.items()
@@ -345,8 +347,9 @@ class TrainCall:
         self.monitors.close()
         if self._checks is not None:
             self._checks.close()
+        for hooks in self._batch_hooks:
+            hooks.loader.close()
         self._batch_hooks, self.epochs.loaders = [], []
         self._mesh = self._data_mesh = self._checks = None
         self.context.protected.release()
         self.context.protected.rank_state.detach(resets=is_interrupted)
-        self.context.loaders.reclaim()

@@ -30,6 +30,7 @@ from resilient.torch_private.tensors import version_of
 _CHANGING_CALLS = frozenset({"append", "extend", "add", "update", "pop", "insert", "step"})
 _DATA = (list, dict, set, deque, tuple, Tensor, ndarray, SimpleNamespace)
 _MAY_BEGIN_AGAIN = re.compile(r"\b(time|perf_counter|monotonic|now)(_ns)?\(|\.step$|num_done")
+_OF_LOADERS = ("__iter__", "_batches", "_on_device")  # the generators of `JobLoader`
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 
@@ -112,7 +113,7 @@ class CarriedVariables:
         if is_generator(value) or hasattr(kind, "metric_state"):  # the latter is of torchmetrics
             return True
         if hasattr(kind, "__next__"):
-            is_of_loader = kind is GeneratorType and value.gi_code.co_name == "__iter__"
+            is_of_loader = kind is GeneratorType and value.gi_code.co_name in _OF_LOADERS
             return not is_of_loader and bool(re.search(rf"next\({name}\b", ast.unparse(loop)))
         if issubclass(kind, nn.Module):
             own = [its for its in _parts_of(value) if id(its) not in self._ids]

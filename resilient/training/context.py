@@ -14,7 +14,6 @@ import torch
 from resilient import wire
 from resilient.core.parallel import Parallel
 from resilient.data.sources import ShardCache
-from resilient.data.workers import LoaderCache
 from resilient.errors import Interrupted
 from resilient.page import Page
 from resilient.state.fingerprint import Recorder
@@ -96,7 +95,7 @@ class ProcessContext:
             function.
         interrupted_section_step: the step after which an exception has interrupted a section or
             other work on this rank; -1 if there was none.
-        loaders, streams: data workers and open sources, which the next generation uses again.
+        streams: open sources of iterable data, which the next generation uses again.
         builds: modules of `job.build`, which the next generation uses again.
     """
 
@@ -115,7 +114,6 @@ class ProcessContext:
     metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
     first_random_state: Generators | None = None
     interrupted_section_step: int = -1
-    loaders: LoaderCache = field(default_factory=LoaderCache)
     streams: ShardCache = field(default_factory=ShardCache)
     random_state: RandomState = field(default_factory=RandomState)
     builds: BuildCache = field(default_factory=BuildCache)

@@ -72,6 +72,7 @@ class Epochs(Replicated):
     Attributes:
         num_ended: the number of epochs that have ended on every rank.
         loaders: the protected loaders.
+        read_loaders: the numbers of the loaders with persistent data workers that were read.
         has_returned: the train function has returned on every rank after the committed step.
         repeated_step: while the code before the batches runs again, the value that `job.step` had
             there the first time.
@@ -82,6 +83,7 @@ class Epochs(Replicated):
     ) -> None:
         self.num_ended = 0
         self.loaders: list[JobLoader] = []
+        self.read_loaders: list[int] = []
         self.repeated_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected, self._rank_state = context.protected, context.protected.rank_state
@@ -339,11 +341,12 @@ class Epochs(Replicated):
             "loop": max(self._loop, self._restored_loop),
             "total": self._total,
             "lines": self._lines,
+            "read_loaders": self.read_loaders,
             "has_returned": self.has_returned,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.num_ended = state["num_ended"]
+        self.num_ended, self.read_loaders = state["num_ended"], state["read_loaders"]
         # A job that is started again from its last checkpoint may want to train for longer.
         is_same_job = self._generation_context.resume_point.kind is not ResumeKind.DISK
         self.has_returned = state["has_returned"] and is_same_job

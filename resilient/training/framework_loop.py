@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from torch.utils.data import DataLoader
+
 from resilient import frameworks
 from resilient.data.loader import FrameworkLoader
 from resilient.errors import ConfigError
@@ -44,12 +46,10 @@ class FrameworkLoop:
     def is_after_batches(self) -> bool:
         return self._steps.is_after_batches
 
-    def make_loader(
-        self, dataset: Any, batch_size: int, *, accumulate: int, seed: int, options: dict[str, Any]
-    ) -> FrameworkLoader:
-        return self._call.loader(
-            FrameworkLoader, dataset, batch_size, accumulate=accumulate, seed=seed, **options
-        )
+    def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> FrameworkLoader:
+        if plain.batch_sampler is None:
+            raise ConfigError("job.adapt() needs a training DataLoader with a batch_size")
+        return self._call.loader(FrameworkLoader, plain, None, accumulate=accumulate, seed=seed)
 
     def skip_to(self, loader: FrameworkLoader, epoch: int, num_steps: int) -> None:
         self._call.epochs.num_ended = epoch

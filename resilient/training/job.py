@@ -111,6 +111,8 @@ class Job:
         *,
         accumulate: int = 1,
         max_batch_size: int | None = None,
+        whole_batches: bool = False,
+        equal_batches: bool = False,
         num_replicas: int | None = None,
         seed: int = 0,
         state_every: int = 100,
@@ -118,19 +120,20 @@ class Job:
     ) -> JobLoader:
         """Return a `torch.utils.data.DataLoader` that gives each rank its share of every batch.
 
-        Pass the loader to `protect`, and read it once in each epoch of `epochs`. Every sample is
-        used exactly once in an epoch. If ranks are lost for good, the other ranks share the same
-        global batch. A loader that is not passed to `protect` is for evaluation.
+        Pass the loader to `protect`, and read it once in each epoch of `epochs`. Each rank gets the
+        batches that a DataLoader with a `DistributedSampler` would give it, and a fault skips or
+        repeats no sample. If ranks are lost for good, the other ranks share the same global batch.
+        A loader that is not passed to `protect` is for evaluation.
 
         With `parallel=`, a replica takes the place of a rank. All its ranks get the same batches.
 
         Args:
             dataset: the whole data, which is the same on every rank. It is a map-style or an
-                iterable data set, or a DataLoader over an iterable one, whose arguments are then
-                used. It can also be a function `make(shard, num_shards, epoch)` that returns the
-                samples of one shard. Iterable data must give the same samples each time.
+                iterable data set, or a DataLoader, whose arguments are then used. It can also be a
+                function `make(shard, num_shards, epoch)` that returns the samples of one shard.
+                Iterable data must give the same samples each time.
             batch_size: number of samples in a batch on one rank, if the job has `num_replicas`
-                ranks. None means that each item of iterable data is a ready batch. Fewer ranks then
+                ranks. None means that each item of the data is a ready batch. Fewer ranks then
                 get more batches, so write `if loader.step_due:` before `optimizer.step()`.
             shuffle: whether the order of a map-style data set changes in each epoch.
             accumulate: number of batches for each `optimizer.step()`. Divide the loss by this
@@ -138,16 +141,20 @@ class Job:
             max_batch_size: number of samples that fit into the memory of the GPU. If ranks are
                 lost, the other ranks then get more batches for each optimizer step, instead of
                 larger ones. Write `if loader.step_due:` before `optimizer.step()`.
+            whole_batches: never join or cut batches, for example those with a budget of tokens.
+                Fewer ranks then get more batches, so write `if loader.step_due:`.
+            equal_batches: give all ranks batches of the same size, and do not weight them. This is
+                for a forward pass or a loss with a collective. On another number of ranks, a few
+                samples of each step may then be used twice.
             num_replicas: the global batch has `batch_size * accumulate * num_replicas` samples, and
-                iterable data has this number of shards. By default, it is the number of ranks with
+                the data has this number of shards. By default, it is the number of ranks with
                 which the job began.
             seed: seed for the order of the samples, and with `exact=True` for all random numbers.
-                `generator=` also sets it.
             state_every: number of steps after which the ranks exchange the `state_dict()` of
                 iterable data. A rank that takes over a shard continues from there.
-            options: other arguments of a `DataLoader`, except `batch_sampler`. If `sampler` is
-                random, it must use the global random number generators, or its attribute
-                `generator`.
+            options: other arguments of a `DataLoader`. A `sampler` or `batch_sampler` with the
+                attributes `rank` and `num_replicas` is used as it is. Any other one describes the
+                whole data, and is divided among the ranks.
 
         Raises:
             ConfigError: an argument is not supported.
@@ -159,6 +166,8 @@ class Job:
             shuffle=shuffle,
             accumulate=accumulate,
             max_batch_size=max_batch_size,
+            whole_batches=whole_batches,
+            equal_batches=equal_batches,
             num_replicas=num_replicas,
             seed=seed,
             state_every=state_every,

@@ -97,7 +97,6 @@ def start_again(
         path.unlink()
         client.open()
         return True
-    context.loaders.close()
     context.streams.close()
     for child in multiprocessing.active_children():
         child.kill()

@@ -540,7 +540,6 @@ class _Worker:
                     groups.leave()
                 except DeviceFault as error:
                     say(str(error))  # the job is over, so this process need not be replaced
-                self._context.loaders.close()
                 self._context.streams.close()
                 if isinstance(order, wire.ReturnFromMain):
                     return

@@ -80,6 +80,7 @@ def worlds(run: Run) -> list[int]:
 
 @pytest.mark.parametrize("arguments", often(MAPS[0], of=MAPS), ids=ids)
 def test_map_style_data_each_sample_once_an_epoch(unbroken_batches, arguments):
+    """One sample is used twice, because `DistributedSampler` pads the twelve shards."""
     batches = unbroken_batches(*arguments)
     steps = 9 if "--keep-last" in arguments else 8
     assert sorted(batches) == list(range(6 * steps))
@@ -87,7 +88,7 @@ def test_map_style_data_each_sample_once_an_epoch(unbroken_batches, arguments):
     for epoch in range(6):
         of_epoch = range(epoch * steps, (epoch + 1) * steps)
         order = [item for step in of_epoch for item in batches[step]]
-        assert len(order) == len(set(order)) == (203 if steps == 9 else 192)
+        assert (len(order), len(set(order))) == ((204, 203) if steps == 9 else (192, 192))
         orders.add(tuple(order))
     assert len(orders) == 6
     assert batches == unbroken_batches(*map_style("--num-workers", "0", *arguments[4:]))

@@ -240,8 +240,6 @@ REFUSED = {
         slow("trained-loss", False, 0, False),
         slow("own-generator", True, 0, True),
         slow("own-generator", True, 2, True),
-        slow("own-generator", False, 0, False),
-        slow("own-generator", False, 2, False),
     ],
 )
 def test_it_is_refused_or_told_at_the_start(launch, habit, exact, num_workers, is_refused):

@@ -8,7 +8,6 @@ from typing import Any
 from resilient.core.batches import GlobalBatch
 from resilient.data.loader import JobLoader, LoaderContext
 from resilient.data.sources import Shards
-from resilient.data.workers import LoaderCache
 from resilient.errors import Interrupted
 
 
@@ -21,13 +20,17 @@ class Hooks:
     def __init__(self) -> None:
         self.epoch = 0
         self.batches: list[GlobalBatch] = []
-        self.num_skipped = 0
+        self.num_skipped = self.num_passes = 0
         self.is_aborted = False
 
     def begin_pass(self) -> bool:
         return True
 
     ask = begin_pass
+
+    def is_first_pass(self) -> bool:
+        self.num_passes += 1
+        return self.num_passes == 1
 
     def begin_step(self, batch: GlobalBatch) -> None:
         self.batches.append(batch)
@@ -53,20 +56,18 @@ def make_loader(
     rank: int = 0,
     world_size: int = 1,
     exact: bool = False,
-    loaders: LoaderCache | None = None,
     shards: Shards | None = None,
     **options: Any,
 ) -> JobLoader:
     """Return the loader of one rank.
 
     Args:
-        loaders, shards: what the process has kept from an earlier generation.
+        shards: what the process has kept from an earlier generation.
     """
     kept = {} if shards is None else shards
     context = LoaderContext(
-        hooks or Hooks(), (rank, world_size), True, exact, world_size, None,
-        loaders or LoaderCache(), lambda: kept,
-    )  # fmt: skip
+        hooks or Hooks(), (rank, world_size), True, exact, world_size, None, lambda: kept
+    )
     return JobLoader(context, dataset, batch_size, **options)
 
 

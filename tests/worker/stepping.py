@@ -3,18 +3,74 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
 from unittest.mock import Mock
 
 import torch
 from torch import nn
 
-from resilient.core.batches import BatchSchedule, GlobalBatch, batch_seed, runs_of
+from resilient.core.batches import Dealer, GlobalBatch, Microbatch, batch_seed, runs_of
 from resilient.core.model import ResumeKind, ResumePoint
 from resilient.devices.generation import GenerationContext
 from resilient.devices.step_clock import StepClock
 from resilient.gradients.averaging import Gradients
 
 CPU = torch.device("cpu")
+
+
+class Span(NamedTuple):
+    """The samples start..stop-1 of a global batch."""
+
+    start: int
+    stop: int
+
+    @property
+    def num_samples(self) -> int:
+        return self.stop - self.start
+
+
+@dataclass(frozen=True)
+class BatchSchedule:
+    """Steps over samples that are in order. All samples of a step have the same weight.
+
+    Attributes:
+        fixed_size: if not 0, the microbatches have this size in any world.
+    """
+
+    num_samples: int
+    global_batch_size: int
+    max_microbatch: int | None = None
+    fixed_size: int = 0
+
+    @property
+    def steps_per_epoch(self) -> int:
+        return -(-self.num_samples // self.global_batch_size)
+
+    def batch(self, step: int) -> Span:
+        start = step % self.steps_per_epoch * self.global_batch_size
+        return Span(start, min(start + self.global_batch_size, self.num_samples))
+
+    def microbatches(self, span: Span, rank: int, world_size: int) -> tuple[Microbatch, ...]:
+        size = self.fixed_size or 1
+        dealer = Dealer(
+            self.global_batch_size // size, world_size, size, is_whole=bool(self.fixed_size),
+            max_microbatch=self.max_microbatch,
+        )  # fmt: skip
+        if not self.fixed_size:
+            parts = dealer.cut(span.num_samples, rank)
+            return tuple(
+                its._replace(start=span.start + its.start, stop=span.start + its.stop)
+                for its in parts
+            )
+        found = []
+        for its in dealer.whole(1, rank):
+            start = span.start + its.start * size
+            is_real = its.num_samples and start < span.stop
+            start = start if is_real else span.start
+            stop = min(start + size, span.stop)
+            found.append(Microbatch(its.number, start, stop, None if is_real else 0.0))
+        return tuple(found)
 
 
 def in_microbatches(num_samples: int, global_batch_size: int, number: int) -> BatchSchedule:

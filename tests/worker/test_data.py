@@ -1,4 +1,4 @@
-"""Map-style data: every sample once, from any position, also if data workers die or hang."""
+"""Map-style data from any position, also if data workers die or hang. See also test_samplers.py."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from resilient.data.loader import JobLoader
-from resilient.data.workers import MAX_DEATHS, LoaderCache, Loading
+from resilient.data.workers import MAX_DEATHS, Loading, LoadRequest
 from resilient.errors import ConfigError, Interrupted
 from tests import waiting
 from tests.worker.loaders import Hooks, hand_over, joined, make_loader, steps_of
@@ -104,12 +104,15 @@ def as_list(samples: list[Any]) -> list[Any]:
     return samples
 
 
-@pytest.fixture
-def cache():
+LOADERS: list[JobLoader] = []
+
+
+@pytest.fixture(autouse=True)
+def closes_loaders():
     others = children()  # servers of other tests
-    loaders = LoaderCache()
-    yield loaders
-    loaders.close()
+    yield
+    while LOADERS:
+        LOADERS.pop().close()
     assert children() <= others
 
 
@@ -122,7 +125,8 @@ def make(
     dataset: Any, hooks: Hooks | None = None, batch_size: int = 8, **options: Any
 ) -> JobLoader:
     options = {"shuffle": True, "collate_fn": as_list} | options
-    return make_loader(dataset, batch_size, hooks, **options)
+    LOADERS.append(make_loader(dataset, batch_size, hooks, **options))
+    return LOADERS[-1]
 
 
 def flat(loader: JobLoader, num_epochs: int = 1) -> list[Any]:
@@ -130,7 +134,7 @@ def flat(loader: JobLoader, num_epochs: int = 1) -> list[Any]:
 
 
 def workers_of(loader: Any) -> Any:
-    return loader._source._workers
+    return loader.source._workers
 
 
 wait_until = partial(waiting.wait_until, timeout_s=10.0)
@@ -149,8 +153,8 @@ def is_running(pid: int) -> bool:
 
 @pytest.mark.parametrize("num_workers", [0, 2])
 @pytest.mark.parametrize("drop_last", [True, False])
-def test_every_sample_once_an_epoch(cache, num_workers, drop_last):
-    loader = make(Numbers(29), drop_last=drop_last, num_workers=num_workers, loaders=cache)
+def test_every_sample_once_an_epoch(num_workers, drop_last):
+    loader = make(Numbers(29), drop_last=drop_last, num_workers=num_workers)
     samples = flat(loader, 2)
     per_epoch = 24 if drop_last else 29
     assert len(samples) == 2 * per_epoch
@@ -162,7 +166,7 @@ def test_every_sample_once_an_epoch(cache, num_workers, drop_last):
 
 @pytest.mark.parametrize("exact", [False, True])
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_a_world_that_changes_sees_the_same_global_batches(cache, num_workers, exact):
+def test_a_world_that_changes_sees_the_same_global_batches(num_workers, exact):
     def of_rank(rank: int, world_size: int, **options: Any) -> JobLoader:
         options |= {"rank": rank, "world_size": world_size, "num_replicas": 4, "exact": exact}
         return make(Numbers(50), batch_size=2, **options)
@@ -172,34 +176,23 @@ def test_a_world_that_changes_sees_the_same_global_batches(cache, num_workers, e
     for world_size, num_steps in ((4, 3), (3, 2), (1, 1), (5, 4), (2, 4)):
         shares = []
         for rank in range(world_size):
-            loader = of_rank(rank, world_size, num_workers=num_workers, loaders=cache)
+            loader = of_rank(rank, world_size, num_workers=num_workers)
             shares.append(list(islice(steps_of(hand_over(last, loader), 2), num_steps)))
-            cache.close()
         last = loader
         seen += [sorted(joined(joined(step))) for step in zip(*shares, strict=True)]
     assert seen == whole and len(whole) == 14
 
 
-def test_order_without_shuffle_and_by_seed():
-    assert flat(make(Numbers(16), shuffle=False)) == list(range(16))
-    assert flat(make(Numbers(16), seed=1)) == flat(make(Numbers(16), seed=1))
-    assert flat(make(Numbers(16), seed=1)) != flat(make(Numbers(16), seed=2))
-
-
-def test_the_default_order_is_the_one_it_always_was():
-    assert flat(make(Numbers(8))) == FIRST_ORDER
-
-
 def test_batches_of_a_fixed_size_are_padded():
-    """The 11 samples make a step of four batches of 2, and a step of batches of 2 and 1."""
+    """The 11 samples make a step of four batches of 2, and a step of four batches of 1."""
 
     def weights(rank: int) -> list[tuple[float, bool]]:
         options = {"rank": rank, "world_size": 3, "num_replicas": 4, "exact": True}
         loader = make(Numbers(11), batch_size=2, **options)
         return [(loader.batch_weight, loader.step_due) for batch in loader if batch]
 
-    assert weights(0) == [(2, False), (2, True), (2, False), (1, True)]
-    assert weights(2) == [(2, False), (0, True), (0, False), (0, True)]
+    assert weights(0) == [(2, False), (2, True), (1, False), (1, True)]
+    assert weights(2) == [(2, False), (0, True), (1, False), (0, True)]
 
 
 def test_default_collate_and_getitems():
@@ -211,8 +204,8 @@ def test_default_collate_and_getitems():
     assert batch.tolist() == [0, -1, -2, -3, -4, -5, -6, -7]
 
 
-def test_data_workers_follow_a_position_that_jumps(cache):
-    loader = make(Numbers(32), shuffle=False, num_workers=2, loaders=cache)
+def test_data_workers_follow_a_position_that_jumps():
+    loader = make(Numbers(32), shuffle=False, num_workers=2)
     assert next(iter(loader)) == list(range(8))
     loader.load_state_dict({**loader.state_dict(), "num_taken": 2})
     assert flat(loader) == list(range(16, 32))
@@ -236,6 +229,11 @@ def test_a_cursor_of_another_order_is_refused(change, word):
         make(Numbers(25)).load_state_dict(state)
 
 
+class OwnLoader(DataLoader):
+    def __iter__(self):
+        return reversed(list(super().__iter__()))
+
+
 class NoLength(Dataset):
     def __getitem__(self, index: int) -> int:
         return index
@@ -245,13 +243,15 @@ class NoLength(Dataset):
     ("dataset", "options", "words"),
     [
         (NoLength(), {}, "NoLength has no length"),
-        (Numbers(0), {}, "the data set is empty"),
-        (Numbers(7), {"drop_last": True}, "7 samples, fewer than one global batch of 8"),
+        (Numbers(0), {}, "too few samples"),
+        (Numbers(7), {"drop_last": True}, "too few samples for one batch"),
         (Numbers(8), {"num_workers": -1}, "num_workers must be 0 or more"),
         (Numbers(8), {"num_replicas": 0}, "num_replicas must be a whole number"),
         (Numbers(8), {"batch_size": 8.0}, "batch_size must be a whole number"),
-        (Numbers(8), {"batch_size": None}, "batch_size=None needs iterable data"),
-        (DataLoader(Numbers(8)), {}, "pass its data set and its arguments"),
+        (Numbers(8), {"sampler": range(8)}, "sampler option is mutually exclusive with shuffle"),
+        (Numbers(8), {"sampler": iter([0]), "shuffle": False}, "list_iterator has no length"),
+        (Numbers(8), {"equal_batches": True, "exact": True}, "equal_batches=True needs"),
+        (OwnLoader(Numbers(8)), {}, "pass its data set and its arguments"),
     ],
 )
 def test_what_cannot_be_loaded_is_refused(dataset, options, words):
@@ -262,18 +262,17 @@ def test_what_cannot_be_loaded_is_refused(dataset, options, words):
 # ---------------------------------------------------------------- data workers
 
 
-def test_tensors_and_messages_larger_than_the_pipe_arrive_whole(cache):
-    batches = make(BigTexts(16), shuffle=False, num_workers=2, loaders=cache)
+def test_tensors_and_messages_larger_than_the_pipe_arrive_whole():
+    batches = make(BigTexts(16), shuffle=False, num_workers=2)
     assert [text.split(":")[0] for text in flat(batches)] == [str(i) for i in range(16)]
-    batches = make(Random(16), shuffle=False, num_workers=2, loaders=cache, collate_fn=None)
+    batches = make(Random(16), shuffle=False, num_workers=2, collate_fn=None)
     assert [row[0].item() for row in flat(batches)] == list(range(16))
 
 
-def test_what_is_drawn_in_data_workers_depends_on_the_microbatch_only(cache):
+def test_what_is_drawn_in_data_workers_depends_on_the_microbatch_only():
     def drawn(**options: Any) -> list[Any]:
-        batches = make(Random(32), None, 2, num_replicas=4, exact=True, loaders=cache, **options)
+        batches = make(Random(32), None, 2, num_replicas=4, exact=True, **options)
         samples = [tuple(sample.tolist()) for sample in flat(batches)]
-        cache.close()
         return sorted(samples)
 
     one = drawn(num_workers=1)
@@ -285,19 +284,18 @@ def test_what_is_drawn_in_data_workers_depends_on_the_microbatch_only(cache):
     assert len({sample[1] for sample in one}) > 30
 
 
-def test_a_rank_loads_its_data_itself_if_no_data_worker_can_be_started(cache, capfd):
+def test_a_rank_loads_its_data_itself_if_no_data_worker_can_be_started(capfd):
     """The samples are the same, and data workers are started as soon as that is possible."""
 
     def rows(batch: list[Any]) -> list[list[int]]:
         return [row.tolist() for row in batch]
 
     torch.manual_seed(3)
-    expected = [rows(batch) for batch in make(Random(32), num_workers=2, loaders=cache)]
+    expected = [rows(batch) for batch in make(Random(32), num_workers=2)]
     after = torch.rand(3)
-    cache.close()
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     torch.manual_seed(3)
-    loader = make(Random(32), num_workers=2, loaders=cache)
+    loader = make(Random(32), num_workers=2)
     batches = iter(loader)
     resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
     try:
@@ -305,13 +303,14 @@ def test_a_rank_loads_its_data_itself_if_no_data_worker_can_be_started(cache, ca
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert not workers_of(loader).pids
-    found += map(rows, batches)
+    found.append(rows(next(batches)))
     assert workers_of(loader).pids
+    found += map(rows, batches)
     assert found == expected and torch.equal(torch.rand(3), after)
     assert capfd.readouterr().err.count("data workers cannot load the data") == 1
 
 
-def test_a_microbatch_that_does_not_fit_into_shared_memory_is_loaded_by_the_rank(cache, capfd):
+def test_a_microbatch_that_does_not_fit_into_shared_memory_is_loaded_by_the_rank(capfd):
     rank = os.getpid()
 
     def collate(samples: list[int]) -> list[int]:
@@ -319,60 +318,17 @@ def test_a_microbatch_that_does_not_fit_into_shared_memory_is_loaded_by_the_rank
             raise RuntimeError("unable to allocate shared memory(shm): No space left on device")
         return samples
 
-    options = {"shuffle": False, "num_workers": 2, "loaders": cache, "collate_fn": collate}
+    options = {"shuffle": False, "num_workers": 2, "collate_fn": collate}
     assert flat(make(Numbers(32), **options)) == list(range(32))
     assert capfd.readouterr().err.count("No space left on device") == 1
 
 
-def test_data_workers_leave_the_random_numbers_of_the_training_alone(cache):
-    torch.manual_seed(3)
-    expected = torch.rand(3)
-    torch.manual_seed(3)
-    flat(make(Random(32), num_workers=2, loaders=cache))
-    assert torch.equal(torch.rand(3), expected)
-
-
-def test_data_workers_are_used_again_by_the_next_generation(cache):
-    dataset = Numbers(64)
-    batches = make(dataset, num_workers=2, loaders=cache)
-    next(iter(batches))
-    pids = workers_of(batches).pids
-    state = batches.state_dict()
-    del batches
-    again = make(dataset, num_workers=2, loaders=cache, world_size=2, rank=1, batch_size=4)
-    again.load_state_dict(state)
-    expected = make(dataset, world_size=2, rank=1, batch_size=4)
-    expected.load_state_dict(state)
-    assert flat(again) == flat(expected)
-    assert workers_of(again).pids == pids
-    assert len(set(pids)) == 2
-
-    held = again  # something still holds it; the generation is over all the same
-    other = make(dataset, num_workers=2, loaders=cache)
-    assert workers_of(other) is not workers_of(held)
-    cache.reclaim()
-    assert workers_of(make(dataset, num_workers=2, loaders=cache)) in (
-        workers_of(held),
-        workers_of(other),
-    )
-
-
-def test_a_new_data_set_ends_the_data_workers_of_the_old_one(cache):
-    batches = make(Numbers(64), num_workers=2, loaders=cache)
-    next(iter(batches))
-    pids = workers_of(batches).pids
-    del batches
-    batches = make(Numbers(64), num_workers=2, loaders=cache)
-    assert not any(is_running(pid) for pid in pids)
-    assert len(flat(batches)) == 64
-
-
-def test_nothing_of_a_generation_is_held_by_the_loader(cache):
+def test_nothing_of_a_generation_is_held_by_the_loader():
     import weakref
 
     hooks = Hooks()
     dataset = Numbers(64)
-    batches = make(dataset, hooks, num_workers=1, loaders=cache)
+    batches = make_loader(dataset, 8, hooks, num_workers=1)
     next(iter(batches))
     gone = weakref.ref(batches), weakref.ref(hooks)
     del batches, hooks
@@ -381,21 +337,19 @@ def test_nothing_of_a_generation_is_held_by_the_loader(cache):
 
 @pytest.mark.usefixtures("torch_never_looks")
 @pytest.mark.parametrize("how", ["kill", "exit"])
-def test_a_dead_data_worker_is_replaced_at_the_cursor(cache, tmp_path, how, caplog):
+def test_a_dead_data_worker_is_replaced_at_the_cursor(tmp_path, how, caplog):
     counter = tmp_path / "deaths"
     counter.touch()
     before = signal.getsignal(signal.SIGCHLD)
-    batches = make(
-        Deadly(64, counter, 1, how), None, 2, shuffle=False, num_workers=2, loaders=cache
-    )
+    batches = make(Deadly(64, counter, 1, how), None, 2, shuffle=False, num_workers=2)
     assert flat(batches) == list(range(64))
     assert counter.read_bytes() == b"x"
     assert signal.getsignal(signal.SIGCHLD) is before
     assert ("signal 9" if how == "kill" else "exit code 3") in caplog.text
 
 
-def test_idle_data_workers_that_are_killed_are_replaced(cache):
-    batches = make(Numbers(640), shuffle=False, num_workers=2, loaders=cache)
+def test_idle_data_workers_that_are_killed_are_replaced():
+    batches = make(Numbers(640), shuffle=False, num_workers=2)
     samples = []
     for step, batch in enumerate(batches):
         samples += batch
@@ -405,9 +359,9 @@ def test_idle_data_workers_that_are_killed_are_replaced(cache):
     assert samples == list(range(640))
 
 
-def test_a_data_worker_killed_half_way_through_a_message_is_replaced(cache):
+def test_a_data_worker_killed_half_way_through_a_message_is_replaced():
     """It holds the lock of the pipe then, and the message never ends."""
-    batches = make(BigTexts(64), None, 1, shuffle=False, num_workers=2, loaders=cache)
+    batches = make(BigTexts(64), None, 1, shuffle=False, num_workers=2)
     seen = []
     for step, batch in enumerate(batches):
         seen += [int(text.split(":")[0]) for text in batch]
@@ -430,18 +384,18 @@ def waiting_bytes(fd: int) -> int:
     return size[0]
 
 
-def test_a_sample_that_always_kills_is_the_data_sets_fault(cache, tmp_path):
+def test_a_sample_that_always_kills_is_the_data_sets_fault(tmp_path):
     counter = tmp_path / "deaths"
     counter.touch()
-    batches = make(Deadly(64, counter, 1000), shuffle=False, num_workers=1, loaders=cache)
-    with pytest.raises(RuntimeError, match=r"died 3 times .* step 0; .* signal 9"):
+    batches = make(Deadly(64, counter, 1000), shuffle=False, num_workers=1)
+    with pytest.raises(RuntimeError, match=r"died 3 times .* batch 0 .* signal 9"):
         flat(batches)
     assert len(counter.read_bytes()) == MAX_DEATHS
 
 
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_an_exception_of_the_data_set_arrives_as_it_is(cache, num_workers):
-    batches = make(Raising(16), shuffle=False, num_workers=num_workers, loaders=cache)
+def test_an_exception_of_the_data_set_arrives_as_it_is(num_workers):
+    batches = make(Raising(16), shuffle=False, num_workers=num_workers)
     with pytest.raises(CustomError) as raised:
         flat(batches)
     assert raised.value.index == 5
@@ -450,7 +404,7 @@ def test_an_exception_of_the_data_set_arrives_as_it_is(cache, num_workers):
         assert "in __getitem__" in str(raised.value.__cause__)
 
 
-def test_what_cannot_be_pickled_is_an_error_and_no_hang(cache):
+def test_what_cannot_be_pickled_is_an_error_and_no_hang():
     class Local(ValueError):
         pass
 
@@ -459,38 +413,30 @@ def test_what_cannot_be_pickled_is_an_error_and_no_hang(cache):
             raise Local("lost")
 
     with pytest.raises(Local, match="lost"):  # the rank loads the part again, and raises it itself
-        flat(make(Dataset(16), num_workers=1, loaders=cache))
+        flat(make(Dataset(16), num_workers=1))
     with pytest.raises(Exception, match="pickle"):
         flat(
             make(
                 Numbers(16),
                 num_workers=1,
-                loaders=cache,
                 collate_fn=lambda microbatch: lambda: microbatch,
             )
         )
 
 
 @pytest.mark.usefixtures("torch_never_looks")
-def test_an_abort_ends_the_wait_for_data_and_the_loader_lives_on(cache):
+def test_an_abort_ends_the_wait_for_data_and_the_data_workers():
     dataset, hooks = Waiting(64, slow=16), Hooks()
-    loader = make(dataset, hooks, shuffle=False, num_workers=1, loaders=cache)
+    loader = make(dataset, hooks, shuffle=False, num_workers=1)
     batches = iter(loader)
     assert [next(batches), next(batches)] == [list(range(8)), list(range(8, 16))]
     hooks.is_aborted = True
     with pytest.raises(Interrupted):
         next(batches)
-    # The next generation waits for what the worker is busy with, and can be aborted there too.
-    cache.reclaim()
-    again = make(dataset, hooks, shuffle=False, num_workers=1, loaders=cache)
-    assert workers_of(again) is workers_of(loader)
-    with pytest.raises(Interrupted):
-        next(iter(again))
-    third = make(Numbers(64), shuffle=False, num_workers=1, loaders=cache)
-    assert next(iter(third)) == list(range(8))
+    assert not workers_of(loader).pids
 
 
-def test_sigchld_is_as_it_was_and_a_users_handler_still_works(cache):
+def test_sigchld_is_as_it_was_and_a_users_handler_still_works():
     seen = []
 
     def handler(signum: int, frame: Any) -> None:
@@ -498,7 +444,7 @@ def test_sigchld_is_as_it_was_and_a_users_handler_still_works(cache):
 
     before = signal.signal(signal.SIGCHLD, handler)
     try:
-        batches = make(Numbers(64), num_workers=2, loaders=cache)
+        batches = make(Numbers(64), num_workers=2, persistent_workers=True)
         next(iter(batches))
         assert signal.getsignal(signal.SIGCHLD) is handler
         for pid in workers_of(batches).pids:
@@ -513,15 +459,13 @@ def test_no_descriptors_threads_or_processes_are_left_behind():
         return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
 
     others = children()
-    cache = LoaderCache()
     first = None
     for _ in range(4):
-        batches = make(Random(64), num_workers=2, loaders=cache, collate_fn=None)
+        batches = make(Random(64), num_workers=2, collate_fn=None)
         for step, batch in enumerate(batches):
             if step == 2 and len(batch):
                 os.kill(workers_of(batches).pids[0], signal.SIGKILL)
         del batch, batches
-        cache.close()
         gc.collect()
         if first is None:
             first = numbers()
@@ -535,9 +479,9 @@ def test_data_workers_die_with_their_rank():
         """
         import time
         from tests.worker.loaders import make_loader
-        loader = make_loader(range(64), 8, num_workers=2)
+        loader = make_loader(range(64), 8, num_workers=2, persistent_workers=True)
         next(iter(loader))
-        print(*loader._source._workers.pids, flush=True)
+        print(*loader.source._workers.pids, flush=True)
         time.sleep(60)
         """
     )
@@ -558,7 +502,7 @@ def test_samples_of_any_kind_are_compared(dtype):
     sample = torch.tensor([1, 0]).to(dtype)
     if dtype is torch.float32:
         sample[0] = float("nan")
-    Loading([sample] * 3, list, exact=True).check_repeats([0, 1], lambda: None)
+    Loading([sample] * 3, list, True).load(LoadRequest(0, 0, [0, 1], is_checked=True))
     other = iter([sample, sample.logical_not().to(dtype)])
 
     class Changing:
@@ -566,7 +510,7 @@ def test_samples_of_any_kind_are_compared(dtype):
             return next(other)
 
     with pytest.raises(ConfigError, match="other values for the same index"):
-        Loading(Changing(), list, exact=True).check_repeats([0], lambda: None)
+        Loading(Changing(), list, True).load(LoadRequest(0, 0, [0], is_checked=True))
 
 
 PATIENT = """
@@ -588,9 +532,9 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
             def __len__(self): return 64
             def __getitem__(self, index):
                 return index if index < 8 else hang()  # beyond the first batch: read ahead
-        loader = make_loader(Numbers(), 8, num_workers=2)
+        loader = make_loader(Numbers(), 8, num_workers=2, persistent_workers=True)
         next(iter(loader))
-        print(*loader._source._workers.pids, flush=True)
+        print(*loader.source._workers.pids, flush=True)
         """
     )
     done = subprocess.run(
@@ -605,6 +549,3 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
     assert done.stderr == ""
     pids = done.stdout.split()
     assert len(pids) == 2 and not any(is_running(int(pid)) for pid in pids)
-
-
-FIRST_ORDER = [4, 1, 0, 7, 2, 3, 6, 5]

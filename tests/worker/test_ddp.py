@@ -17,16 +17,13 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import (
-    BatchSampler,
     DataLoader,
     DistributedSampler,
     IterableDataset,
-    RandomSampler,
     TensorDataset,
 )
 
 import resilient
-from resilient.data.sampling import order_of_epoch
 from resilient.errors import ConfigError
 
 DATA = TensorDataset(torch.randn(64, 4), torch.randint(0, 2, (64,)))
@@ -76,11 +73,6 @@ class ReadsADataLoader(Script):
 
     def protect(self, job, *, loader, **objects):
         job.protect(**objects)
-
-
-class PassesABatchSampler(Script):
-    def loader(self, job):
-        return job.loader(DATA, batch_sampler=BatchSampler(RandomSampler(DATA), 8, False))
 
 
 class MisspellsAnArgument(Script):
@@ -185,7 +177,6 @@ class BuildsTheWrapper(Script):
 
 MISTAKES: dict[Callable[[], Script], str] = {
     ReadsADataLoader: "Read the training data from a protected job.loader()",
-    PassesABatchSampler: "does not support batch_sampler: pass sampler=",
     MisspellsAnArgument: "job.loader() has no argument shufle=",
     CountsEpochsItself: "write `for epoch in job.epochs(10):` instead of",
     ProtectsNothing: "job.protect(model=model, optimizer=optimizer, loader=loader) comes before",
@@ -239,37 +230,6 @@ def test_the_script_without_a_mistake_ends_well(capfd):
     shown = main().read()
     assert (shown.step, shown.total_steps, shown.loss) == (16, 16, 0.25)
     assert "resilient:" not in capfd.readouterr().err
-
-
-@pytest.mark.parametrize("order", ["reversed", "distributed", "random"])
-def test_the_sampler_of_the_script_decides_the_order(order):
-    seen: list[int] = []
-    numbers = TensorDataset(DATA.tensors[0], torch.arange(64))
-    sampler = {
-        "reversed": list(reversed(range(64))),
-        "distributed": DistributedSampler(numbers, num_replicas=4, rank=1),
-        "random": RandomSampler(numbers, num_samples=40),
-    }[order]
-
-    @resilient.train
-    def main(job):
-        model = DDP(nn.Linear(4, 2))
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        loader = job.loader(numbers, 8, sampler=sampler)
-        job.protect(model=model, optimizer=optimizer, loader=loader)
-        for _ in job.epochs(2):
-            for x, indexes in loader:
-                seen.extend(indexes.tolist())
-                model(x).sum().backward()
-                optimizer.step()
-
-    main()
-    first, second = seen[: len(seen) // 2], seen[len(seen) // 2 :]
-    if order == "reversed":
-        assert first == second == sampler
-    else:
-        assert first != second
-        assert len(set(first)) == len(set(second)) == (64 if order == "distributed" else 40)
 
 
 class StepsTwice(torch.optim.SGD):
@@ -367,7 +327,9 @@ def test_each_way_to_read_the_loader_trains_on_every_sample_once():
     main()
     assert [len(epoch) for epoch in seen] == [64, 64, 24, 32, 32]
     for epoch, indexes in enumerate(seen):
-        assert indexes == order_of_epoch(64, 0, epoch)[: len(indexes)].tolist()
+        sampler = DistributedSampler(DATA, 1, 0)
+        sampler.set_epoch(epoch)
+        assert indexes == list(sampler)[: len(indexes)]
     assert all(len(set(epoch)) == len(epoch) for epoch in seen)
 
 

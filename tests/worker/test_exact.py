@@ -13,12 +13,11 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
 from resilient.gradients import buckets
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
-from tests.worker.stepping import Stepper, in_microbatches
+from tests.worker.stepping import BatchSchedule, Stepper, in_microbatches
 
 WORLDS = (1, 2, 3, 4, 5)
 

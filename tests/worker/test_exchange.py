@@ -16,14 +16,13 @@ from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
 from resilient.gradients import buckets
 from resilient.gradients.allreduce import AllreduceReducer
 from resilient.state.snapshot import AlternatingCopies
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
-from tests.worker.stepping import Stepper, in_microbatches
+from tests.worker.stepping import BatchSchedule, Stepper, in_microbatches
 
 WORLD_SIZE = 4
 

@@ -12,10 +12,10 @@ import pytest
 import torch
 from torch import nn
 
-from resilient.core.batches import BatchSchedule, Microbatch, Span
+from resilient.core.batches import Microbatch
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
-from tests.worker.stepping import Stepper, in_microbatches
+from tests.worker.stepping import BatchSchedule, Span, Stepper, in_microbatches
 
 NUM_STEPS = 3
 X = torch.randn(19, 8, generator=torch.Generator().manual_seed(1))  # batches of 12, 7 and 12

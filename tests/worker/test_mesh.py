@@ -19,7 +19,6 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 from resilient import wire
-from resilient.core.batches import BatchSchedule
 from resilient.core.layout import MeshLayout, choose
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.parallel import Parallel
@@ -32,7 +31,7 @@ from tests.warm import WarmServer
 from tests.worker.harness import BEGINNING, Agent, Worker
 from tests.worker.mesh_results import compare
 from tests.worker.ranks import run_ranks
-from tests.worker.stepping import Stepper
+from tests.worker.stepping import BatchSchedule, Stepper
 
 TOY = Path(__file__).with_name("mesh_toy.py")
 Mesh = tuple[int, int, int]

@@ -105,7 +105,7 @@ def check_refusals(out: str) -> None:
         with pytest.raises(resilient.ConfigError, match="does not support auto_find_batch_size"):
             job.adapt(trainer_of_transformers(out, auto_find_batch_size=True))
         trainer = trainer_of_transformers(out)
-        trainer.get_train_dataloader = lambda: DataLoader([0], batch_sampler=[[0]])
+        trainer.get_train_dataloader = lambda: DataLoader([0], batch_size=None)
         job.adapt(trainer)
         with pytest.raises(resilient.ConfigError, match="DataLoader with a batch_size"):
             trainer.train()
