@@ -10,7 +10,7 @@ validation is a section of the step. If a fault interrupts it, the new trainer v
 The adapter replaces methods of the trainer's loops and of its strategy. It imports nothing of
 Lightning, which exists under two names. It uses `_results` of the loop over the batches, with the
 attributes of the metrics in it, `_data_fetcher` of the loop over the epochs, and `_sampler` of the
-wrapper around a sampler of the script.
+wrapper around a sampler of the script (in resilient/data/sampling.py).
 """
 
 from __future__ import annotations

@@ -390,7 +390,7 @@ def test_exact_ends_the_microbatches_also_if_a_scaler_skips_the_step():
                     mean = model.module.running_mean.clone()
         return mean
 
-    torch.testing.assert_close(main(), DATA.tensors[0][:8].mean(0))
+    torch.testing.assert_close(main(), DATA.tensors[0][:16:2].mean(0))
 
 
 @pytest.mark.parametrize("script", MISTAKES, ids=lambda script: script.__name__)

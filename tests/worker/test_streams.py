@@ -431,6 +431,7 @@ def draws(shard: int, num_shards: int, epoch: int) -> Any:
 def test_what_is_drawn_depends_on_the_batch_and_the_training_is_left_alone():
     torch.manual_seed(3)
     random.seed(3)
+    iter(torch.utils.data.DataLoader([]))  # each iterator draws a seed
     expected = torch.rand(2).tolist(), random.random()
     torch.manual_seed(3)
     random.seed(3)
