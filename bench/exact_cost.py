@@ -1,4 +1,4 @@
-"""Measures the cost of exact=True, compared with DDP and with the default gradient exchange.
+"""Measures the cost of exact=True, compared with DDP.
 
 Run: python bench/exact_cost.py [--ranks 4] [--rounds 12]
 
@@ -30,8 +30,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from resilient.core.batches import GlobalBatch, Microbatch
-from resilient.gradients.allreduce import AllreduceReducer
+from resilient.devices.step_clock import StepClock
 from resilient.gradients.exact import DeterministicReducer
+from resilient.page import Page
 
 NUM_LAYERS = 8
 SIZES = {"1M": 360, "20M": 1600}  # width of the layers
@@ -80,16 +81,12 @@ class Way:
         self.net = Net(width)
         self.world_size = world_size
         self.model: nn.Module = self.net
-        self.reducer: AllreduceReducer | DeterministicReducer | None = None
-        group = dist.group.WORLD
+        self.reducer: DeterministicReducer | None = None
         if name == "DDP":
             self.model = DistributedDataParallel(self.net)
-        elif name == "exact":
-            self.reducer = DeterministicReducer(
-                self.net, group=group, rank=rank, world_size=world_size
-            )
         else:
-            self.reducer = AllreduceReducer(self.net, group=group, world_size=world_size)
+            clock = StepClock(Page.create("bench"), torch.device("cpu"))
+            self.reducer = DeterministicReducer(self.net, lambda: None, (rank, world_size), clock)
         self.optimizer = torch.optim.SGD(self.net.parameters(), lr=1e-3)
         self.x = torch.randn(1, width)
 
@@ -187,7 +184,7 @@ def rank_main(rank: int, num_ranks: int, store: str, num_rounds: int) -> None:
         world_size=num_ranks,
         timeout=timedelta(seconds=120),
     )
-    names = ("DDP", "ours", "exact")
+    names = ("DDP", "exact")
     if rank == 0:
         print(f"{num_ranks} ranks; steps/s, and in brackets the step's time against DDP's")
     for size, width in SIZES.items():

@@ -337,5 +337,12 @@ def _check(trainer: Any) -> None:
             f'job.adapt() does not support {name}: pass strategy="ddp", or a ModelParallelStrategy '
             "for FSDP2"
         )
+    for callback in trainer.callbacks if name == "DDPStrategy" else ():
+        if hasattr(callback, "freeze_before_training"):
+            raise ConfigError(
+                f"{type(callback).__name__} freezes parameters before DDP sees them, so each rank "
+                "would train its own copy of them later: freeze them in on_train_start(), and pass "
+                'strategy="ddp_find_unused_parameters_true"'
+            )
     if trainer.reload_dataloaders_every_n_epochs:
         raise ConfigError("job.adapt() does not support reload_dataloaders_every_n_epochs")

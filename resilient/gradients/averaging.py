@@ -2,14 +2,11 @@
 
 There are three cases:
 
-* Every rank has the whole module. Its gradients are averaged over all ranks.
-* The module is one stage or one tensor-parallel part of a model. Its gradients are averaged over
-  the replicas of this part.
-* FSDP has sharded the module, and averages the gradients itself. Then only the weights of the
-  microbatches are applied here.
-
-In the first case, the script names the module with `DistributedDataParallel`. In the other cases,
-`job.protect` finds the modules among its objects. A *reducer* averages one module.
+* The script has wrapped the module in `DistributedDataParallel`, or FSDP has sharded it. Then torch
+  averages the gradients, and only the weights of the microbatches are applied here.
+* With `exact=True`, exact.py takes the place of DDP's reducer.
+* The module is one stage or one tensor-parallel part of a model, which `job.protect` finds among
+  its objects. allreduce.py averages its gradients over the replicas of this part.
 
 With `exact=True`, the random numbers must not depend on the rank that computes a microbatch. So the
 generators get a seed before each microbatch, and one that is equal on all ranks after the last one.
@@ -30,6 +27,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
+from torch.nn.parallel import DistributedDataParallel
 
 from resilient.core.batches import GlobalBatch, mix
 from resilient.devices.generation import GenerationContext
@@ -37,12 +35,13 @@ from resilient.devices.mesh import is_averaged_by_fsdp
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
 from resilient.gradients.allreduce import AllreduceReducer
-from resilient.gradients.backward import BackwardHooks
+from resilient.gradients.backward import BackwardHooks, DdpWatch
 from resilient.gradients.exact import DeterministicReducer
 from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
 from resilient.gradients.weights import LossWeights
 from resilient.state.rng import set_seed
 from resilient.stderr import say
+from resilient.torch_private.ddp import bypass_reducer
 from resilient.torch_private.tensors import fsdp_modules
 
 
@@ -53,6 +52,7 @@ class Gradients:
         exact: the argument of `@resilient.train`.
         clock: measures how long this rank waits for the gradients of the other ranks. It is not
             used with a mesh, because there the ranks also wait for each other at other places.
+        before_sending: see `BackwardHooks`.
     """
 
     def __init__(
@@ -62,10 +62,12 @@ class Gradients:
         *,
         exact: bool,
         clock: StepClock,
+        before_sending: Callable[[], None],
     ) -> None:
         self._generation_context, self._device = generation_context, device
-        self._exact, self._clock = exact, clock
+        self._exact, self._clock, self._before_sending = exact, clock, before_sending
         self._reducers: list[BackwardHooks] = []
+        self._wrapped: set[int] = set()  # the identities of the parameters in DDP modules
         self._weights = LossWeights(generation_context.replica[1])
         self._self_checks: list[SelfCheck] = []
         self._seed: int | None = None  # with `exact`: the seed of the step in progress
@@ -73,60 +75,52 @@ class Gradients:
         self._optimizers: list[torch.optim.Optimizer] = []
 
     @property
-    def are_exchanged(self) -> bool:
-        """Whether this object exchanges the gradients.
-
-        Otherwise FSDP or the script does so, and it is not known when the other ranks have the
-        gradients.
-        """
+    def are_watched(self) -> bool:
+        """Whether `before_sending` is called. Otherwise FSDP or the script exchanges the gradients,
+        and it is not known when the other ranks have them."""
         return bool(self._reducers)
 
     # ------------------------------------------------------------ before the loop
 
-    def add(self, module: nn.Module, on_last_bucket: Callable[[], None]) -> None:
-        """Average the gradients of this module over all ranks from now on.
-
-        Args:
-            on_last_bucket: is called just before this rank sends its last gradients of a step.
+    def add(self, ddp: DistributedDataParallel) -> None:
+        """Handle a new DDP module.
 
         Raises:
             ConfigError: one of its parameters was already added, or it is not supported.
         """
+        context, module = self._generation_context, ddp.module
+        rank, world_size = context.replica
+        if ddp.process_group.size() != world_size:
+            raise ConfigError(
+                f"DistributedDataParallel must average over all {world_size} replicas: remove "
+                'process_group= and device_mesh=, or pass device_mesh=job.mesh["dp"]'
+            )
         for name, param in module.named_parameters():
-            if self._is_covered(param):
+            if id(param) in self._wrapped:
                 raise ConfigError(
                     f"{name} is already in a module that DistributedDataParallel has wrapped: wrap "
                     "each parameter once, for example with one module that holds both"
                 )
-        context = self._generation_context
-        rank, world_size = context.replica
-        group = dist.group.WORLD if world_size > 1 else None
-        options = {"group": group, "world_size": world_size, "on_last_bucket": on_last_bucket}
-        reducer: BackwardHooks
+        self._wrapped.update(id(param) for param in module.parameters() if param.requires_grad)
         if self._exact:
+            bypass_reducer(ddp)
             if not self._reducers:
-                check_arithmetic(group, rank, self._device)
-            reducer = DeterministicReducer(module, rank=rank, **options)
+                check_arithmetic(dist.group.WORLD if world_size > 1 else None, rank, self._device)
+            exact = DeterministicReducer(module, self._before_sending, context.replica, self._clock)
+            self._reducers.append(exact)
             if context.generation == 0 or context.resume_point.step == 0:
-                self._self_checks.append(SelfCheck(reducer, self._device))
-        else:
-            reducer = AllreduceReducer(module, **options)
-            self._weights.add(module)
-        reducer.clock = self._clock
-        self._reducers.append(reducer)
+                self._self_checks.append(SelfCheck(exact, self._device))
+            return
+        self._weights.add(module, is_stage=context.mesh is not None)
+        if context.mesh is None:
+            self._reducers.append(DdpWatch(ddp, self._before_sending, self._clock))
 
-    def _is_covered(self, param: torch.Tensor) -> bool:
-        return any(id(param) in reducer.ids for reducer in self._reducers)
-
-    def add_protected(
-        self, objects: Mapping[str, Any], data_axis: DeviceMesh, on_last_bucket: Callable[[], None]
-    ) -> None:
+    def add_protected(self, objects: Mapping[str, Any], data_axis: DeviceMesh) -> None:
         """Average the gradients of the protected modules over the replicas of a mesh from now on.
 
         Args:
             objects: the protected objects, by name.
             data_axis: the axis "dp" of the mesh.
-            on_last_bucket: see `add`.
 
         Raises:
             ConfigError: FSDP has sharded only a part of a module.
@@ -136,22 +130,21 @@ class Gradients:
         optimizers = [its for its in objects.values() if isinstance(its, torch.optim.Optimizer)]
         self._optimizers, stepped = optimizers, _ids_in(optimizers)
         for module in _without_common_parameters(objects):
-            if any(module is reducer.module for reducer in self._reducers):  # DDP has wrapped it
-                continue
             trained = {id(param) for param in module.parameters() if param.requires_grad}
+            if trained and trained <= self._wrapped:
+                continue
             is_trained = bool(trained & stepped if optimizers else trained)
-            # A module that is not trained, such as a frozen stage, has only buffers to exchange.
             if not is_trained or is_averaged_by_fsdp(module, data_axis):
-                self._weights.add_sharded(module, group)
+                self._weights.add_sharded(module)
                 if group is not None and not fsdp_modules(module):
                     self._untrained += module.named_parameters()
                 continue
             self._weights.add(module, is_stage=True)
-            self._reducers.append(
-                AllreduceReducer(
-                    module, group=group, world_size=num_replicas, on_last_bucket=on_last_bucket
-                )
-            )
+            self._reducers.append(AllreduceReducer(module, self._before_sending, group))
+            if group is not None:
+                self._untrained += [
+                    its for its in module.named_parameters() if id(its[1]) not in trained
+                ]
 
     def add_unwrapped(self, objects: Mapping[str, Any]) -> None:
         """Weight the gradients of the protected modules also if a single rank has no DDP module.
@@ -190,7 +183,7 @@ class Gradients:
         for name, value in objects.items():
             groups = value.param_groups if isinstance(value, torch.optim.Optimizer) else ()
             for param in (param for group in groups for param in group["params"]):
-                if param.requires_grad and not self._is_covered(param):
+                if param.requires_grad and id(param) not in self._wrapped:
                     what = names.get(id(param), f"a parameter of shape {tuple(param.shape)}")
                     return (
                         f"{name} trains {what}, which is in no DistributedDataParallel module: "
@@ -218,23 +211,28 @@ class Gradients:
         for reducer, was_armed in held:
             reducer.release(was_armed)
 
-    def flush(self, optimizer: torch.optim.Optimizer) -> None:
-        """Make sure that the gradients are averaged, because this optimizer is about to step."""
+    def flush(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Complete the gradients, because this optimizer is about to step.
+
+        Returns:
+            Whether this rank is known to have received them from all ranks in this step.
+        """
         for reducer in self._reducers:
             reducer.flush(optimizer)
         self._end_microbatches()
+        return {its.has_exchanged for its in self._reducers if its.has_any_of(optimizer)} == {True}
 
     def settle(self) -> None:
-        """End the step before its commit: make the buffers of the modules equal on all replicas.
+        """End the step before its commit.
 
         Raises:
-            ConfigError: the script has begun to train a module whose gradients nobody averages.
+            ConfigError: the script has begun to train a parameter whose gradients nobody averages.
         """
         if found := [(name, param) for name, param in self._untrained if param.requires_grad]:
             stepped = _ids_in(self._optimizers)
             for name in (name for name, param in found if id(param) in stepped):
                 raise ConfigError(
-                    f"{name} is trained now, but its module was not at job.protect(), so nobody "
+                    f"{name} is trained now, but was not at job.protect(), so nobody "
                     "averages its gradients: train it from the start, with a learning rate of 0"
                 )
         for reducer in self._reducers:
@@ -262,6 +260,7 @@ class Gradients:
             reducer.detach()
         self._weights.detach()
         self._self_checks, self._reducers, self._untrained, self._optimizers = [], [], [], []
+        self._before_sending = lambda: None
 
 
 def _ids_in(optimizers: list[torch.optim.Optimizer]) -> set[int]:

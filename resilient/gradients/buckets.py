@@ -1,4 +1,4 @@
-"""Buckets of gradients, and copies of module buffers, in the flat tensors that the ranks exchange.
+"""Buckets of gradients and copies of module buffers, in the flat tensors of `exact=True`.
 
 The position of a parameter in these tensors depends only on the module, and not on the order in
 which the gradients arrive. So all generations add up the gradients in the same order.
@@ -36,7 +36,7 @@ class Flat:
 
     __slots__ = ("data", "flags", "flat", "free_refs", "free_uses", "views")
 
-    def __init__(self, bucket: Bucket, multiple: int = 1) -> None:
+    def __init__(self, bucket: Bucket, multiple: int) -> None:
         """Allocate the tensor.
 
         Args:
@@ -57,24 +57,17 @@ class Flat:
             strides = param.stride() if _is_dense(param) else _contiguous_strides(param.shape)
             self.views.append(self.flat.as_strided(param.shape, strides, offset))
             offset += size
-        self.free_refs = self._num_refs(range(len(sizes)))
+        self.free_refs = self._num_refs()
         self.free_uses = num_storage_uses(self.flat)
 
-    def _num_refs(self, indices: Iterable[int]) -> int:
-        """Return the largest number of references to one of these views."""
-        return max([sys.getrefcount(self.views[i]) for i in indices])
+    def _num_refs(self) -> int:
+        """Return the largest number of references to one of the views."""
+        return max(map(sys.getrefcount, self.views))
 
-    def is_held_elsewhere(self, indices: Iterable[int]) -> bool:
-        """Return whether the script still uses one of these gradients, or a view of it.
-
-        Then the memory must not be overwritten.
-
-        Args:
-            indices: indices of views that are no longer the gradient of a parameter.
-        """
-        if num_storage_uses(self.flat) > self.free_uses:
-            return True
-        return self._num_refs(indices) > self.free_refs
+    def is_held_elsewhere(self) -> bool:
+        """Return whether the script still uses one of the gradients, or a view of it. Then the
+        memory must not be overwritten."""
+        return num_storage_uses(self.flat) > self.free_uses or self._num_refs() > self.free_refs
 
 
 class Bucket:
@@ -86,11 +79,10 @@ class Bucket:
         pending: number of gradients that have not arrived yet in this backward pass.
         num_flags: number of flags in the last bucket; 0 in the others. There is a flag for each
             parameter of the module. It says whether this rank has a gradient for the parameter.
-        memory: the flat tensor; None until it is needed.
         work: the collective that exchanges the bucket now.
     """
 
-    __slots__ = ("indices", "memory", "num_flags", "params", "pending", "work")
+    __slots__ = ("indices", "num_flags", "params", "pending", "work")
 
     def __init__(self, indices: list[int], params: list[nn.Parameter]) -> None:
         self.indices = indices
@@ -98,7 +90,6 @@ class Bucket:
         self.pending = len(params)
         self.num_flags = 0
         self.work: Any = None
-        self.memory: Flat | None = None
 
 
 def assign(params: Sequence[nn.Parameter]) -> list[Bucket]:
@@ -163,9 +154,7 @@ class Buffers:
 
     def __init__(self, module: nn.Module) -> None:
         self._module = module
-        self._works: list[Any] = []
         self._start: list[torch.Tensor] = []
-        self._is_root = False  # this rank has sent the newest broadcast of `launch`
         self._find()
 
     def _find(self) -> None:
@@ -205,45 +194,16 @@ class Buffers:
                     for (flat, views, _), (_, _, mine) in zip(flats, self._flats, strict=True)
                 ]
 
-    @property
-    def is_empty(self) -> bool:
-        return not self._flats
-
-    # ------------------------------------------------------------ all steps at once
-
-    def launch(self, group: Any) -> None:
-        """Begin to broadcast the current buffers of rank 0."""
-        self._is_root = group.rank() == 0
-        if self._is_root:
-            self.keep()
-        else:
-            self._refresh()
-        self.launch_kept(group)
-
-    def wait(self) -> None:
-        """Wait for the broadcast, and write the buffers of rank 0 into the module."""
-        self.wait_kept()
-        if not self._is_root:
-            self.take_kept()
-
-    # ------------------------------------------------------------ single steps
-
     def keep(self) -> None:
         """Copy the current buffers into the flat tensors."""
         self._refresh()
         for _, views, buffers in self._flats:
             torch._foreach_copy_(views, buffers)
 
-    def launch_kept(self, group: Any) -> None:
-        """Begin to broadcast the kept buffers of rank 0."""
-        options = async_options(dist.BroadcastOptions)  # the default root is rank 0
-        self._works = [group.broadcast([flat], options) for flat, _, _ in self._flats]
-
-    def wait_kept(self) -> None:
-        """Wait for the broadcast."""
-        for work in self._works:
-            work.wait()
-        self._works = []
+    def broadcast_kept(self, group: Any) -> None:
+        """Give all ranks the kept buffers of rank 0."""
+        for flat, _, _ in self._flats:
+            dist.broadcast(flat, group=group, group_src=0)
 
     def take_kept(self) -> None:
         """Write the kept buffers into the module."""

@@ -4,6 +4,7 @@ The result of a floating-point sum depends on the order of the additions. So the
 microbatches are added in the order of a fixed binary tree, see `core.sum_tree`. With n_p samples in
 microbatch p, and N samples in the global batch, the leaves of the tree are (n_p / N) * grad_p.
 
+A *bucket* is a group of gradients that the ranks exchange together during the backward pass.
 Each rank adds up the subtrees that consist of its own microbatches only. After its last microbatch,
 the ranks exchange the subtrees of each bucket in three steps:
 
@@ -30,6 +31,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections import deque
+from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -38,9 +40,10 @@ from torch import nn
 
 from resilient.core.batches import GlobalBatch
 from resilient.core.sum_tree import TreeNode, merges_after, nodes_of_run
+from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
 from resilient.gradients.backward import BackwardHooks
-from resilient.gradients.buckets import Bucket, Flat, async_options
+from resilient.gradients.buckets import Bucket, Buffers, Flat, assign, async_options
 
 _FIRST_TAG = 0x72650000
 """The tag of a message between two ranks is this number plus the number of the bucket. The script
@@ -93,10 +96,19 @@ class DeterministicReducer(BackwardHooks):
 
     `backward()`, `begin_microbatch`, `flush` and `settle` raise ConfigError if the result cannot be
     exact, and the error of the collective if it fails. After an error, only `detach` may be called.
+
+    Args:
+        replica: this rank, and the number of ranks in the default group.
+        clock: measures how long this rank waits for the other ranks.
     """
 
-    def __init__(self, module: nn.Module, *, rank: int, **options: Any) -> None:
-        """Register the hooks. `BackwardHooks` describes the options."""
+    def __init__(
+        self,
+        module: nn.Module,
+        before_sending: Callable[[], None],
+        replica: tuple[int, int],
+        clock: StepClock,
+    ) -> None:
         for name, child in module.named_modules():
             if isinstance(child, nn.SyncBatchNorm):
                 raise ConfigError(
@@ -109,7 +121,15 @@ class DeterministicReducer(BackwardHooks):
                     f"{name} is complex, which exact=True does not sum: keep real and imaginary "
                     "parts in one real parameter (torch.view_as_complex), or leave exact out"
                 )
-        self._rank = rank
+        super().__init__(module, before_sending)
+        (self._rank, self._world_size), self._clock = replica, clock
+        self._group: Any = dist.group.WORLD if self._world_size > 1 else None
+        self._frozen = [its for its in module.named_parameters() if not its[1].requires_grad]
+        self._buckets = assign(self._params)
+        self._buckets[-1].num_flags = len(self._params)
+        self._bucket_of = {index: bucket for bucket in self._buckets for index in bucket.indices}
+        self._next = 0  # the next bucket to exchange
+        self._buffers = Buffers(module)
         self._plan: _ReducePlan | None = None  # for the newest step
         self._microbatch = -1  # number of the microbatch on this rank; -1: the last one has ended
         self._is_last = False  # it is the last microbatch of this rank
@@ -123,7 +143,6 @@ class DeterministicReducer(BackwardHooks):
         self._base: dict[int, torch.Tensor | None] = {}  # older gradients; None: zeros
         self._has_kept = False  # rank 0 has copied the buffers after microbatch 0
         self._is_base_due = False  # the current gradients are older, and must be set aside
-        super().__init__(module, follow_buffers=True, **options)
         # Hooks of the parameters would also run in torch.autograd.grad, which changes no `grad`.
         self._accumulators = [torch.autograd.graph.get_gradient_edge(p).node for p in self._params]
         self._handles += [
@@ -131,10 +150,19 @@ class DeterministicReducer(BackwardHooks):
             for index, node in enumerate(self._accumulators)
         ]
 
+    def named_params(self) -> list[tuple[str, nn.Parameter]]:
+        """Return the parameters whose gradients are exchanged, with their names."""
+        return list(zip(self._names, self._params, strict=True))
+
     # ------------------------------------------------------------ in a step
 
     def _begin_step(self, batch: GlobalBatch) -> None:
-        self._check_frozen()
+        for name, param in self._frozen:
+            if param.requires_grad:
+                raise ConfigError(
+                    f"{name} was frozen when the module was wrapped, and requires a gradient now: "
+                    "set requires_grad before DistributedDataParallel"
+                )
         self.settle()
         self._plan = _plan(batch.runs, self._rank)
         self._is_open = False  # an exception may have interrupted the last backward pass
@@ -173,6 +201,7 @@ class DeterministicReducer(BackwardHooks):
 
     def settle(self) -> None:
         self._end_microbatches(is_stepped=False)
+        super().settle()
 
     def _end_microbatches(self, *, is_stepped: bool) -> None:
         """Make the exchanges that no backward pass has made, and take the buffers of microbatch 0.
@@ -191,8 +220,7 @@ class DeterministicReducer(BackwardHooks):
                 self._take_base()
                 self._finish()
             elif self._world_size > 1:
-                self._buffers.launch_kept(self._group)
-                self._buffers.wait_kept()
+                self._buffers.broadcast_kept(self._group)
         self._microbatch = -1
         self._buffers.take_kept()
         if self._is_last and self._num_rounds > max(1, self._num_finished):
@@ -200,7 +228,9 @@ class DeterministicReducer(BackwardHooks):
 
     def detach(self) -> None:
         super().detach()
-        self._plan, self._microbatch = None, -1
+        self._plan, self._microbatch, self._group = None, -1, None
+        for bucket in self._buckets:
+            bucket.work = None
         self._stacks, self._scratch, self._base, self._accumulators = [], {}, {}, []
         self._reducing.clear()
 
@@ -234,6 +264,9 @@ class DeterministicReducer(BackwardHooks):
         if self._is_last and 0 < self._num_rounds <= self._round:
             self._refuse_rounds()
         super()._begin()
+        self._next, self.has_exchanged = 0, False
+        for bucket in self._buckets:
+            bucket.pending, bucket.work = len(bucket.params), None
 
     @staticmethod
     def _refuse_rounds() -> NoReturn:
@@ -243,13 +276,25 @@ class DeterministicReducer(BackwardHooks):
             "know how many sums there are: call it equally often for each, also for padding"
         )
 
-    def _counts(self, index: int, param: torch.Tensor) -> bool:
+    def _counts(self) -> bool:
         if self._microbatch < 0:
             raise ConfigError(
                 "with exact=True, each backward() must come between a batch of job.loader() and "
                 "the first optimizer.step() after it: step the optimizers together, or in turns"
             )
         return True
+
+    def _receive(self, index: int) -> None:
+        """Launch the next buckets as long as they are complete. Their order never changes."""
+        if self._seen[index]:
+            raise ConfigError(
+                f"the gradient of {self._names[index]} arrived twice in one backward: with "
+                "torch.utils.checkpoint pass use_reentrant=False"
+            )
+        super()._receive(index)
+        self._bucket_of[index].pending -= 1
+        while self._next < len(self._buckets) and self._buckets[self._next].pending == 0:
+            self._launch(self._buckets[self._next])
 
     def _stack(self, number: int) -> _Stack:
         """Return the stack of this bucket in the current round."""
@@ -270,7 +315,7 @@ class DeterministicReducer(BackwardHooks):
             for param in bucket.params:
                 param.grad = None
             if self._is_last and self._next == len(self._buckets):
-                self._on_last_bucket()
+                self._before_sending()
             if self._is_last and self._world_size > 1:
                 self._scatter(number, bucket, stack)
                 if len(self._reducing) > 1:
@@ -299,13 +344,32 @@ class DeterministicReducer(BackwardHooks):
         number, rows = stack.depth, stack.rows
         if number == len(rows):
             rows.append(Flat(bucket, self._world_size))
-        elif number == 0 and rows[0].is_held_elsewhere(range(len(bucket.params))):
+        elif number == 0 and rows[0].is_held_elsewhere():
             rows[0] = Flat(bucket, self._world_size)  # the script still uses the last gradients
         return rows[number]
 
     def _fill(self, bucket: Bucket, row: Flat) -> None:
         """Copy the weighted gradients of this microbatch into a row."""
-        self._copy_scaled(bucket, row, range(len(bucket.params)), self._weight)
+        views, grads = [], []
+        for index, param, view in zip(bucket.indices, bucket.params, row.views, strict=True):
+            if param.grad is None:
+                view.zero_()
+            elif param.grad.layout is torch.strided:
+                views.append(view)
+                grads.append(param.grad)
+            else:
+                raise ConfigError(
+                    f"the gradient of {self._names[index]} is sparse, which exact=True does not "
+                    "sum: build the embedding with sparse=False"
+                )
+        # Both ways give the same bits. The first one saves a pass over the memory, but needs a call
+        # for each tensor. So it is faster for large tensors on the CPU.
+        if row.data.is_cpu and row.data.numel() >= len(bucket.params) << 14:
+            for view, grad in zip(views, grads, strict=True):
+                torch.mul(grad, self._weight, out=view)
+        elif grads:
+            torch._foreach_copy_(views, grads)
+            row.data.mul_(self._weight)
         if bucket.num_flags:
             row.flags.copy_(torch.tensor(list(self._seen), dtype=row.flat.dtype))
 
@@ -353,8 +417,7 @@ class DeterministicReducer(BackwardHooks):
         ranks."""
         bucket, stack, subtrees = self._reducing.popleft()
         assert self._plan is not None
-        if self.clock is not None:
-            self.clock.begin_wait()
+        self._clock.begin_wait()
         bucket.work.wait()
         indices: list[int] = []  # a stack of sums, as indices in `subtrees`
         for index, merges in enumerate(self._plan.owner_merges):
@@ -403,16 +466,14 @@ class DeterministicReducer(BackwardHooks):
             while self._reducing:
                 with torch.no_grad():
                     self._reduce()
-            self._buffers.launch_kept(self._group)
+            self._buffers.broadcast_kept(self._group)
             for bucket in self._buckets:
                 bucket.work.wait()
                 bucket.work = None
-            self._buffers.wait_kept()
         self._num_finished += 1
-        self._is_base_due = True
+        self._is_base_due = self.has_exchanged = True
         self._place(stacks)
-        if self.clock is not None:
-            self.clock.end_exchange()
+        self._clock.end_exchange()
 
     def _keep_buffers(self) -> None:
         """Copy the buffers on rank 0, as microbatch 0 has left them. All ranks get this copy."""

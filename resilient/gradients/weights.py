@@ -9,9 +9,6 @@ gradient has a hook.
 
 The factor cannot be applied to the gradients of module outputs instead. If one module used the
 output of another one, the parameters of the latter would get the factor twice.
-
-FSDP2 does not exchange module buffers, such as the statistics of BatchNorm. So at each commit, all
-ranks get those of the first rank.
 """
 
 from __future__ import annotations
@@ -22,7 +19,6 @@ import torch
 from torch import nn
 from torch.autograd.graph import get_gradient_edge
 
-from resilient.gradients.buckets import Buffers
 from resilient.torch_private.tensors import is_dtensor, local_tensor, with_local_tensor
 
 
@@ -35,7 +31,6 @@ class LossWeights:
 
     def __init__(self, world_size: int) -> None:
         self._factor, self._world_size = 1.0, world_size
-        self._buffers: list[tuple[Buffers, Any]] = []  # with their process groups
         self._handles: list[Any] = []
         self._weighed: dict[int, Any] = {}  # id of a parameter -> the object that has its hook
         self._waiting: list[tuple[nn.Parameter, bool]] = []  # without a hook yet, with `is_stage`
@@ -49,16 +44,10 @@ class LossWeights:
         """
         self._waiting += [(param, is_stage) for param in module.parameters() if param.requires_grad]
 
-    def add_sharded(self, module: nn.Module, group: Any) -> None:
-        """Add a module, after `fully_shard` and before its first forward pass.
-
-        Args:
-            group: process group of the ranks that average gradients. None: there is only one rank.
-        """
+    def add_sharded(self, module: nn.Module) -> None:
+        """Add a module, after `fully_shard` and before its first forward pass."""
         from torch.distributed.fsdp import FSDPModule
 
-        if group is not None:
-            self._buffers.append((Buffers(module), group))
         # Autograd uses the gathered parameters of FSDP2. A hook of FSDP2 sets them at the beginning
         # of the forward pass of each sharded module, before this hook. They are the same objects
         # each time.
@@ -110,15 +99,11 @@ class LossWeights:
         return with_local_tensor(grad, scaled) if is_dtensor(grad) else scaled
 
     def settle(self) -> None:
-        """End the step before its commit, and give all ranks the buffers of the first rank."""
-        self._factor = 1.0  # a later backward pass may use data that is not from the loader
-        for buffers, group in self._buffers:
-            if not buffers.is_empty:
-                buffers.launch(group)
-                buffers.wait()
+        """End the step, because a later backward pass may use data that is not from the loader."""
+        self._factor = 1.0
 
     def detach(self) -> None:
         """Remove all hooks, because the generation has ended."""
         for handle in self._handles:
             handle.remove()
-        self._handles, self._weighed, self._buffers, self._waiting = [], {}, [], []
+        self._handles, self._weighed, self._waiting = [], {}, []

@@ -230,7 +230,9 @@ class Protected:
 
     def _settle(self, resume_point: ResumePoint) -> None:
         """Complete the restore of the small state, when every rank has the step. Collective."""
-        if resume_point.kind is not ResumeKind.INITIAL:
+        if resume_point.kind is ResumeKind.INITIAL:
+            self.rank_state.rewind_buffers()  # DDP has made them equal if the script wants that
+        else:
             tree = self._metadata[resume_point.step].tree
             tree[RANK] = [self.rank_state.settle(self._peers()), tree[RANK][1]]
 

@@ -17,13 +17,15 @@ ranks compare them from time to time, and after each fault. A value that has dif
 different from then on. One line names the values that could not be restored completely.
 
 Large fields are not in the record, because writing them at each step would take too long. They are
-a part of the snapshot, and must be equal on all ranks, like parameters.
+a part of the snapshot, and must be equal on all ranks, like parameters. The buffers of modules are
+always in the snapshot. Those that differ between the ranks are in the record, too.
 """
 
 from __future__ import annotations
 
 import threading
 import zlib
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -36,6 +38,7 @@ from torch import Tensor, nn
 
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.page import Page
+from resilient.state.buffers import PREFIX, ModuleBuffers
 from resilient.state.encoding import (
     Node,
     encode,
@@ -116,11 +119,13 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
         checksums: of each value. None: the rank has no complete record.
         differing: see `RankRecord`.
         late: the values that may have changed after the record of this rank. None: it is gone.
+        buffers: the checksum of each field of buffers. Other pipeline stages have other fields.
     """
 
     checksums: dict[str, int] | None
     differing: frozenset[str]
     late: frozenset[str] | None = frozenset()
+    buffers: dict[str, int] = {}
 
 
 class _Restored(NamedTuple):
@@ -214,10 +219,16 @@ class RankState:
             else fields_of(name, its, is_foreign)
             for name, its in objects.items()
         }
+        for name, its in objects.items():
+            if isinstance(its, nn.Module) and self._random is not None:  # else they are equal
+                self._objects[PREFIX + name] = ModuleBuffers(its)
         self._converter = Converter(is_foreign)
         self.set_anchor("protect")
         self._first, _ = self._read()
         self._converter.learns = False
+
+    def _buffers(self) -> dict[str, ModuleBuffers]:
+        return {name: its for name, its in self._objects.items() if isinstance(its, ModuleBuffers)}
 
     def set_anchor(self, anchor: str) -> None:
         """Note the objects at a point of the script at which a restore may happen."""
@@ -237,7 +248,9 @@ class RankState:
         """
         if resets:
             self._objects = {
-                name: its for name, its in self._objects.items() if not isinstance(its, StateDict)
+                name: its
+                for name, its in self._objects.items()
+                if not isinstance(its, (StateDict, ModuleBuffers))
             }
             with suppress(ConfigError):  # a value that cannot be kept has ended the function
                 self._write(self._first)
@@ -369,12 +382,14 @@ class RankState:
     def compare(self, group: Any) -> None:
         """Find out which values differ between the ranks. Collective."""
         values, large = self._read()
-        checksums = {key: zlib.crc32(data) for key, data in values.items()}
+        checksums = {key: zlib.crc32(data) for key, data in _without_buffers(values).items()}
         for key, value in large.items():
             node = pack(value, key, lambda path, tensor: str(checksum(tensor)))
             checksums[key] = zlib.crc32(encode(node))
         self._exchange(_Summary(checksums, self._differing) if checksums else None, group)
-        self._warn_of_large(large)
+        modules = self._buffers().items()
+        buffers = [f"{name}.{field}" for name, its in modules for field in its.large_fields()]
+        self._warn_of_large([*large, *buffers])
 
     def _warn_of_large(self, large: Collection[str]) -> None:
         if (
@@ -393,21 +408,29 @@ class RankState:
         """Return the summaries of all ranks, and add the values that differ to `_differing`.
 
         Args:
-            own: None: this rank has no values. If no rank has any, this needs one small collective.
+            own: None: this rank has no values. If no rank has any values or buffers, this needs one
+                small collective.
         """
-        empty = _Summary({}, frozenset())
-        if group is None or not dist.is_initialized():
-            return [own or empty]
-        found = gather(b"" if own is None else _encoder.encode(own), group)
+        empty, modules = _Summary({}, frozenset()), self._buffers().items()
+        sums = {f"{name}.{key}": n for name, its in modules for key, n in its.checksums().items()}
+        own = replace(own or empty, buffers=sums) if sums else own
+        found = [b"" if own is None else _encoder.encode(own)]
+        if group is not None and dist.is_initialized():
+            found = gather(found[0], group)
         distinct = {
             data: msgspec.msgpack.decode(data, type=_Summary) if data else empty
             for data in set(found)
         }
         complete = [its.checksums for its in distinct.values() if its.checksums is not None]
+        variants = {item for its in distinct.values() for item in its.buffers.items()}
+        buffers = Counter(key for key, _ in variants)
         self._differing = self._differing.union(
+            (key for key, num_variants in buffers.items() if num_variants > 1),
             *(its.differing for its in distinct.values()),
             (key for its in complete for key, _ in its.items() ^ complete[0].items()),
         )
+        for name, its in modules:
+            its.sort(_fields_in(dict.fromkeys(self._differing), name))
         return [distinct[data] for data in found]
 
     # ------------------------------------------------------------ at the beginning of a generation
@@ -476,13 +499,15 @@ class RankState:
         if own is None:
             summary = _Summary(None, known, None)
         elif own.is_complete:
-            summary = _Summary({key: zlib.crc32(its) for key, its in own.values.items()}, known)
+            values = _without_buffers(own.values)
+            summary = _Summary({key: zlib.crc32(its) for key, its in values.items()}, known)
         else:  # a value that changed late in the step before may have done so on this rank alone
             summary = _Summary(None, known, frozenset({*reference.earlier, *own.earlier}))
         summaries = self._exchange(summary if self._committed.values or known else None, group)
         if self._differing != known and summary.checksums is None:
             record = self._choose()
-            first = {key: self._first.get(key, b"") for key in self._differing - known}
+            new = self._differing - known
+            first = _without_buffers({key: self._first.get(key, b"") for key in new})
             self._take(replace(record, values=record.values | first) if own is None else record)
         self._store(step, self._committed)
         self._forget_other_steps(step)
@@ -525,16 +550,17 @@ class RankState:
     def _name_the_others(self, step: int, summaries: list[_Summary], is_resized: bool) -> None:
         """Name the values that do not continue as they would have without the fault."""
         gone = [rank for rank, its in enumerate(summaries) if its.late is None]
-        if is_resized and self._differing:
+        differing = [key for key in self._differing if not key.startswith(PREFIX)]
+        if is_resized and differing:
             self._note(
                 "the number of ranks has changed, and these values differ between the ranks: "
-                f"{_listed(self._differing)}. Each remaining rank continues with its own values, "
+                f"{_listed(differing)}. Each remaining rank continues with its own values, "
                 "and a new rank begins again. So a sum over all ranks may be wrong"
             )
-        elif gone and self._differing:
+        elif gone and differing:
             self._note(
                 f"the state of rank {_listed(gone)} is gone. These values differ between the "
-                f"ranks, so they begin again there: {_listed(self._differing)}"
+                f"ranks, so they begin again there: {_listed(differing)}"
             )
         lacking = [self._differing.intersection(its.late or ()) for its in summaries]
         if behind := {rank: names for rank, names in enumerate(lacking) if names}:
@@ -558,13 +584,21 @@ class RankState:
                 own = _fields_in(self._committed.values, name)
                 fields.write({field: load(data) for field, data in own.items()})
 
+    def rewind_buffers(self) -> None:
+        """Give the modules the buffers of this rank's committed record."""
+        for name, buffers in self._buffers().items():
+            own = _fields_in(self._committed.values, name)
+            buffers.write({field: load(data) for field, data in own.items()})
+
     def rewind_values(self, snapshot: StateSnapshot) -> None:
         """Set the objects to the committed step, which is that of the snapshot."""
         self._write(self._committed.values, snapshot)
+        for buffers in self._buffers().values():
+            buffers.ignore_writes()
 
     def read_epoch_start(self, step: int, schedules: Any) -> EpochStart:
         """Return the current state as the beginning of an epoch."""
-        values, _ = self._read()
+        values = _without_buffers(self._read()[0])
         return EpochStart(step, self._read_generators(), values, dump(schedules, "schedules"))
 
     def repeat_epoch(self, start: EpochStart) -> Any:
@@ -650,6 +684,10 @@ def _fields_in(by_key: Mapping[str, Any], name: str) -> dict[str, Any]:
     }
 
 
+def _without_buffers(values: Values) -> Values:
+    return {key: data for key, data in values.items() if not key.startswith(PREFIX)}
+
+
 def _storage_of(value: Any) -> int:
     """Return the address of the memory of a plain tensor, or 0."""
     is_dense = type(value) in (Tensor, nn.Parameter) and value.layout is torch.strided
@@ -657,6 +695,6 @@ def _storage_of(value: Any) -> int:
 
 
 def _listed(items: Iterable[Any]) -> str:
-    names = list(map(str, sorted(items)))
+    names = [str(item).partition(" #")[0] for item in sorted(items)]  # see `ModuleBuffers`
     more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     return ", ".join(names[:MAX_NAMED]) + more

@@ -127,7 +127,8 @@ class BatchHooks:
                 "with the shortest protected loader, as in zip(loader_a, loader_b)"
             )
         if self in steps.pending:
-            steps.refuse_missing_step()
+            steps.extend_step()
+            return True
         self._at_first_request()
         steps.go_on()
         return not self._epochs.has_made(steps.step)
@@ -139,7 +140,7 @@ class BatchHooks:
             ConfigError: the script trains on them.
         """
         steps = self._steps
-        if self.trains and not steps.is_protected and steps.gradients.are_exchanged:
+        if self.trains and not steps.is_protected and steps.gradients.are_watched:
             raise ConfigError(
                 "job.protect(model=model, optimizer=optimizer, loader=loader) comes before the "
                 "loop. Otherwise the ranks start with different models, and a fault loses the "

@@ -14,7 +14,8 @@ factory has set. The fault may have interrupted an evaluation, for example.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -73,13 +74,22 @@ class BuildCache:
                 param.requires_grad_(is_trained)
         return module
 
-    def begin_protect(self) -> None:
+    def forget_changed(self) -> None:
         """Forget the modules that have changed since they were built."""
         for key, seen in self._watched.items():
             if _fingerprint(self._modules[key]) != seen:
                 self._changing.add(key)
                 del self._modules[key]
         self._watched.clear()
+
+    @contextmanager
+    def allowing_changes(self) -> Iterator[None]:
+        """Run a block whose changes to the modules are not repeated after a fault."""
+        same = [
+            key for key, seen in self._watched.items() if _fingerprint(self._modules[key]) == seen
+        ]
+        yield
+        self._watched |= {key: _fingerprint(self._modules[key]) for key in same}
 
     def drop(self) -> None:
         """Forget all modules, because the training begins again at step 0."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
 import torch
@@ -17,6 +18,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from resilient.core.model import ResumeKind
 from resilient.core.parallel import Parallel
 from resilient.data.loader import FrameworkLoader, JobLoader, LoaderContext
 from resilient.devices.generation import GenerationContext
@@ -63,7 +65,11 @@ class TrainCall:
         self._batch_hooks: list[BatchHooks] = []
         self._has_requested_batch = False
         context.builds.begin_generation()
-        ddp.replace_reducer(generation_context.replica[1], self._average_gradients)
+        ddp.begin_generation(
+            may_broadcast=generation_context.resume_point.kind is ResumeKind.INITIAL,
+            wrapping=self._wrapping,
+            add=self.steps.gradients.add,
+        )
         accelerate.begin_generation(device)
 
     @property
@@ -110,11 +116,10 @@ class TrainCall:
             )
         return module
 
-    def _average_gradients(self, module: nn.Module) -> None:
-        """Handle a module that DDP has wrapped. With a mesh, `protect` finds it instead."""
-        if self.generation_context.mesh is None:
-            self._begin_building()
-            self.steps.gradients.add(module, self.steps.others_may_commit)
+    def _wrapping(self) -> AbstractContextManager[None]:
+        """Return the context of DDP's constructor, which may broadcast the first parameters."""
+        self._begin_building()
+        return self.context.builds.allowing_changes()
 
     def pipeline(self, *arguments: Any) -> Pipeline:
         self.steps.check()
@@ -200,7 +205,7 @@ class TrainCall:
             steps.gradients.check_covers(objects)
             steps.gradients.add_unwrapped(objects)
         steps.watch([value for value in objects.values() if isinstance(value, Optimizer)])
-        context.builds.begin_protect()
+        context.builds.forget_changed()
         context.page.act(Activity.RESTORING)
         steps.reached("restoring")
         has_peers = self.generation_context.world_size > 1 and dist.is_initialized()
@@ -275,7 +280,7 @@ class TrainCall:
             ShardedState.convert(context.protected)
         if context.protected.HAS_MESH:
             context.builds.drop()  # a sharded module belongs to one generation
-            steps.gradients.add_protected(objects, self.mesh()["dp"], steps.others_may_commit)
+            steps.gradients.add_protected(objects, self.mesh()["dp"])
 
     def _restore(self, objects: dict[str, Any]) -> int:
         """Restore the state of the objects, and return the number of committed steps."""
@@ -339,7 +344,7 @@ class TrainCall:
         Args:
             is_interrupted: the train function will be called again.
         """
-        ddp.restore_reducer()
+        ddp.end_generation()
         self.steps.close()
         self.epochs.close()
         self.monitors.close()

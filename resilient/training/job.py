@@ -248,8 +248,9 @@ class Job:
     def skip(self) -> None:
         """Leave out a batch: commit the step in progress without an optimizer step.
 
-        All ranks must skip the same batches. So decide by a value that is equal on all ranks, such
-        as the norm of the averaged gradients, and not by the loss of one rank.
+        A loop over a protected loader can simply `continue` instead, and then `step` does not count
+        the batch. All ranks must skip the same batches. So decide by a value that is equal on all
+        ranks, such as the norm of the averaged gradients, and not by the loss of one rank.
 
         Raises:
             ConfigError: `protect` was not called, or the optimizer has already made the step.

@@ -6,8 +6,9 @@ Theory of operation
 A *step* is everything that the script does with one global batch. A step is *made* when a protected
 optimizer has stepped, or when a gradient scaler or the script has skipped it. It is *committed* at
 the next call of the runtime, usually the request for the next batch. So the code between
-`optimizer.step()` and the next batch belongs to the step. After a fault, all ranks continue from
-the newest step that some rank has committed.
+`optimizer.step()` and the next batch belongs to the step. If the script requests a batch before the
+step is made, this batch belongs to the step, too. After a fault, all ranks continue from the newest
+step that some rank has committed.
 
 A usual commit needs no message to other ranks. This is safe, because a rank can make a step only
 with the gradients of all ranks. So the ranks are at most one step apart, and a rank that is behind
@@ -111,7 +112,7 @@ TRANSITIONS: dict[StepPhase, dict[StepPhase, str]] = {
         StepPhase.AMENDING: "the epoch has no step",
     },
     StepPhase.LAST_STEP: {
-        StepPhase.STEPPING: "the script gives the batch back",
+        StepPhase.STEPPING: "the script gives the batch back, or requests another one",
         StepPhase.HELD: "the step is made",
         StepPhase.AMENDING: "the script leaves the loop before the optimizer step",
     },
@@ -149,7 +150,11 @@ class Steps:
         self.after_batches: list[Callable[[], None]] = []
         self.clock = StepClock(context.page, device)
         self.gradients = Gradients(
-            generation_context, device, exact=context.exact, clock=self.clock
+            generation_context,
+            device,
+            exact=context.exact,
+            clock=self.clock,
+            before_sending=self.others_may_commit,
         )
         check = functools.partial(context.check, generation_context.generation)
         self.votes = Votes(device, generation_context.world_size, check, self._keep_rank_state)
@@ -256,7 +261,7 @@ class Steps:
         self._context.page.set_step(step)
         if self.votes.in_each_step or self._context.exact:
             self._watch_scalers()
-        if not self.gradients.are_exchanged and self._generation_context.world_size > 1:
+        if not self.gradients.are_watched and self._generation_context.world_size > 1:
             self._hook_foreign_exchange()
         points = self._context.injector.points
         for optimizer in self.optimizers:
@@ -349,7 +354,7 @@ class Steps:
             self._protected.rank_state.keep(self._context.step + 1)
 
     def _hook_foreign_exchange(self) -> None:
-        """Call `others_may_commit` early enough if DDP or FSDP exchanges the gradients.
+        """Call `others_may_commit` early enough if FSDP or the script exchanges the gradients.
 
         Then it is not known when the other ranks have all gradients of a step and may commit it.
         But they cannot have them before this rank has computed its first gradients. So the state is
@@ -413,11 +418,10 @@ class Steps:
             )
         if self._context.step == 0 or self.is_after_batches:
             self._count_uncommitted()
-        if self.gradients.are_exchanged:
-            self.gradients.flush(optimizer)
-        else:
-            # DDP or FSDP has exchanged the gradients. If this exchange was interrupted, only the
-            # abort of the generation shows it.
+        if not self.gradients.flush(optimizer):
+            # The script may have caught the error of an exchange. Only the abort shows this.
+            if self.gradients.are_watched and self.has_lost_connection:
+                self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
             self.check()
             self.others_may_commit()
         self.votes.before_optimizer()
@@ -458,24 +462,15 @@ class Steps:
                 self._commit()
         self.check()
 
-    def refuse_missing_step(self) -> None:
-        """Raise an exception, because the script wants a batch without a step for the last one.
+    def extend_step(self) -> None:
+        """Let the step go on with another batch, because no optimizer has stepped for the last one.
 
-        Raises:
-            ConfigError: the loop is wrong.
-            Interrupted: the generation was aborted.
+        The script has left this batch out, or accumulates its gradients by hand.
         """
-        if self.has_lost_connection:
-            # The loop may be right: the train function may have caught the error of a collective,
-            # and left out the optimizer step.
-            self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
-            self.check()
-        raise ConfigError(
-            f"the next batch was requested after step {self.step} without an optimizer step: call "
-            "optimizer.step() once for each batch, and protect the optimizer (and the GradScaler, "
-            "if there is one). To accumulate gradients over several batches, pass accumulate= to "
-            "job.loader(). To leave a batch out, call job.skip()"
-        )
+        self.pending.clear()
+        self._context.page.progress()
+        if self.phase is StepPhase.LAST_STEP:
+            self._move(StepPhase.STEPPING)
 
     def run_between_steps(self) -> None:
         """Do what all ranks do together between two steps, or after the batches of an epoch."""

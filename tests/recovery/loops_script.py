@@ -262,7 +262,7 @@ def what_scripts_have(job, model, optimizer, loader):
 def main(job: resilient.Job) -> None:
     torch.manual_seed(job.rank)
     random.seed(job.rank)
-    model = DDP(Net())
+    model = DDP(Net(), find_unused_parameters=ARGS.function == "what_scripts_have")
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     result = globals()[ARGS.function](job, model, optimizer, job.loader(DATA, 6, shuffle=True))
     state = {"net": model.state_dict(), "result": json.loads(json.dumps(result))}

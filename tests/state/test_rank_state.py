@@ -19,6 +19,7 @@ from resilient.state import rank_state
 from resilient.state.rank_state import RankState
 from resilient.state.snapshot import RANK, StateSnapshot
 from resilient.state.values import _KIND, Converter
+from tests.worker.ranks import run_ranks
 
 
 class Meter:
@@ -378,3 +379,50 @@ def test_a_trained_tensor_keeps_its_identity():
     weight.data.add_(1)
     state.rewind_values(snapshot)
     assert stats.weight is weight and not weight.any()
+
+
+class Counting(nn.Module):
+    """A module with a buffer of each kind. Only a test writes to them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        for name in ("own", "common", "late"):
+            self.register_buffer(name, torch.zeros(3, dtype=torch.bfloat16))
+
+
+def buffers_in_records(rank: int) -> list:
+    """Return the names of the buffers in the record of each step, and what a new process gets."""
+    model, names = Counting(), []
+    state = attached({"model": model}, rank)
+    for step in range(1, 6):
+        model.own += rank + 1
+        model.common += 1
+        if step == 4:
+            model.late += rank + 5
+        if step in (1, 2):
+            state.compare(torch.distributed.group.WORLD)
+        snapshot = committed(state, step)
+        values = rank_state.record_of(state.by_step[step]).values
+        names.append({key.split(".")[1].split()[0] for key in values})
+    new = Counting()
+    attached({"model": new}, rank).restore(snapshot, state.by_step[5])
+    return [names, [float(buffer[0]) for buffer in new.buffers()]]
+
+
+def test_a_record_has_the_buffers_that_may_differ_between_the_ranks(tmp_path):
+    for rank, (names, values) in enumerate(run_ranks(tmp_path, 2, buffers_in_records)):
+        assert names == [{"own"}] * 3 + [{"own", "late"}] * 2
+        assert values == [5 * (rank + 1), 0, rank + 5]
+
+
+def note_of_large_buffers(rank: int) -> list[str]:
+    model, notes = nn.Module(), []
+    model.register_buffer("mask", torch.ones(1 << 19))
+    model.register_buffer("queue", torch.full((1 << 19,), float(rank)))
+    attached({"model": model}, rank, notes=notes).compare(torch.distributed.group.WORLD)
+    return notes
+
+
+def test_large_buffers_that_differ_between_the_ranks_are_named(tmp_path):
+    (line,), of_rank_1 = run_ranks(tmp_path, 2, note_of_large_buffers)
+    assert "differ between the ranks: buffers of model.queue. They" in line and not of_rank_1

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from unittest.mock import Mock
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from resilient.core.batches import BatchSchedule, GlobalBatch, batch_seed, runs_of
@@ -25,6 +26,8 @@ def in_microbatches(num_samples: int, global_batch_size: int, number: int) -> Ba
 class Stepper:
     """Makes the calls of a job and of its loader on one rank. All ranks must create it together.
 
+    Without `exact`, the modules are averaged like the parts of a model on a mesh.
+
     Attributes:
         is_first, is_padding: these describe the current microbatch of this rank.
     """
@@ -39,9 +42,15 @@ class Stepper:
     ) -> None:
         self.schedule, self._rank, self._world_size = schedule, rank, world_size
         context = GenerationContext(0, rank, rank, world_size, ResumePoint(ResumeKind.INITIAL, 0))
-        self.gradients = Gradients(context, CPU, exact=exact, clock=StepClock(Mock(), CPU))
+        self.gradients = Gradients(
+            context, CPU, exact=exact, clock=StepClock(Mock(), CPU), before_sending=lambda: None
+        )
+        group = dist.group.WORLD
         for module in modules:
-            self.gradients.add(module, lambda: None)
+            if exact:
+                self.gradients.add(Mock(module=module, process_group=Mock(size=lambda: world_size)))
+            else:
+                self.gradients.add_protected({"model": module}, Mock(get_group=lambda: group))
         self.is_first = self.is_padding = False
 
     def microbatches(self, step: int = 0) -> Iterator[slice]:

@@ -19,7 +19,7 @@ def test_modes_are_those_of_the_factory_and_numbers_are_kept():
     cache, device = BuildCache(), torch.device("cpu")
     cache.begin_generation()
     net = cache.build(build_net, device)
-    cache.begin_protect()
+    cache.forget_changed()
     with torch.no_grad():
         net[0].weight.fill_(3.0)
     net.eval()
@@ -37,9 +37,9 @@ def test_one_that_is_changed_before_protect_is_built_anew():
     cache.begin_generation()
     net = cache.build(build_net, device)
     nn.init.ones_(net[0].weight)
-    cache.begin_protect()
+    cache.forget_changed()
     cache.begin_generation()
     again = cache.build(build_net, device)
-    cache.begin_protect()
+    cache.forget_changed()
     cache.begin_generation()
     assert len({net, again, cache.build(build_net, device)}) == 3

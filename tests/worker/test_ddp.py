@@ -36,7 +36,6 @@ class Script:
     """A correct script. A test replaces one of its parts by a mistake."""
 
     accumulate = 1
-    steps_every = 1
 
     def loader(self, job: resilient.Job) -> Any:
         return job.loader(DATA, 8, shuffle=True, accumulate=self.accumulate)
@@ -59,12 +58,11 @@ class Script:
         loader = self.loader(job)
         self.protect(job, model=model, optimizer=optimizer, loader=loader)
         for _ in self.epochs(job):
-            for i, (x, y) in enumerate(loader, getattr(loader, "num_done", 0)):
+            for x, y in loader:
                 functional.cross_entropy(model(x), y).backward()
                 self.after_backward(job, model)
-                if (i + 1) % self.steps_every == 0:
-                    optimizer.step()
-                    optimizer.zero_grad()
+                optimizer.step()
+                optimizer.zero_grad()
 
 
 class ReadsADataLoader(Script):
@@ -104,10 +102,6 @@ class ProtectsNothing(Script):
 class ProtectsNoLoader(Script):
     def protect(self, job, *, loader, **objects):
         job.protect(**objects)
-
-
-class AccumulatesWithoutSayingSo(Script):
-    steps_every = 2
 
 
 class StepsTooEarly(Script):
@@ -165,17 +159,11 @@ class ExitsItself(Script):
         sys.exit(0)
 
 
-class CompressesGradients(Script):
+class IgnoresAParameter(Script):
     def model(self, job):
-        model = DDP(nn.Linear(4, 2))
-        model.register_comm_hook(None, fp16_compress_hook)
-        return model
-
-
-class JoinsUnevenInputs(Script):
-    def after_backward(self, job, model):
-        with model.join():
-            pass
+        module = nn.Linear(4, 2)
+        DDP._set_params_and_buffers_to_ignore_for_model(module, ["bias"])
+        return DDP(module)
 
 
 class BuildsTheWrapper(Script):
@@ -190,7 +178,6 @@ MISTAKES: dict[Callable[[], Script], str] = {
     CountsEpochsItself: "write `for epoch in job.epochs(10):` instead of",
     ProtectsNothing: "job.protect(model=model, optimizer=optimizer, loader=loader) comes before",
     ProtectsNoLoader: "job.epochs() needs a protected loader",
-    AccumulatesWithoutSayingSo: "pass accumulate= to job.loader()",
     StepsTooEarly: "more batches belong to this step",
     WouldStepTooEarlyLater: "write `if loader.step_due:` before optimizer.step()",
     ZipsTwoStreams: "cannot use iterable data together with another protected loader",
@@ -200,8 +187,7 @@ MISTAKES: dict[Callable[[], Script], str] = {
     ForgetsTheNames: "write job.protect(model=model, optimizer=optimizer, loader=loader)",
     CountsInText: "the number of epochs or steps must be a whole number",
     ExitsItself: "Use `return` to end the function",
-    CompressesGradients: "does not support register_comm_hook()",
-    JoinsUnevenInputs: "does not support join()",
+    IgnoresAParameter: "does not support a list of parameters to ignore",
     BuildsTheWrapper: "write DDP(job.build(make))",
 }
 
@@ -397,6 +383,41 @@ def test_max_steps_ends_a_loop_and_the_next_loop_continues_its_epoch(data):
 
     assert main() == 16
     assert seen == [(0, [0, 1, 2]), (0, [3, 4, 5, 6, 7]), (1, [0, 1, 2]), (1, [3, 4, 5, 6, 7])]
+
+
+def test_batches_without_an_optimizer_step_belong_to_the_next_step():
+    """The last batch of an epoch is left out, and so is the first one of the last step."""
+    steps = []
+
+    @resilient.train
+    def main(job):
+        model = DDP(nn.Linear(4, 2))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        loader = job.loader(DATA, 8)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for epoch in job.epochs(max_steps=5):
+            for index, (x, _) in enumerate(loader):
+                if index in (0, 4, 7):
+                    continue
+                model(x).sum().backward()
+                if index != 2:  # its gradients are accumulated
+                    optimizer.step()
+                    steps.append((epoch, index, job.step))
+
+    main()
+    assert steps == [(0, 1, 0), (0, 3, 1), (0, 5, 2), (0, 6, 3), (1, 1, 4)]
+
+
+def test_exact_refuses_a_communication_hook(capfd):
+    class Compresses(Script):
+        def model(self, job):
+            model = DDP(nn.Linear(4, 2))
+            model.register_comm_hook(None, fp16_compress_hook)
+            return model
+
+    with pytest.raises(SystemExit):
+        resilient.train(Compresses().run, exact=True)()
+    assert "exact=True does not support register_comm_hook()" in capfd.readouterr().err
 
 
 def test_exact_refuses_fsdp(capfd):

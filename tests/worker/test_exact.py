@@ -448,8 +448,8 @@ def test_a_microbatch_without_a_backward_counts_as_zeros(left_out):
 
 def test_other_ranks_may_commit_only_after_the_last_microbatch():
     net, told = nn.Linear(6, 2), []
-    run = alone(3)
-    run.gradients.add(net, lambda: told.append("last bucket"))
+    run = alone(3, net)
+    run.gradients._reducers[0]._before_sending = lambda: told.append("last bucket")
     for x, _ in run.batches(0):
         told.append("batch")
         net(x).sum().backward()

@@ -1,4 +1,4 @@
-"""The gradient exchange against DDP and against arithmetic done in one process."""
+"""The reducers for meshes and for `exact=True`, against arithmetic done in one process."""
 
 from __future__ import annotations
 
@@ -18,9 +18,7 @@ from torch.utils.checkpoint import checkpoint
 
 from resilient.core.batches import BatchSchedule
 from resilient.errors import ConfigError
-from resilient.gradients import buckets
 from resilient.gradients.allreduce import AllreduceReducer
-from resilient.state.snapshot import AlternatingCopies
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 from tests.worker.stepping import Stepper, in_microbatches
@@ -67,52 +65,6 @@ def assert_close(actual: list[Any], expected: list[Any], **tolerance: float) -> 
     assert len(actual) == len(expected)
     for a, b in zip(actual, expected, strict=True):
         torch.testing.assert_close(a, b, **tolerance)
-
-
-# ---------------------------------------------------------------- against DDP
-
-
-def train_ours(rank: int, dtype: torch.dtype, num_steps: int, remake_at: int) -> list[Any]:
-    model = mlp(dtype)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    exchange = AllreduceReducer(model, group=None, world_size=WORLD_SIZE)
-    for step in range(num_steps):
-        if step == remake_at:  # another generation: its own group, its own hooks
-            exchange.detach()
-            exchange = AllreduceReducer(
-                model, group=dist.new_group(range(WORLD_SIZE)), world_size=WORLD_SIZE
-            )
-        x, y = samples(16, step, dtype)
-        loss_of(model, x[rank::4], y[rank::4]).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    return params_of(model)
-
-
-def train_ddp(rank: int, dtype: torch.dtype, num_steps: int) -> list[Any]:
-    model = mlp(dtype)
-    ddp = DistributedDataParallel(model)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    for step in range(num_steps):
-        x, y = samples(16, step, dtype)
-        loss_of(ddp, x[rank::4], y[rank::4]).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    return params_of(model)
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, slow(torch.float64), slow(torch.bfloat16)])
-def test_same_training_as_ddp_and_same_bits_in_every_generation(tmp_path, dtype, monkeypatch):
-    monkeypatch.setattr(buckets, "FIRST_BUCKET_BYTES", 600)
-    monkeypatch.setattr(buckets, "BUCKET_BYTES", 1500)
-    unbroken = run_ranks(tmp_path, WORLD_SIZE, train_ours, dtype, 12, -1)
-    broken = run_ranks(tmp_path, WORLD_SIZE, train_ours, dtype, 12, 5)
-    ddp = run_ranks(tmp_path, WORLD_SIZE, train_ddp, dtype, 12)
-    assert_all_equal(unbroken + broken)
-    tolerance = (
-        {"rtol": 0.1, "atol": 0.05} if dtype is torch.bfloat16 else {"rtol": 1e-4, "atol": 1e-5}
-    )
-    assert_close(unbroken[0], ddp[0], **tolerance)
 
 
 # ---------------------------------------------------------------- microbatches
@@ -166,11 +118,10 @@ def test_padding_whose_loss_is_not_finite_does_not_reach_the_gradients(tmp_path,
     check_weights(tmp_path, world_size, in_microbatches(29, 8, 4), exact)
 
 
-@pytest.mark.parametrize("exact", [False, True], ids=["usual", "exact"])
-def test_the_results_of_autograd_grad_get_no_weight(exact):
+def test_the_results_of_autograd_grad_get_no_weight():
     """A script makes a loss of them, such as a gradient penalty, which gets the weight later."""
     model, plain, (x, y) = mlp(), mlp(), samples(6)
-    for piece in Stepper(0, 1, in_microbatches(6, 8, 4), model, exact=exact).microbatches():
+    for piece in Stepper(0, 1, in_microbatches(6, 8, 4), model, exact=True).microbatches():
         ours, expected = (
             torch.autograd.grad(loss_of(its, x[piece], y[piece]), list(its.parameters()))
             for its in (model, plain)
@@ -307,22 +258,21 @@ def test_gradients_that_are_not_cleared_add_up_once(tmp_path, world_size):
     assert_close(results[0], [a + b for a, b in zip(first, second, strict=True)])
 
 
-def clear_between_microbatches(rank: int, set_to_none: bool, num_before: int) -> None:
+def clear_between_microbatches(rank: int, num_before: int) -> None:
     model = mlp()
     x, y = samples(8)
     stepper = Stepper(rank, 2, in_microbatches(8, 8, 4), model)
-    with pytest.raises(ConfigError, match="cleared or changed between the batches of one step"):
+    with pytest.raises(ConfigError, match="cleared between the batches of one step"):
         for piece in stepper.microbatches():
             for _ in range(num_before):  # as the loss of a generator reaches its discriminator
                 loss_of(model, x[piece], y[piece]).backward()
-            model.zero_grad(set_to_none)
+            model.zero_grad()
             loss_of(model, x[piece], y[piece]).backward()
 
 
 @pytest.mark.parametrize("num_before", [0, 1])
-@pytest.mark.parametrize("set_to_none", [True, False])
-def test_clearing_between_microbatches_is_refused(tmp_path, set_to_none, num_before):
-    assert run_ranks(tmp_path, 2, clear_between_microbatches, set_to_none, num_before) == [None] * 2
+def test_clearing_between_microbatches_is_refused(tmp_path, num_before):
+    assert run_ranks(tmp_path, 2, clear_between_microbatches, num_before) == [None] * 2
 
 
 # ---------------------------------------------------------------- kinds of modules
@@ -352,7 +302,7 @@ def branches(rank: int, use_ddp: bool) -> list[Any]:
     if use_ddp:
         ddp: Any = DistributedDataParallel(model, find_unused_parameters=True)
     else:
-        ddp, exchange = model, AllreduceReducer(model, group=None, world_size=WORLD_SIZE)
+        ddp, exchange = model, AllreduceReducer(model, lambda: None, dist.group.WORLD)
     for step in range(3):
         loss_of(lambda x, step=step: ddp(x, (rank + step) % 2 == 0), x, y).backward()
         results += grads_of(model)
@@ -372,122 +322,10 @@ def test_unused_and_frozen_parameters(tmp_path):
 
 def test_unfreezing_later_is_refused():
     model = Branching()
-    stepper = Stepper(0, 1, BatchSchedule(8, 8), model)
+    stepper = Stepper(0, 1, in_microbatches(8, 8, 1), model, exact=True)
     model.frozen.requires_grad_(True)
     with pytest.raises(ConfigError, match=r"frozen\.weight was frozen"):
         next(stepper.microbatches())
-
-
-class Normed(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        torch.manual_seed(0)
-        self.body = nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Linear(6, 4))
-        self.register_buffer("flag", torch.tensor([True, False]))
-        self.register_buffer("small", torch.zeros(3, dtype=torch.bfloat16))
-        self.register_buffer("empty", torch.zeros(0))
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return self.body(x)
-
-
-def norms(rank: int) -> Any:
-    model = Normed()
-    x, y = samples(32)
-    local = Normed()
-    for piece in Stepper(rank, WORLD_SIZE, in_microbatches(32, 32, 8), model).microbatches():
-        # Two forwards before two backwards: what the first saved must still be usable.
-        one, two = loss_of(model, x[piece], y[piece]), loss_of(model, x[piece], y[piece])
-        if rank == 0:
-            local(x[piece]), local(x[piece])
-            model.flag.logical_not_()
-            model.small += 0.1
-        one.backward()
-        two.backward()
-    return [b.clone() for b in model.buffers()], [b.clone() for b in local.buffers()]
-
-
-def pass_without_backward(rank: int) -> Any:
-    """Train only a critic. The forward pass of its generator changes the statistics there."""
-    torch.manual_seed(3)
-    generator = nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Linear(6, 4))
-    critic = nn.Linear(4, 1)
-    optimizer = torch.optim.SGD(critic.parameters(), lr=0.1)
-    x, _ = samples(24)
-    seen = []
-    stepper = Stepper(rank, WORLD_SIZE, in_microbatches(24, 6, 3), generator, critic)
-    for step in range(3):
-        for microbatch in stepper.microbatches(step):
-            critic(generator(x[microbatch]).detach()).sum().backward()
-        moved = [b.clone() for b in generator.buffers()]
-        stepper.step(optimizer)
-        stepper.gradients.settle()
-        seen.append(([b.clone() for b in generator.buffers()], moved))
-    return seen
-
-
-def test_buffers_follow_rank_zero_after_a_step_without_a_backward_too(tmp_path):
-    """At the commit: a rank that takes rank 0's place has what rank 0 had."""
-    for step in zip(*run_ranks(tmp_path, WORLD_SIZE, pass_without_backward), strict=True):
-        assert_all_equal([settled for settled, _ in step])
-        assert not torch.equal(step[1][0][0], step[1][1][0]), "they were rank 1's own before"
-        assert_all_equal([*step[0]])
-
-
-def test_buffers_follow_rank_zero(tmp_path):
-    results = run_ranks(tmp_path, WORLD_SIZE, norms)
-    assert_all_equal([buffers for buffers, _ in results])
-    buffers, alone = results[0]
-    flag, small, _, _, _, num_batches_tracked = buffers
-    assert all(torch.equal(a, b) for a, b in zip(buffers[3:], alone[3:], strict=True))
-    assert int(num_batches_tracked) == 4
-    assert flag.tolist() == [True, False]
-    tenth = torch.tensor(0.1, dtype=torch.bfloat16)
-    assert torch.equal(small, torch.stack([tenth + tenth] * 3))
-
-
-class Remembering(nn.Module):
-    """Large buffers, one written and one not, and one that each forward replaces."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        torch.manual_seed(0)
-        self.body = nn.Linear(8, 4)
-        self.register_buffer("history", torch.zeros(30_000))
-        self.register_buffer("mask", torch.ones(30_000))
-        self.register_buffer("mean", torch.zeros(8))
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        self.mean = 0.9 * self.mean + 0.1 * x.mean(0)
-        return self.body(x)
-
-
-def large_and_replaced_buffers(rank: int) -> Any:
-    model = Remembering()
-    x, y = samples(32)
-    copies, kept = AlternatingCopies(), []
-    stepper = Stepper(rank, WORLD_SIZE, BatchSchedule(32, 32), model)
-    for step in range(3):
-        for piece in stepper.microbatches(step):
-            if rank == 0:
-                model.history += 1
-            loss_of(model, x[piece], y[piece]).backward()
-        # What the commit keeps: a large buffer is copied when its version says that it moved.
-        taken = copies.take(step, dict(model.named_buffers()), set(), compare=False)
-        kept.append([copy.clone() for copy in taken.values()])
-        for name, buffer in model.named_buffers():
-            assert torch.equal(taken[name], buffer), name
-        model.zero_grad()
-    return kept, model.mask._version
-
-
-def test_what_a_commit_keeps_of_large_and_of_replaced_buffers_is_rank_zeros(tmp_path):
-    results = run_ranks(tmp_path, WORLD_SIZE, large_and_replaced_buffers)
-    for step in range(3):
-        assert_all_equal([kept[step] for kept, _ in results])
-        history, _, mean = results[0][0][step]
-        assert history[0] == step + 1 and mean.any()
-    assert [version for _, version in results] == [0] * WORLD_SIZE  # left alone
 
 
 class Checkpointed(nn.Module):
@@ -511,16 +349,14 @@ class Checkpointed(nn.Module):
 def checkpoints(rank: int, use_reentrant: bool) -> list[Any]:
     model = Checkpointed(use_reentrant)
     x, y = samples(16)
-    exchange = AllreduceReducer(model, group=None, world_size=WORLD_SIZE)
+    exchange = AllreduceReducer(model, lambda: None, dist.group.WORLD)
     loss_of(model, x[4 * rank : 4 * rank + 4], y[4 * rank : 4 * rank + 4]).backward()
     exchange.detach()
     return grads_of(model)
 
 
 @pytest.mark.parametrize("use_reentrant", [True, False])
-def test_activation_checkpointing(tmp_path, use_reentrant, monkeypatch):
-    monkeypatch.setattr(buckets, "FIRST_BUCKET_BYTES", 100)
-    monkeypatch.setattr(buckets, "BUCKET_BYTES", 300)
+def test_activation_checkpointing(tmp_path, use_reentrant):
     results = run_ranks(tmp_path, WORLD_SIZE, checkpoints, use_reentrant)
     model = Checkpointed(False)
     loss_of(model, *samples(16)).backward()
@@ -540,7 +376,7 @@ def mixed_dtypes_and_strides(rank: int) -> list[Any]:
             "out": nn.Linear(4, 2),
         }
     )
-    exchange = AllreduceReducer(model, group=None, world_size=2)
+    exchange = AllreduceReducer(model, lambda: None, dist.group.WORLD)
     x = torch.randn(4, 3, 5, 5, generator=torch.Generator().manual_seed(rank))
     h = model["conv"](x.contiguous(memory_format=torch.channels_last)).mean((2, 3))
     model["out"](model["low"](h.bfloat16()).float()).sum().backward()
@@ -556,115 +392,9 @@ def test_several_dtypes_and_channels_last(tmp_path):
     assert all(bool(grad.any()) for grad in results[0])
 
 
-def sparse(rank: int) -> str:
-    model = nn.Embedding(4, 8, sparse=True)
-    AllreduceReducer(model, group=None, world_size=2)
-    with pytest.raises(ConfigError) as raised:
-        model(torch.tensor([1, 2])).sum().backward()
-    return str(raised.value)
-
-
-def test_sparse_gradients_are_refused(tmp_path):
-    for message in run_ranks(tmp_path, 2, sparse):
-        assert "weight is sparse" in message and "sparse=False" in message
-
-
-def different(rank: int) -> str:
-    model = mlp() if rank else nn.Sequential(*mlp(), nn.Linear(4, 4))
-    with pytest.raises(ConfigError) as raised:
-        AllreduceReducer(model, group=None, world_size=2)
-    return str(raised.value)
-
-
-def test_ranks_with_different_modules_are_refused(tmp_path):
-    for message in run_ranks(tmp_path, 2, different):
-        assert "the ranks have different modules" in message
-
-
-def test_a_module_without_parameters_is_refused():
-    with pytest.raises(ConfigError, match="needs a parameter"):
-        AllreduceReducer(nn.ReLU(), group=None, world_size=1)
-
-
-# ---------------------------------------------------------------- overlap, kept gradients
-
-
-def overlap(rank: int) -> Any:
-    model = mlp()
-    told: list[str] = []
-    exchange = AllreduceReducer(
-        model, group=None, world_size=2, on_last_bucket=lambda: told.append("last bucket")
-    )
-    group, first_grad = exchange._group, next(model.parameters())
-
-    class Spy:
-        def allreduce(self, tensors, options):
-            told.append("launched")
-            return group.allreduce(tensors, options)
-
-        def __getattr__(self, name):
-            return getattr(group, name)
-
-    exchange._group = Spy()
-    first_grad.register_post_accumulate_grad_hook(lambda _: told.append("last gradient"))
-    loss_of(model, *samples(8)).backward()
-    told.append("after backward")
-    exchange.detach()
-    return told
-
-
-def test_buckets_leave_while_the_backward_goes_on(tmp_path, monkeypatch):
-    monkeypatch.setattr(buckets, "FIRST_BUCKET_BYTES", 100)
-    monkeypatch.setattr(buckets, "BUCKET_BYTES", 300)
-    for told in run_ranks(tmp_path, 2, overlap):
-        assert told.count("launched") >= 3
-        assert "launched" in told[: told.index("last gradient")]
-        assert told.count("last bucket") == 1
-        assert told[told.index("last bucket") :].count("launched") == 1
-        assert told[-1] == "after backward"
-
-
-def keep_gradients(rank: int, how: str) -> tuple[list[Any], list[Any]]:
-    model = mlp()
-    exchange = AllreduceReducer(model, group=None, world_size=2)
-    kept: list[list[Any]] = []
-    copies: list[list[Any]] = []
-    for step in range(3):
-        loss_of(model, *samples(8, 10 * step + rank)).backward()
-        grads = [p.grad for p in model.parameters()]
-        kept.append(grads if how == "same" else [g.detach().view(-1) for g in grads])
-        copies.append([g.clone() for g in kept[-1]])
-        del grads
-        model.zero_grad()
-    exchange.detach()
-    return [g for gs in kept for g in gs], [g for gs in copies for g in gs]
-
-
-@pytest.mark.parametrize("how", ["same", "alias"])
-def test_gradients_that_a_script_keeps_do_not_change(tmp_path, how):
-    for kept, copies in run_ranks(tmp_path, 2, keep_gradients, how):
-        assert_all_equal([kept, copies])
-
-
-def memory_is_reused(rank: int) -> bool:
-    model = mlp()
-    exchange = AllreduceReducer(model, group=None, world_size=2)
-    places = set()
-    for step in range(4):
-        loss_of(model, *samples(8, step)).backward()
-        places.add(next(model.parameters()).grad.data_ptr())
-        model.zero_grad()
-    exchange.detach()
-    return len(places) == 1
-
-
-def test_the_buckets_are_used_again(tmp_path):
-    assert run_ranks(tmp_path, 2, memory_is_reused) == [True, True]
-
-
 def detached(rank: int) -> list[Any]:
     model = mlp()
-    AllreduceReducer(model, group=None, world_size=2).detach()
+    AllreduceReducer(model, lambda: None, dist.group.WORLD).detach()
     loss_of(model, *samples(8, rank)).backward()
     return grads_of(model)
 

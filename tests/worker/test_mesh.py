@@ -370,7 +370,7 @@ def weigh_gradients(rank: int) -> dict[str, float]:
         for module in modules:
             if isinstance(module, TwoOutputs):
                 fully_shard(module.inner, mesh=mesh)
-            weights.add_sharded(fully_shard(module, mesh=mesh), mesh.get_group())
+            weights.add_sharded(fully_shard(module, mesh=mesh))
         for microbatch in microbatches:
             weights.weigh(len(microbatch), len(data))
             loss_of(microbatch, *modules).backward()
@@ -437,7 +437,7 @@ def unfreeze_late(rank: int) -> str:
     optimizer = torch.optim.SGD([*trained.parameters(), *frozen.parameters()])
     gradients = Stepper(rank, 2, BatchSchedule(4, 4)).gradients
     objects = {"trained": trained, "frozen": frozen, "optimizer": optimizer}
-    gradients.add_protected(objects, init_device_mesh("cpu", (2,)), lambda: None)
+    gradients.add_protected(objects, init_device_mesh("cpu", (2,)))
     gradients.settle()
     frozen.requires_grad_(True)
     with pytest.raises(ConfigError) as raised:
@@ -448,4 +448,4 @@ def unfreeze_late(rank: int) -> str:
 def test_a_module_that_is_trained_only_later_is_refused(tmp_path):
     """The replicas would silently train different models."""
     for line in run_ranks(tmp_path, 2, unfreeze_late):
-        assert "weight is trained now, but its module was not at job.protect()" in line
+        assert "weight is trained now, but was not at job.protect()" in line

@@ -52,7 +52,7 @@ def tell(name: str, text: str) -> None:
 
 
 def digest(module: nn.Module) -> str:
-    data = b"".join(value.numpy().tobytes() for value in module.state_dict().values())
+    data = b"".join(param.detach().numpy().tobytes() for param in module.parameters())
     return hashlib.sha256(data).hexdigest()
 
 

@@ -100,6 +100,8 @@ def check_lightning(out: str) -> None:
 
 
 def check_refusals(out: str) -> None:
+    import lightning
+
     @resilient.train
     def main(job: resilient.Job) -> None:
         with pytest.raises(resilient.ConfigError, match="does not support auto_find_batch_size"):
@@ -109,6 +111,9 @@ def check_refusals(out: str) -> None:
         job.adapt(trainer)
         with pytest.raises(resilient.ConfigError, match="DataLoader with a batch_size"):
             trainer.train()
+        with pytest.raises(resilient.ConfigError, match="BackboneFinetuning freezes parameters"):
+            callbacks = [lightning.pytorch.callbacks.BackboneFinetuning()]
+            job.adapt(lightning.Trainer(strategy="ddp", callbacks=callbacks, logger=False))
         sys.modules["transformers"].__version__ = "4.57.0"
         with pytest.raises(resilient.ConfigError, match="install 'transformers>=5"):
             job.adapt(trainer)
