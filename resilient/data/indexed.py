@@ -244,6 +244,8 @@ class Indexed:
         division, shuffler, trains = self.division, self._shuffler, self._hooks.protected
         dealer = self._dealer(division.num_replicas, trains=trains)
         is_moved = not shuffler.is_whole and dealer.num_shards != division.num_replicas
+        if self._prepared is not None:  # Accelerate also passes the epoch to the data set
+            self._prepared.set_epoch(position.epoch)
         start = self._start if position.num_before else None
         if start is not None:
             drawn = shuffler.repeat(start)
@@ -251,8 +253,6 @@ class Indexed:
             for part in shuffler.parts:
                 if isinstance(part, EpochSampler) and part.follows_job:
                     part.epoch = position.epoch
-            if self._prepared is not None:
-                self._prepared.set_epoch(position.epoch)
             if is_alone or not (trains or shuffler.is_whole):
                 start = Start(RandomState().read(), shuffler.read())
                 drawn = shuffler.draw()

@@ -123,7 +123,8 @@ class JobLoader(DataLoader, Replicated):
         has_sampler = any(options.get(name) is not None for name in ("sampler", "batch_sampler"))
         if is_stream(dataset):
             splitter = Splitter(dataset, options, kind)
-            seed = options["generator"].initial_seed() if options.get("generator") else seed
+            if has_sampler:
+                raise ConfigError("iterable data has its own order: remove batch_sampler=")
         elif not has_sampler:
             if not hasattr(dataset, "__len__"):
                 raise ConfigError(f"{type(dataset).__name__} has no length: give it __len__")

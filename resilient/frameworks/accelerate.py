@@ -165,16 +165,13 @@ class _Preparation:
         send, shard = sys.modules["accelerate.utils"].send_to_device, self._shard
         if shard is not None:
             shard.begin()
-        try:
-            for batch in batches:
-                if shard is not None:
-                    shard.end_of_dataloader = self._loader.is_last_batch
-                if self.accelerator.device_placement:
-                    batch = send(batch, self.accelerator.device, non_blocking=True)
-                yield batch
-        finally:
-            if shard is not None and shard in shard.gradient_state.dataloader_references:
-                shard.end()
+        for batch in batches:
+            if shard is not None:
+                shard.end_of_dataloader = self._loader.is_last_batch
+            is_placed = self.accelerator.device_placement
+            yield send(batch, self.accelerator.device, non_blocking=True) if is_placed else batch
+        if shard is not None:
+            shard.end()
 
 
 def unwrap(value: Any, first_world_size: int) -> Any:

@@ -32,7 +32,7 @@ from resilient.data.loader import FrameworkLoader, Normalization
 from resilient.errors import ConfigError
 from resilient.frameworks.accelerate import prepare
 from resilient.frameworks.attributes import ScriptAttributes
-from resilient.frameworks.loop import Loop, OpenSection
+from resilient.frameworks.loop import Loop
 from resilient.state.objects import Fields, Replicated
 
 _SUMS = (
@@ -141,7 +141,6 @@ class HuggingFaceAdapter(TrainerCallback):
         self._loader: Any = None
         self._resume: Any = None  # the argument `resume_from_checkpoint`
         self._first_epoch = self._num_epochs_begun = 0
-        self._section: OpenSection | None = None
         self._continues = job.step > 0  # until the trainer has come to the step
         # The original methods. Those of the trainer are replaced, and not those of its class.
         self._train = trainer.train
@@ -263,12 +262,6 @@ class HuggingFaceAdapter(TrainerCallback):
             self._continues = False
         self._run_epoch(*args, **kwargs)
 
-    def on_evaluate(self, *_: Any, **__: Any) -> None:
-        """Reset the random numbers. A checkpoint that the trainer saves after the evaluation must
-        have those of the next step."""
-        if self._section is not None:
-            self._section.rewind_random()
-
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
         self._job.end_batches()
 
@@ -313,7 +306,7 @@ class HuggingFaceAdapter(TrainerCallback):
         if control.should_save or control.should_training_stop:
             job.verify()
         if control.should_log or control.should_evaluate or control.should_save:
-            section = self._section = job.begin_section(
+            section = job.begin_section(
                 "logging, evaluation and saving",
                 copies_state=control.should_evaluate or control.should_save,
             )
@@ -322,9 +315,8 @@ class HuggingFaceAdapter(TrainerCallback):
                 self._sums.update()
                 job.wait_for_all()
                 if not is_epoch_end:
-                    section.end()
+                    section.end(keeps_random=True)
             finally:
-                self._section = None
                 section.leave()
         if is_epoch_end:
             self._state.is_over = control.should_training_stop

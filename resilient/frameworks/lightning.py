@@ -287,7 +287,7 @@ class LightningAdapter:
             state.is_step_open = False
             if self._section is not None:
                 self._job.wait_for_all()
-                self._section.end()
+                self._section.end(keeps_random=True)
         finally:
             if self._section is not None:
                 self._section.leave()

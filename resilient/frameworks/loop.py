@@ -13,14 +13,16 @@ from resilient.data.loader import FrameworkLoader
 class OpenSection(Protocol):
     """Work between two steps that runs now, such as an evaluation."""
 
-    def end(self) -> None:
-        """Add its changes of protected objects to the last step. Call `Loop.wait_for_all` first."""
+    def end(self, *, keeps_random: bool) -> None:
+        """Add its changes of protected objects to the last step. Call `Loop.wait_for_all` first.
+
+        Args:
+            keeps_random: the training continues with the random numbers after this work, as under
+                torchrun. The work must then run again if a fault interrupts it.
+        """
 
     def leave(self) -> None:
         """Abandon it, unless it has ended. Call this in a `finally` block."""
-
-    def rewind_random(self) -> None:
-        """Set the random number generators to what they were before the section."""
 
 
 class Loop(Protocol):

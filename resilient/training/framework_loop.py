@@ -83,4 +83,4 @@ class FrameworkLoop:
             epochs.num_ended += 1
             loader.end_epoch()
 
-        self._steps.end_epoch(advance, keeps_random=False)
+        self._steps.end_epoch(advance)

@@ -560,12 +560,11 @@ class Steps:
             )
         self._protected.hold_step()
 
-    def end_epoch(self, advance: Callable[[], None], *, keeps_random: bool = True) -> None:
+    def end_epoch(self, advance: Callable[[], None]) -> None:
         """Wait until every rank has run the code after the batches, and commit its changes.
 
         Args:
             advance: moves the protected position in the data to the next epoch.
-            keeps_random: False: the random numbers of this code do not affect the training.
         """
         self.end_batches()
         section, self._context.client.is_interruptible = self._after_batches, False
@@ -583,7 +582,7 @@ class Steps:
             section.leave()
             self._commit()
         else:
-            section.end(keeps_random=keeps_random)
+            section.end(keeps_random=True)
             self._move(StepPhase.STEPPING)
 
 
