@@ -180,8 +180,8 @@ class HuggingFaceAdapter(TrainerCallback):
         """Replaces `Trainer.get_train_dataloader`."""
         trainer, args = self._trainer, self._trainer.args
         # Accelerate prepares the loader of the job instead of this one.
-        prepared = []
-        trainer.accelerator.prepare_data_loader = lambda its, **_: prepared.append(its) or its
+        prepared: dict[int, Any] = {}
+        trainer.accelerator.prepare_data_loader = lambda its, **_: prepared.setdefault(id(its), its)
         try:
             loader: Any = self._make_loader()
         finally:
@@ -191,7 +191,7 @@ class HuggingFaceAdapter(TrainerCallback):
             accumulate=args.gradient_accumulation_steps,
             seed=args.seed if args.data_seed is None else args.data_seed,
         )
-        if prepared:
+        if id(loader) in prepared:
             prepare(self._loader, trainer.accelerator)
         else:
             self._loader.wrapper = None

@@ -212,7 +212,7 @@ def main(job: resilient.Job) -> int:
             for param in model.parameters():
                 param.mul_(0.9)
         loss = evaluate(model, job.device)
-        assert count(validation, job.device) == 7
+        assert count(validation, job.device) == 7 + -7 % job.world_size  # with padding
         if loss < stats.best:
             stats.best, stats.best_weights = loss, copy.deepcopy(model.module.state_dict())
         decay.step()

@@ -117,7 +117,7 @@ def test_a_job_ends_if_no_new_process_can_get_the_state(launch):
 
 @pytest.mark.parametrize("limit", [(), slow(("--max-batch-size=8",))], ids=["larger", "more"])
 def test_fewer_ranks_share_the_same_batches(launch, limit):
-    """Each sample is used once in each epoch, and the gradients are weighted by the samples."""
+    """Each epoch has all samples and one for padding, and the gradients are weighted."""
     arguments = ("--steady", *limit)
     unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=RANKS).wait()
     options = ("--replace=no", "--inject=kill:rank=1,step=12")
@@ -128,11 +128,11 @@ def test_fewer_ranks_share_the_same_batches(launch, limit):
         samples = Counter(index for batch in batches_of(run, epoch) for index in batch)
         assert len(samples) == 203
         # The fault is in the second epoch. Step 12 was made again.
-        assert epoch == 1 or set(samples.values()) == {1}, epoch
+        assert epoch == 1 or samples.total() == 204, epoch
 
 
 def test_a_slow_rank_gets_fewer_samples(launch):
-    """Each sample is still used once in each epoch, also if data workers load it in advance."""
+    """Each epoch still has all samples, also if data workers load it in advance."""
     arguments = ("--steady", "--num-workers=1")
     unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=RANKS).wait()
     arguments += ("--slow-rank=2",)
@@ -143,7 +143,7 @@ def test_a_slow_rank_gets_fewer_samples(launch):
     assert found and int(found[1]) > 8 > int(found[2]), run.text()
     assert_same_state(run, unbroken, tolerance=1e-4)
     samples = Counter(index for batch in batches_of(run, 2) for index in batch)
-    assert len(samples) == 203 and sum(count - 1 for count in samples.values()) <= 25
+    assert len(samples) == 203 and sum(count - 1 for count in samples.values()) <= 1 + 24
     assert int(found[2]) in map(len, batches_of(run, 2))
 
 
