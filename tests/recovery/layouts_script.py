@@ -62,9 +62,10 @@ def read_shard(shard: int, num_shards: int, epoch: int) -> Iterator[tuple[Tensor
     return zip(INPUTS[SHARDS[shard]], TARGETS[SHARDS[shard]], strict=True)
 
 
-def train_plainly(*, is_streamed: bool) -> dict[str, Tensor]:
-    """Return the right results."""
-    batches = torch.arange(len(INPUTS)).split(GLOBAL_BATCH)
+def train_plainly(num_replicas: int, accumulate: int, *, is_streamed: bool) -> dict[str, Tensor]:
+    """Return the right results. The first samples pad the data, as in `DistributedSampler`."""
+    padded = torch.arange(len(INPUTS) + -len(INPUTS) % num_replicas) % len(INPUTS)
+    batches = padded.split(GLOBAL_BATCH)
     if is_streamed:
         size = GLOBAL_BATCH // len(SHARDS)
         starts = range(0, len(SHARDS[0]), size)
@@ -73,7 +74,8 @@ def train_plainly(*, is_streamed: bool) -> dict[str, Tensor]:
     optimizer = make_optimizer(model)
     for _ in range(NUM_EPOCHS):
         for batch in batches:
-            F.mse_loss(model(INPUTS[batch]), TARGETS[batch]).backward()
+            for part in batch.split(GLOBAL_BATCH // accumulate):
+                (F.mse_loss(model(INPUTS[part]), TARGETS[part]) / accumulate).backward()
             clip_and_step(model, optimizer)
     return {**model.state_dict(), "loss": F.mse_loss(model(INPUTS[:3]), TARGETS[:3]).detach()}
 
@@ -104,6 +106,8 @@ def train(job: resilient.Job, args: argparse.Namespace) -> None:
         accumulate=args.accumulate,
     )
     job.protect(model=model, optimizer=optimizer, loader=loader)
+    if job.rank == job.generation == 0:
+        (args.out / "division.txt").write_text(f"{dp} {args.accumulate}")
 
     def loss_of(output: Tensor, target: Tensor) -> Tensor:
         return F.mse_loss(output, target) / args.accumulate

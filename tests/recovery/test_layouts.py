@@ -30,7 +30,9 @@ LAYOUTS = {
 
 
 def check_results(out: Path, *, is_streamed: bool = False) -> None:
-    expected, names = layouts_script.train_plainly(is_streamed=is_streamed), set()
+    path = out / "division.txt"  # only a script with `parallel=` writes it
+    division = map(int, path.read_text().split()) if path.exists() else (3, 1)
+    expected, names = layouts_script.train_plainly(*division, is_streamed=is_streamed), set()
     for path in out.glob("final-*.pt"):
         for name, tensor in torch.load(path).items():
             torch.testing.assert_close(tensor, expected[name], rtol=0, atol=2e-6, msg=name)

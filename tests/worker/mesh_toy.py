@@ -39,7 +39,8 @@ TOY = os.environ.get("TOY", "").split()
 PARALLEL = eval(f"resilient.Parallel({os.environ.get('PARALLEL', '')})")
 IS_BARE = bool(os.environ.get("BARE"))  # the job is not told about PARALLEL
 WIDTH, HIDDEN, NUM_BLOCKS, BATCH = 12, 20, 4, 24
-DATA = torch.randn(2 * BATCH + 11, WIDTH, generator=torch.Generator().manual_seed(3))
+DATA = torch.randn(2 * BATCH + 12, WIDTH, generator=torch.Generator().manual_seed(3))
+"""No number of replicas needs padding for these samples, so all meshes train the same model."""
 STEPS_PER_EPOCH = 3  # $STEPS is a multiple of it
 
 

@@ -72,7 +72,9 @@ class Data(L.LightningDataModule):
         if ARGS.stream:
             kind = script_parts.Stream if ARGS.in_order else Rotating
             return DataLoader(kind(self.train), ARGS.batch_size)
-        return DataLoader(self.train, ARGS.batch_size, shuffle=not ARGS.in_order)
+        if ARGS.in_order:  # these samples need no padding on any number of ranks
+            return DataLoader(TensorDataset(*self.train[:192]), ARGS.batch_size)
+        return DataLoader(self.train, ARGS.batch_size, shuffle=True)
 
     def val_dataloader(self):
         return DataLoader(self.val, 8)
