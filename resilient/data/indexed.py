@@ -363,12 +363,16 @@ class Indexed:
         return self._identity
 
     def state_dict(self) -> dict[str, Any]:
-        start = self._start and [list(self._start.generators), self._start.attributes]
+        start = None
+        if self._start is not None:
+            # Lightning saves this state, too, and `torch.load` refuses empty bytes.
+            used = {name: its for name, its in self._start.generators._asdict().items() if its}
+            start = [used, self._start.attributes]
         return {"sampler": self._attributes, "start": start}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         start, self._attributes, self._pass = state["start"], state["sampler"], None
-        self._start = start and Start(Generators(*start[0]), start[1])
+        self._start = start and Start(Generators(**start[0]), start[1])
         self._shuffler.write(self._attributes)
 
 

@@ -60,7 +60,8 @@ class Numbers(torch.utils.data.Dataset):
 
 
 def training_data() -> object:
-    numbers = Numbers(203, 0)
+    is_even = ARGS.in_order and not ARGS.stream and not ARGS.files  # 192 samples need no padding
+    numbers = Numbers(192 if is_even else 203, 0)
     if not ARGS.files:
         return script_parts.Stream(numbers) if ARGS.stream else numbers
     import datasets
