@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+import msgspec
 import torch
 from torch.utils.data import BatchSampler, DataLoader
 
@@ -32,11 +33,12 @@ from resilient.core.batches import (
 from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.sampling import EpochSampler, Shuffler, Start
 from resilient.data.workers import Loader, Loading, LoadRequest
-from resilient.errors import ConfigError
-from resilient.state.rng import Generators, RandomState, set_seed
+from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.state.rng import RandomState, set_seed
 from resilient.stderr import say
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
+_decoder = msgspec.msgpack.Decoder(tuple[dict[str, bytes], Start | None])
 
 
 @dataclass(frozen=True, eq=False)
@@ -363,16 +365,15 @@ class Indexed:
         return self._identity
 
     def state_dict(self) -> dict[str, Any]:
-        start = None
-        if self._start is not None:
-            # Lightning saves this state, too, and `torch.load` refuses empty bytes.
-            used = {name: its for name, its in self._start.generators._asdict().items() if its}
-            start = [used, self._start.attributes]
-        return {"sampler": self._attributes, "start": start}
+        """Return one value, so that the state of the loader stays flat for `saved_batch_size`."""
+        return {"sampler": msgspec.msgpack.encode((self._attributes, self._start))}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        start, self._attributes, self._pass = state["start"], state["sampler"], None
-        self._start = start and Start(Generators(**start[0]), start[1])
+        try:
+            self._attributes, self._start = _decoder.decode(state["sampler"])
+        except msgspec.MsgspecError as error:
+            raise CheckpointCorrupt(f"the state of the sampler cannot be read: {error}") from None
+        self._pass = None
         self._shuffler.write(self._attributes)
 
 

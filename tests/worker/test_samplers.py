@@ -21,6 +21,7 @@ from torch.utils.data import (
 )
 
 from resilient.errors import ConfigError
+from resilient.state.encoding import pack
 from tests.worker.loaders import Hooks, hand_over, joined, make_loader, steps_of
 from tests.worker.ranks import run_ranks
 
@@ -242,6 +243,13 @@ def test_a_batch_size_that_follows_the_number_of_ranks_keeps_the_steps():
     expected = list(make_loader(DATA, 2, num_replicas=2, shuffle=True, collate_fn=list))
     next(iter(old))
     assert list(hand_over(old, make_loader(DATA, 4, shuffle=True, collate_fn=list))) == expected[1:]
+
+
+def test_the_state_is_flat_because_the_next_job_reads_its_batch_size_before_protect():
+    loader = loader_of("weighted", 1, 0)
+    next(iter(loader))
+    node = pack(loader.state_dict(), "loader", None)
+    assert isinstance(node, dict) and b"" not in node.values()  # `torch.load` would refuse this
 
 
 def test_an_evaluation_is_that_of_torch_on_the_current_ranks():
