@@ -85,7 +85,7 @@ class Way:
         if name == "DDP":
             self.model = DistributedDataParallel(self.net)
         else:
-            clock = StepClock(Page.create("bench"), torch.device("cpu"))
+            clock = StepClock(Page.create("bench"), torch.device("cpu"), world_size)
             self.reducer = DeterministicReducer(self.net, lambda: None, (rank, world_size), clock)
         self.optimizer = torch.optim.SGD(self.net.parameters(), lr=1e-3)
         self.x = torch.randn(1, width)

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -31,19 +33,23 @@ class StepClock:
             others.
     """
 
-    def __init__(self, page: Page, device: torch.device) -> None:
-        self._page, self._device = page, device
+    def __init__(self, page: Page, device: torch.device, world_size: int) -> None:
+        self._page, self._device, self._is_alone = page, device, world_size == 1
         self._since_ns = 0  # when the rank had the gradients of the last step; 0: there is none yet
         self._waits_since_ns = 0  # when the current wait began; 0: the rank does not wait
         self._data_ns = self._own_ns = self._wait_ns = self._num_samples = 0
         self.work_ns: deque[int] = deque(maxlen=NUM_STEPS)
-        # A device computes asynchronously. So its own time is measured with events.
-        self._marks: tuple[Any, Any] | None = None
-        if device.type != "cpu":
-            # The garbage collector may free them in any thread. There, the destructor of a
-            # `torch.Event` would create a context on GPU 0.
-            event = torch.get_device_module(device).Event
-            self._marks = event(enable_timing=True), event(enable_timing=True)
+        # A device computes asynchronously. So events mark where its own work begins and ends.
+        self._marks: list[Any] = []
+
+    def _mark(self, *, begins_work: bool) -> None:
+        is_working = len(self._marks) % 2 == 1
+        if self._device.type == "cpu" or is_working == begins_work or is_capturing(self._device):
+            return
+        # The garbage collector may free the event in any thread. There, the destructor of a
+        # `torch.Event` would create a context on GPU 0.
+        self._marks.append(torch.get_device_module(self._device).Event(enable_timing=True))
+        self._marks[-1].record()
 
     def add_data(self, began_ns: int, num_samples: int) -> None:
         """Count the time since `began_ns` as time for loading data."""
@@ -52,32 +58,39 @@ class StepClock:
 
     def begin_wait(self) -> None:
         """Note that this rank waits for the other ranks from now on."""
-        if self._waits_since_ns or is_capturing(self._device):
-            return
-        self._waits_since_ns = time.perf_counter_ns()
-        if self._marks is not None:
-            self._marks[1].record()
+        if not self._is_alone and not is_capturing(self._device):
+            self._waits_since_ns = self._waits_since_ns or time.perf_counter_ns()
+            self._mark(begins_work=False)
 
     def end_exchange(self) -> None:
-        """Note that all gradients were exchanged. A device may not have completed this yet, and
-        then the wait continues."""
-        if self._marks is None:
+        """Note that an exchange has ended. A device may not have completed it yet."""
+        if self._device.type == "cpu":
             self.end_wait()
+        elif self._waits_since_ns:
+            self._mark(begins_work=True)
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count the time of a block as a wait for the other ranks."""
+        self.begin_wait()
+        yield
+        self.end_exchange()
 
     def end_wait(self) -> None:
-        """Note that this rank has the gradients, and that its device has completed all work."""
+        """Note that this rank has the gradients. Its device has usually completed all work."""
         if not self._waits_since_ns:
             return
         now_ns = time.perf_counter_ns()
         if self._since_ns:
-            own_ns = self._waits_since_ns - self._since_ns
-            if self._marks is not None:
-                own_ns = int(1e6 * self._marks[0].elapsed_time(self._marks[1]))
+            own_ns = self._waits_since_ns - self._since_ns if self._device.type == "cpu" else 0
+            for begin, end in zip(self._marks[::2], self._marks[1::2], strict=False):
+                if not end.query():  # no vote has waited for the device since then
+                    end.synchronize()
+                own_ns += int(1e6 * begin.elapsed_time(end))
             self._own_ns += own_ns
-            self._wait_ns += now_ns - self._since_ns - own_ns
-        if self._marks is not None:
-            self._marks[0].record()
-        self._since_ns, self._waits_since_ns = now_ns, 0
+            self._wait_ns += max(0, now_ns - self._since_ns - own_ns)
+        self._since_ns, self._waits_since_ns, self._marks = now_ns, 0, []
+        self._mark(begins_work=True)
 
     def commit(self, step: int) -> None:
         """Write the times of the step to the progress page.

@@ -21,12 +21,14 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, NoReturn
 
+import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from resilient.errors import ConfigError
 
 _init = DistributedDataParallel.__init__
 _make_reducer = DistributedDataParallel._ddp_init_helper
+_sync_buffers = DistributedDataParallel._sync_buffers
 _with_reducer: weakref.WeakSet[Any] = weakref.WeakSet()  # also copies, which run no constructor
 
 
@@ -34,6 +36,7 @@ def begin_generation(
     *,
     may_broadcast: bool,
     wrapping: Callable[[], AbstractContextManager[None]],
+    waiting: Callable[[], AbstractContextManager[None]],
     add: Callable[[DistributedDataParallel], object],
 ) -> None:
     """Change all DDP modules that are created from now on.
@@ -41,6 +44,7 @@ def begin_generation(
     Args:
         may_broadcast: no rank has a state yet.
         wrapping: returns the context in which each constructor runs.
+        waiting: returns the context of each broadcast of buffers, which waits for other ranks.
         add: is called with each new DDP module.
     """
 
@@ -62,6 +66,12 @@ def begin_generation(
         self._has_rebuilt_buckets = self.reducer._rebuild_buckets()
         add(self)
 
+    @torch._disable_dynamo
+    def sync_buffers(self: Any) -> None:
+        with waiting():
+            _sync_buffers(self)
+
+    DistributedDataParallel._sync_buffers = sync_buffers  # type: ignore[method-assign, assignment]
     DistributedDataParallel.__init__ = init  # type: ignore[method-assign]
     DistributedDataParallel._ddp_init_helper = _make_reversed_reducer  # type: ignore[method-assign, assignment]
 
@@ -83,6 +93,7 @@ def _make_reversed_reducer(
 
 def end_generation() -> None:
     """Restore the original class. Its modules can still compute, but not be trained any more."""
+    DistributedDataParallel._sync_buffers = _sync_buffers  # type: ignore[method-assign]
     DistributedDataParallel.__init__ = _init  # type: ignore[method-assign]
     DistributedDataParallel._ddp_init_helper = _make_reducer  # type: ignore[method-assign]
     for module in list(_with_reducer):

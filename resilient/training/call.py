@@ -68,6 +68,7 @@ class TrainCall:
         ddp.begin_generation(
             may_broadcast=generation_context.resume_point.kind is ResumeKind.INITIAL,
             wrapping=self._wrapping,
+            waiting=self.steps.clock.waiting,
             add=self.steps.gradients.add,
         )
         accelerate.begin_generation(device)

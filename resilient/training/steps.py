@@ -148,7 +148,7 @@ class Steps:
         self.after_commit: list[Callable[[], None]] = []
         self.between_steps: list[Callable[[], None]] = []
         self.after_batches: list[Callable[[], None]] = []
-        self.clock = StepClock(context.page, device)
+        self.clock = StepClock(context.page, device, generation_context.world_size)
         self.gradients = Gradients(
             generation_context,
             device,

@@ -17,7 +17,7 @@ from tests.gpu.conftest import only_hardware
 def test_what_the_device_computes_is_work(device: str) -> None:
     size = 8192 if device == "cuda" else 256
     page = Page.create()
-    clock = StepClock(page, torch.device(device, 0))
+    clock = StepClock(page, torch.device(device, 0), world_size=2)
     factor = torch.eye(size, device=device)
     for step in (1, 2):  # nothing is known of the first one
         began_s = time.perf_counter()

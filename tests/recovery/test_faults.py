@@ -69,7 +69,7 @@ def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
         num_asked = 4 if fault.startswith("hang") else 3
         assert len(abort["workers"]) == num_asked, (fault, abort)
     place = r"(?:is stopped \(SIGSTOP\)|has been in main \(train_script\.py:\d+\) for \d+ s)"
-    began = re.findall(rf"recovery \d: rank (\d) {place}; ranks? .* waits? for it in", run.stderr)
+    began = re.findall(rf"recovery \d: rank (\d) {place}; ranks? .* waits? for it", run.stderr)
     hung = range(first_rank + kinds.index("stop"), first_rank + len(kinds))
     assert began == [str(rank % 4) for rank in hung], run.text()
     (raised,) = (e for e in run.events("WorkerFailed") if "injected fault" in e["error"]["text"])

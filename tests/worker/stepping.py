@@ -43,7 +43,11 @@ class Stepper:
         self.schedule, self._rank, self._world_size = schedule, rank, world_size
         context = GenerationContext(0, rank, rank, world_size, ResumePoint(ResumeKind.INITIAL, 0))
         self.gradients = Gradients(
-            context, CPU, exact=exact, clock=StepClock(Mock(), CPU), before_sending=lambda: None
+            context,
+            CPU,
+            exact=exact,
+            clock=StepClock(Mock(), CPU, world_size),
+            before_sending=lambda: None,
         )
         group = dist.group.WORLD
         for module in modules:

@@ -52,7 +52,9 @@ def generation(
     gradients = Gradients(
         context, CPU, exact=False, clock=clock or Mock(), before_sending=before_sending
     )
-    ddp.begin_generation(may_broadcast=is_first, wrapping=nullcontext, add=gradients.add)
+    ddp.begin_generation(
+        may_broadcast=is_first, wrapping=nullcontext, waiting=nullcontext, add=gradients.add
+    )
     yield gradients
     ddp.end_generation()
     gradients.detach()
