@@ -100,9 +100,7 @@ class Agent:
             stored=lambda step: self.journal.add_bucket_step(time.monotonic(), step),
         )
         self.leading: Leading | None = None
-        self.slow_ranks = SlowRanks(
-            replaces=options.slow_ranks == "replace", min_world_size=options.config.min_world_size
-        )
+        self.slow_ranks = SlowRanks(replaces=options.slow_ranks == "replace")
         meeting = options.rendezvous
         self.key = job_key(meeting.secret, meeting.run_id, peers.PURPOSE)
         self.listener = peers.Listener(
@@ -470,7 +468,8 @@ class Agent:
         job = self.leading.job if self.leading is not None else None
         if job is None or job.plan is None:
             return
-        for finding in self.slow_ranks.compare(measured, job.plan, time.monotonic()):
+        now_s = time.monotonic()
+        for finding in self.slow_ranks.compare(measured, job.plan, now_s, job.min_world_size):
             self.console.say(f"step {self.pool.newest_step}: {finding.text}")
             for rank in finding.ranks if finding.is_slow else ():
                 worker = job.plan.members[rank].worker

@@ -176,8 +176,9 @@ def make_parser() -> argparse.ArgumentParser:
         "which replace failed ones (default: 1)")  # fmt: skip
     add("replace", choices=["yes", "no"], default="yes", help="whether to replace a dead rank; "
         "no: the other ranks continue without it (default: yes)")  # fmt: skip
-    add("min-world-size", type=int, default=1, metavar="N", help="do not train on fewer ranks "
-        "(default: 1)")  # fmt: skip
+    add("min-world-size", type=int, default=None, metavar="N", help="allow the job to continue on "
+        "as few as N ranks (default: on all ranks, unless --nnodes MIN:MAX or --replace no allows "
+        "fewer)")  # fmt: skip
     add("hang-timeout", default="auto", metavar="SECONDS", help="a rank without progress for so "
         "long has hung; auto: learned from the usual step; off: no detection "
         "(default: auto)")  # fmt: skip
@@ -214,7 +215,7 @@ def make_parser() -> argparse.ArgumentParser:
     seconds("kill-timeout", 10, "time for a process to end after SIGKILL; then its local rank is "
             "not used any more")  # fmt: skip
     seconds("rendezvous-timeout", 60, "time to wait for replacements; then the job continues "
-            "without them")  # fmt: skip
+            "without them, if it may train on fewer ranks")  # fmt: skip
     add("port-range", default="", metavar="LOW-HIGH", help="ports that the agent may listen on, "
         "for firewalls between nodes (default: any)")  # fmt: skip
     add("shutdown-timeout", type=int, default=None, metavar="SECONDS", help="time to stop after "
@@ -364,7 +365,7 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
     config.check()
     launch = _make_launch(args)
     num_slots = _num_slots(args.nproc_per_node)
-    if config.min_world_size > num_slots * config.max_nodes:
+    if (config.min_world_size or 1) > num_slots * config.max_nodes:
         raise ConfigError(
             f"--min-world-size {config.min_world_size} is more than the "
             f"{num_slots * config.max_nodes} ranks that --nproc-per-node and --nnodes give"

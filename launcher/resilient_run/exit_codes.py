@@ -19,10 +19,12 @@ EXIT_CODES = {
 def exit_code(outcome: Outcome, cause: Fault | None, signum: int | None) -> int:
     """Return the exit code of resilient-run.
 
-    For an unmodified script, it is the exit code of the script.
+    For an unmodified script, and after `sys.exit` in a train function, it is that of the script.
     """
     if outcome is Outcome.SIGNALLED:
         return 128 + (signum or signal.SIGTERM)
+    if outcome is Outcome.MISCONFIGURED and cause and cause.error and cause.error.exit_code:
+        return cause.error.exit_code
     if outcome is not Outcome.SCRIPT_FAILED:
         return EXIT_CODES[outcome]
     status = cause.status if cause is not None else None

@@ -170,7 +170,7 @@ def _spec(args: Any, nodes: tuple[int, int]) -> dict[str, str]:
         "the release of resilient": _installed_version(),
         "--nnodes": f"{nodes[0]}:{nodes[1]}",
         "the script and its arguments": shlex.join((["-m"] if args.module else []) + script),
-        "--min-world-size": str(args.min_world_size),
+        "--min-world-size": str(args.min_world_size or "not set"),
         "--replace": args.replace,
         "--spares": str(args.spares),
         "--max-restarts": str(args.max_restarts),

@@ -25,6 +25,7 @@ from typing import Any
 
 from resilient import wire
 from resilient.core import events as ev
+from resilient.core import hangs
 from resilient.core.detector import Detector
 from resilient.core.mesh import show
 from resilient.core.model import ErrorInfo, Harm, Member, Plan, StateCopy, Worker
@@ -118,6 +119,7 @@ class WorkerPool:
         self._persisted_by_ended = 0  # the newest step on disk that dead workers have reported
         self.work = WorkSummary()
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
+        self._hung_ranks: set[int] = set()  # the ranks that began a hang in the newest generation
         self._see, self._say, self._resume = see, say, resume
         self._lost, self._fail = lost, fail
         self._zygote_timers: dict[Worker, asyncio.TimerHandle] = {}
@@ -356,7 +358,9 @@ class WorkerPool:
                     donor, wire.Donate(plan.generation, number, *plan.store, plan.resume_point)
                 )
         now_s = time.monotonic()
-        self.detector.watch(plan.generation, [m.worker for m in members], now_s)
+        suspects = [m.worker for m in members if m.rank in self._hung_ranks]
+        self.detector.watch(plan.generation, [m.worker for m in members], now_s, suspects=suspects)
+        self._hung_ranks = set()
         self._steps_read = {member.rank: plan.resume_point.step for member in members}
         self.work.begin(self._steps_read)
         self.rank_pages.enter(plan, {w: p.page for w, p in self.processes.items()})
@@ -455,6 +459,8 @@ class WorkerPool:
         # The abort waits for the stacks, but the interrupt timeout is already running. So the
         # flight recorders get only a tenth of this timeout.
         found = await stacks.read(workers, plan, self.options.config.interrupt_timeout_s / 10)
+        for group in hangs.suspects(found, has_mesh=plan.mesh is not None):
+            self._hung_ranks.update(group.ranks)
         self.is_holding = False
         self._see(ev.StacksRead(plan.generation, found))
         self._resume()
@@ -515,8 +521,9 @@ class WorkerPool:
         self.loop.remove_reader(process.socket)
         if process.pidfd is not None:
             self.loop.remove_reader(process.pidfd)
-        note = "\n".join(filter(None, (note, self._diagnose(process, status))))
-        event = _exited(process, status, note)
+        place = stacks.place_of_crash(process.logs.stacks) if status else ""
+        notes = note, place and f"crashed at {place}", self._diagnose(process, status)
+        event = replace(_exited(process, status, "\n".join(filter(None, notes))), place=place)
         event = replace(event, persisted_step=self._newest_on_disk(event.persisted_step))
         self._persisted_by_ended = max(self._persisted_by_ended, event.persisted_step or 0)
         self._report_memory_checkpoints()
@@ -546,8 +553,6 @@ class WorkerPool:
         if last:
             lines.append(f"the last lines of {process.logs.stderr}:\n{last}")
         if stacks.size(process.logs.stacks) > 0:
-            if place := stacks.place_of_crash(process.logs.stacks):
-                lines.insert(0, f"crashed at {place}")
             lines.append(f"stacks: {process.logs.stacks}")
         return "\n".join(lines)
 

@@ -57,8 +57,9 @@ The decisions keep these invariants. The simulator checks their consequences (si
 7. An excluded slot keeps its rank while it has the only copy of the state. It is left out after the
    next committed step, when other ranks have the state too.
 8. Every wait in a recovery has a time limit, so a stuck process cannot block the job.
-9. A job that makes no progress ends. The coordinator counts repeated errors, the deaths in each
-   slot, and the generations without progress.
+9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
+   deaths in each slot, and the generations without progress.
+10. No plan has fewer ranks than the user allows (`JobState.min_world_size`).
 """
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ from resilient.core.frozen import replace
 from resilient.core.model import (
     INSIDE,
     NEEDS_RANK,
+    SIGKILL_STATUS,
     Config,
     FaultKind,
     JobState,
@@ -87,7 +89,6 @@ from resilient.core.parallel import Parallel
 from resilient.core.policy import explain, root_cause
 from resilient.core.ranks import Ranks, bit, from_ranks, from_spans, full, union
 from resilient.core.transitions import (
-    SIGKILL_STATUS,
     abort,
     advance,
     close,
@@ -589,6 +590,7 @@ def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
             status=event.status,
             note=event.note,
             error=event.error,
+            place=event.place,
         )
     draft.drop([event.worker])
     phase = draft.state.phase

@@ -14,6 +14,10 @@ and of the longest step of the last hours, between a minimum and a maximum. Sect
 limit. The first step of a generation has its own limit, too. It begins when the workers are told to
 enter the generation, and ends with the first commit.
 
+After a hang, this first step is the one that has hung. So the ranks with which the hang began are
+*suspects*. They get only a few hang timeouts for the step, and the time that earlier generations
+needed until their first commit, because a new process compiles the model again.
+
 For an unmodified script, progress means that it makes optimizer steps, which are counted as
 *ticks*. Such a script is only watched if the user gave a timeout, and only after the first tick.
 Before that, a long import looks like a hang.
@@ -40,6 +44,7 @@ from resilient.errors import ConfigError
 USUAL_STEPS = 20.0  # the learned timeout is this many times the usual step time
 LONGEST_STEPS = 3.0  # or this many times the longest recent step, if that is more
 LATELY_S = 3600.0  # a recent step is one of the current or the previous period of this length
+SUSPECT_TIMEOUTS = 3.0  # a suspect may stand still for this many hang timeouts
 NUM_RECENT = 64  # number of steps from which the usual step time (the median) is computed
 PACE_FACTOR = 2.0  # report the step time if it has changed by more than this factor
 QUANTUM_S = 1.0  # the most that one observation adds to the time without progress
@@ -153,12 +158,14 @@ class _Case(NamedTuple):
 
     Attributes:
         has_own_limit: the worker does something that may take longer than a usual step.
+        is_suspect: the worker repeats the step in which its rank began a hang.
     """
 
     pulse: Pulse
     stall_s: float
     limit_s: float
     has_own_limit: bool
+    is_suspect: bool = False
 
 
 def learned_timeout_s(usual_step_s: float, longest_step_s: float, limits: Limits) -> float:
@@ -187,6 +194,8 @@ class Detector:
         )
         self._quantum_s = min(QUANTUM_S, shortest / 4)
         self._members: frozenset[Worker] = frozenset()
+        self._suspects: frozenset[Worker] = frozenset()
+        self._longest_start_s = 0.0  # from the start of a generation to its first commit
         self._generation = -1
         self._managed = True
         self._closing = False
@@ -203,16 +212,23 @@ class Detector:
     # ------------------------------------------------------------ what is watched
 
     def watch(
-        self, generation: int, workers: Iterable[Worker], now_s: float, *, managed: bool = True
+        self,
+        generation: int,
+        workers: Iterable[Worker],
+        now_s: float,
+        *,
+        managed: bool = True,
+        suspects: Iterable[Worker] = (),
     ) -> None:
         """Watch these workers from now on. They were told to enter this generation, or to start an
         unmodified script.
 
         Args:
             managed: the script is a managed script.
+            suspects: the workers whose ranks began a hang in the last generation.
         """
         self._generation = generation
-        self._members = frozenset(workers)
+        self._members, self._suspects = frozenset(workers), frozenset(suspects)
         self._managed = managed
         self._closing = False
         self._started_s = now_s
@@ -310,7 +326,9 @@ class Detector:
             if not known.is_unusual:
                 took_s = pulse.commit_s - before.commit_s
                 self._learn(took_s / max(1, pulse.step - before.step), took_s)
-        elif self._suspected and before.activity is Activity.TRAINING and not known.is_unusual:
+            return
+        self._longest_start_s = max(self._longest_start_s, pulse.commit_s - self._started_s)
+        if self._suspected and before.activity is Activity.TRAINING and not known.is_unusual:
             # The last generation ended because of a suspected hang. But now the same step completes
             # as the first one of a generation, so it was only slow. Remember its time, or it would
             # be taken for a hang each time.
@@ -368,6 +386,9 @@ class Detector:
                 pulse, stall_s, step_limit_s if pulse.is_stopped else section_limit_s, True
             )
         if not self._has_stepped(pulse):
+            if pulse.worker in self._suspects and (self._longest_start_s or self._recent):
+                limit_s = SUSPECT_TIMEOUTS * step_limit_s + self._longest_start_s
+                return _Case(pulse, stall_s, min(limit_s, first_step_limit_s), True, True)
             return _Case(pulse, stall_s, first_step_limit_s, True)
         return _Case(pulse, stall_s, step_limit_s, False)
 
@@ -426,8 +447,8 @@ def _is_late(case: _Case) -> bool:
 def _is_excused(late: _Case, cases: list[_Case]) -> bool:
     """Return whether the worker may only be waiting for another rank. This other rank is not ahead
     of it, and does something that may take longer. A process that a signal has stopped does not
-    wait for other ranks."""
-    return not late.pulse.is_stopped and any(
+    wait for other ranks, and a suspect did not wait for them the last time."""
+    return not (late.pulse.is_stopped or late.is_suspect) and any(
         case.has_own_limit
         and not _is_late(case)
         and case.limit_s > late.limit_s

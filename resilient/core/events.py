@@ -183,6 +183,8 @@ class WorkerExited:
             worker.
         optimizer_steps: number of optimizer steps of an unmodified script, for the report; None for
             a managed script.
+        place: the line of the user's code at which a signal such as SIGSEGV has ended the process,
+            as "file:line in function"; "" if it is not known.
     """
 
     worker: Worker
@@ -193,6 +195,7 @@ class WorkerExited:
     note: str = ""
     error: ErrorInfo | None = None
     optimizer_steps: int | None = None
+    place: str = ""
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,7 @@ from resilient.core.frozen import replace
 from resilient.core.log import Published
 from resilient.core.model import (
     INSIDE,
+    SIGKILL_STATUS,
     Config,
     JobState,
     Outcome,
@@ -33,7 +34,7 @@ from resilient.core.model import (
     unranked_state_of,
 )
 from resilient.core.ranks import from_ranks
-from resilient.core.transitions import SIGKILL_STATUS, close
+from resilient.core.transitions import close
 
 _LEAVING = (ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
 

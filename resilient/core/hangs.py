@@ -49,16 +49,23 @@ def origin(stacks: Iterable[RankStack], *, has_mesh: bool) -> str:
     """Return the functions in which a hang began, to compare it with another hang.
 
     The line numbers are left out, because a function may hang in a loop of several lines. The
-    result is "" if nothing speaks against the script: a signal has stopped the process, or all
+    result is "" if there are no suspects.
+    """
+    begun = (group.stack for group in suspects(stacks, has_mesh=has_mesh))
+    return ", ".join(f"{stack.function} ({stack.place.rpartition(':')[0]})" for stack in begun)
+
+
+def suspects(stacks: Iterable[RankStack], *, has_mesh: bool) -> list[_Group]:
+    """Return the ranks in whose code a hang began.
+
+    There are none if nothing speaks against the script: a signal has stopped the process, or all
     ranks wait at the same place. On a mesh, they may wait at different ones without a mistake.
     """
     groups = _group(stacks)
-    begun = [group.stack for group in groups if not group.stack.waits][:1]
+    begun = [group for group in groups if not group.stack.waits][:1]
     if not begun and len(groups) > 1 and not has_mesh:
-        begun = [group.stack for group in groups]
-    if any(stack.state for stack in begun):
-        return ""
-    return ", ".join(f"{stack.function} ({stack.place.rpartition(':')[0]})" for stack in begun)
+        begun = groups
+    return [] if any(group.stack.state for group in begun) else begun
 
 
 def _group(stacks: Iterable[RankStack]) -> list[_Group]:

@@ -170,11 +170,10 @@ class _Draft:
 
     def is_few(self, nodes: Sequence[Standby] = ()) -> bool:
         """Return whether there are fewer ranks or nodes than the minimum, even with these nodes."""
-        config = self.state.config
         size = count(self.filled | self.waiting) + len(self.idle)
         size += sum(len(node.ready) for node in nodes)
         num_nodes = self.num_nodes + len(nodes)
-        return size < max(config.min_world_size, 1) or num_nodes < config.min_nodes
+        return size < self.state.min_world_size or num_nodes < self.state.config.min_nodes
 
     def newest_held(self) -> int:
         """Return the newest step of which one of these ranks has a copy; -1 if none has any."""
@@ -244,6 +243,8 @@ def choose_members(
         # otherwise.
         replaces = True
         chosen = draft(replaces)
+    if chosen.is_few() and replaces and (leaving := _ranks_to_move(state, chosen.barred)):
+        chosen = draft(replaces, leaving)
     waits = replaces and not give_up_waiting
     sources, late_sources = _source_nodes(state, waits=waits) if adds_sources else _NO_SOURCES
     absent = sorted(sources - chosen.nodes()) if sources else []
@@ -293,6 +294,24 @@ def choose_members(
         sources,
         late_sources,
     )
+
+
+def _ranks_to_move(state: JobState, barred: Ranks) -> Ranks:
+    """Return the ranks of the nodes that have an excluded slot, if standby nodes can replace these
+    nodes and the other nodes have the newest step.
+
+    Args:
+        barred: the ranks whose slot is excluded.
+    """
+    plan = state.plan
+    assert plan is not None
+    nodes = {plan.members[rank].slot.node for rank in iterate(barred)}
+    if not nodes or len(nodes) > sum(not one.num_excluded for one in standby_nodes(state)):
+        return 0
+    ranks = from_ranks([rank for node in nodes for rank in plan.ranks_on(node)])
+    stay = state.roster.waiting & ~state.roster.killed & ~ranks
+    kept = newest_whole((held, what) for held, what in state.roster.state_copies if held & stay)
+    return ranks if (kept.step if kept else 0) >= state.committed_step else 0
 
 
 _NO_SOURCES: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())

@@ -72,13 +72,16 @@ def needs_mesh(state: JobState) -> bool:
 
 
 def allowed(state: JobState) -> Parallel | Refusal | None:
-    """Return what the train function and `--min-world-size` allow together; None if there is no
-    mesh."""
-    parallel = state.parallel
-    if parallel is None or parallel.min_world_size >= state.config.min_world_size:
+    """Return what the train function and the options allow together; None if there is no mesh."""
+    parallel, config = state.parallel, state.config
+    least = config.min_world_size or 1
+    # The first mesh may leave slots idle, and so may a mesh on fewer nodes that the user allows.
+    if config.min_nodes == config.max_nodes and state.plan and state.plan.first_world_size:
+        least = state.min_world_size
+    if parallel is None or parallel.min_world_size >= least:
         return parallel
     try:
-        return replace(parallel, min_world_size=state.config.min_world_size)
+        return replace(parallel, min_world_size=least)
     except ConfigError as error:
         return Refusal(f"--min-world-size: {error}")
 

@@ -56,6 +56,9 @@ NEEDS_RANK = 72
 """The exit code of a spare whose script reads its rank before the train function. Such a script
 cannot have spares, because a spare has no rank yet."""
 
+DEVICE_LOST_EXIT_CODE = 71
+SIGKILL_STATUS = -9
+
 
 class Status(Enum):
     """What a living worker is doing."""
@@ -138,6 +141,7 @@ class ErrorInfo:
         at_import: an import failed soon after the start of an unmodified script. It would fail
             again after a restart.
         mismatch: the rank has left the train function because the states of the ranks differ.
+        exit_code: the train function has called `sys.exit` with this number; otherwise 0.
     """
 
     type_name: str
@@ -148,6 +152,7 @@ class ErrorInfo:
     reentered: bool = False
     at_import: bool = False
     mismatch: Mismatch | None = None
+    exit_code: int = 0
 
     @property
     def ends_process(self) -> bool:
@@ -169,6 +174,7 @@ class Fault:
         note: evidence for people, such as the last lines of the log or "out of memory".
         hang: one sentence about the ranks that began the hang and those that wait for them. "" for
             other faults, and if no stacks were read.
+        place: see `events.WorkerExited`.
     """
 
     kind: FaultKind
@@ -182,6 +188,7 @@ class Fault:
     error: ErrorInfo | None = None
     note: str = ""
     hang: str = ""
+    place: str = ""
 
 
 @dataclass(frozen=True)
@@ -432,7 +439,8 @@ class Config:
     """The options of the user. Times are in seconds.
 
     Attributes:
-        min_world_size: the job never trains on fewer ranks.
+        min_world_size: the job never trains on fewer ranks. None: the user has not set it, and
+            `JobState.min_world_size` follows from the other options.
         num_spares: number of spares on each node, for scripts with a train function.
         replace: if False, the world shrinks at once instead of replacing a dead rank.
         max_restarts: how often all processes of a script without a train function start again.
@@ -445,7 +453,8 @@ class Config:
         kill_timeout_s: the time in which a process must end after SIGKILL. Otherwise its slot is
             excluded.
         start_timeout_s: the time from the first worker that reaches the train function to the last
-            one, at the start of the job. Late workers are killed and replaced.
+            one, at the start of the job. Late workers are killed and replaced. A recovery waits
+            this long for replacements without which the job cannot continue.
         rendezvous_timeout_s: how long a recovery waits for replacements, before the world shrinks.
         last_source_timeout_s: extra time to leave the generation for ranks that have the only copy
             of the state. If their node may not have heard of the generation, they get
@@ -462,7 +471,7 @@ class Config:
             may still train.
     """
 
-    min_world_size: int = 1
+    min_world_size: int | None = 1
     num_spares: int = 1
     replace: bool = True
     max_restarts: int = 0
@@ -484,7 +493,7 @@ class Config:
 
     def check(self) -> None:
         """Raise ConfigError if a value is out of range, or if the timeouts are not in order."""
-        if self.min_world_size < 1:
+        if self.min_world_size is not None and self.min_world_size < 1:
             raise ConfigError("--min-world-size must be at least 1")
         if self.num_spares < 0 or self.max_restarts < 0:
             raise ConfigError("--spares and --max-restarts must not be negative")
@@ -626,6 +635,9 @@ class JobState:
         unranked: living workers without a rank: spares, and replacements that are not ready yet.
         incarnations: the incarnation of each node. Nodes that have left keep their last one.
         losses: how often each node was lost.
+        num_asked_ranks: the number of slots of the `config.min_nodes` smallest nodes with which the
+            job began, including excluded slots. With a mesh, it is at most the size of the first
+            mesh.
         next_number: the number of the next worker that starts.
         plan: the plan of the current generation. In FORMING, it is the intended plan of generation
             0.
@@ -667,7 +679,8 @@ class JobState:
         stacks: stacks of the ranks of the current generation, which were read because of a fault.
         root_cause: the root cause of the latest recovery, or of the end of the job.
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
-            reached. For a hang it is (step, "hang", where it began).
+            reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
+            the exit status, the line of the script).
         deaths: number of deaths of each slot since the last committed step.
         can_have_spares: False if a spare has ended with NEEDS_RANK.
         num_without_progress: number of generations in a row that ended without a committed step.
@@ -695,6 +708,7 @@ class JobState:
     nodes: Mapping[str, int] = field(default_factory=dict)
     incarnations: Mapping[str, int] = field(default_factory=dict)
     losses: Mapping[str, int] = field(default_factory=dict)
+    num_asked_ranks: int = 1
     next_number: int = 0
     plan: Plan | None = None
     roster: Roster = Roster()
@@ -752,6 +766,18 @@ class JobState:
     def may_grow(self) -> bool:
         """Return whether other nodes can join. Without a rendezvous, nodes have no incarnation."""
         return self.config.max_nodes > 1 or any(self.incarnations.values())
+
+    @property
+    def min_world_size(self) -> int:
+        """Return the smallest number of ranks on which the user lets the job train.
+
+        Many scripts compute something else on fewer ranks, so this needs a permission. A range of
+        nodes allows as few ranks as its minimum has, whether nodes or single slots are missing.
+        """
+        if self.config.min_world_size is not None:
+            return self.config.min_world_size
+        mesh_has_minimum = self.parallel is not None and self.parallel.min_world_size > 1
+        return 1 if mesh_has_minimum or not self.config.replace else self.num_asked_ranks
 
     def is_continued(self, state_copy: StateCopy) -> bool:
         """Return whether the job has continued from the state in this copy.

@@ -12,7 +12,17 @@ from dataclasses import dataclass
 
 from resilient.core import hangs
 from resilient.core.frozen import replace
-from resilient.core.model import ErrorInfo, Fault, FaultKind, Harm, JobState, Outcome, Slot
+from resilient.core.model import (
+    DEVICE_LOST_EXIT_CODE,
+    SIGKILL_STATUS,
+    ErrorInfo,
+    Fault,
+    FaultKind,
+    Harm,
+    JobState,
+    Outcome,
+    Slot,
+)
 
 CONFIG_ERROR = "resilient.errors.ConfigError"
 
@@ -102,8 +112,28 @@ def judge(state: JobState) -> FaultVerdict:
             )
         if origin:
             state = replace(state, errors_seen=state.errors_seen | {hang})
+    crashes = {_crash_key(fault): fault for fault in reversed(state.faults) if _is_crash(fault)}
+    # A crash that comes again at the same place and step is like an error that does so. It is not
+    # always the first fault, because several ranks may crash in any order.
+    if repeated := sorted(crashes.keys() & state.errors_seen):
+        crash = crashes[repeated[0]]
+        return FaultVerdict(
+            replace(state, root_cause=crash),
+            Outcome.TRAIN_FUNCTION_FAILED,
+            f"the same crash came again at step {crash.step}, so the cause is in the script, or in "
+            "a library that it calls",
+        )
+    state = replace(state, errors_seen=state.errors_seen.union(crashes))
 
-    state, excluded = count_deaths(state, state.faults)
+    counted, excluded = count_deaths(state, state.faults)
+    if _have_deaths_moved(state, excluded):
+        return FaultVerdict(
+            state,
+            Outcome.TRAIN_FUNCTION_FAILED,
+            f"ranks still die at step {state.committed_step}, although a slot was excluded for "
+            "this. So the cause is not the hardware, but for example too little memory",
+        )
+    state = counted
     # An error that shows that the ranks need new processes costs one generation. If the same error
     # comes again, the generation counts as any other.
     made_no_progress = not state.stepped or _is_repeated(state)
@@ -126,6 +156,32 @@ def judge(state: JobState) -> FaultVerdict:
         )
     what = f"{cause.kind.value}, rank {cause.rank}" if cause else "interrupted"
     return FaultVerdict(state, None, f"continuing after: {what}", excluded)
+
+
+def _is_crash(fault: Fault) -> bool:
+    """Return whether a process has ended itself, by a signal such as SIGSEGV or with an exit code.
+
+    SIGKILL comes from outside, and the loss of a device only counts against its slot.
+    """
+    is_own = fault.status not in (SIGKILL_STATUS, DEVICE_LOST_EXIT_CODE)
+    return fault.kind is FaultKind.DIED and is_own
+
+
+def _crash_key(fault: Fault) -> tuple[int, str, str]:
+    return fault.step, str(fault.status), fault.place
+
+
+def _have_deaths_moved(state: JobState, suspects: Sequence[Slot]) -> bool:
+    """Return whether the same step fails in these slots, after another slot was excluded for it.
+
+    The work has not succeeded elsewhere, so further exclusions would only hit healthy slots. But if
+    the job has several nodes, all slots of one node may be broken.
+    """
+    assert state.plan is not None
+    limit = state.config.max_deaths_per_slot
+    before = [its for its in state.excluded if state.deaths.get(its, 0) >= limit]
+    nodes = {slot.node for slot in (*before, *suspects)}
+    return bool(before and suspects) and (len(nodes) > 1 or state.plan.num_nodes == 1)
 
 
 def is_too_full_to_recover(cause: Fault | None) -> bool:

@@ -149,11 +149,9 @@ class SlowRanks:
     Args:
         replaces: whether the process of a slow rank should be replaced. If the new process
             computes very slowly, too, its slot is excluded.
-        min_world_size: no exclusion leaves fewer ranks than this.
     """
 
-    def __init__(self, *, replaces: bool = False, min_world_size: int = 1) -> None:
-        self._min_world_size = min_world_size
+    def __init__(self, *, replaces: bool = False) -> None:
         # The generation of the last exclusion, until it is known to have helped. The script may
         # give one rank more work, and then the job must not lose one slot after the other.
         self._excluded_in: int | None = None
@@ -163,8 +161,14 @@ class SlowRanks:
         self._slow: dict[int, int] = {}  # the newest generation in which a rank was reported
         self._replaced_s: dict[int, float] = {}  # when a rank was to get a new process
 
-    def compare(self, measured: WorkMeasured, plan: Plan, now_s: float) -> list[SlownessReport]:
-        """Take in the summary of a node, and compare its ranks with all others."""
+    def compare(
+        self, measured: WorkMeasured, plan: Plan, now_s: float, min_world_size: int = 1
+    ) -> list[SlownessReport]:
+        """Take in the summary of a node, and compare its ranks with all others.
+
+        Args:
+            min_world_size: no exclusion leaves fewer ranks than this.
+        """
         if measured.generation != plan.generation:
             return []
         if self._generation != plan.generation:
@@ -191,7 +195,7 @@ class SlowRanks:
             self._excluded_in = None
         findings = []
         if slow:
-            findings.append(self._describe_slow(slow, measured.node, plan, now_s))
+            findings.append(self._describe_slow(slow, measured.node, plan, now_s, min_world_size))
         if normal:
             ranks = tuple(work.rank for work in normal)
             who, verb = describe(from_ranks(ranks)), "slows" if len(ranks) == 1 else "slow"
@@ -200,7 +204,7 @@ class SlowRanks:
         return findings
 
     def _describe_slow(
-        self, slow: Sequence[RankWork], node: str, plan: Plan, now_s: float
+        self, slow: Sequence[RankWork], node: str, plan: Plan, now_s: float, min_world_size: int
     ) -> SlownessReport:
         ranks = tuple(work.rank for work in slow)
         others = [work for rank, work in self._work.items() if rank not in ranks]
@@ -230,7 +234,7 @@ class SlowRanks:
             self._replaced_s[slowest.rank] = now_s
             return SlownessReport(ranks, True, text, replace=(member.worker,))
         is_very_slow = slowest.compute_s > VERY_SLOW * usual_s
-        can_shrink = plan.mesh is None and plan.world_size > self._min_world_size
+        can_shrink = plan.mesh is None and plan.world_size > min_world_size
         if was_replaced and is_very_slow and can_shrink and self._excluded_in is None:
             self._excluded_in = plan.generation
             del self._slow[slowest.rank], self._replaced_s[slowest.rank]

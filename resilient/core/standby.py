@@ -22,12 +22,14 @@ class Standby(NamedTuple):
             last mesh has left idle, and that has kept its state.
         num_slots: the number of slots that are not excluded.
         held_step: the newest step of which one of its workers has a copy; -1 if none has any.
+        num_excluded: the number of slots that are excluded.
     """
 
     node: str
     ready: tuple[tuple[Slot, Worker], ...]
     num_slots: int
     held_step: int
+    num_excluded: int
 
 
 def slots_of(state: JobState, node: str) -> Iterator[Slot]:
@@ -46,7 +48,8 @@ def usable_nodes(state: JobState) -> Collection[str]:
 
 
 def standby_nodes(state: JobState) -> list[Standby]:
-    """Return the nodes without a rank. Those with the newest state come first."""
+    """Return the nodes without a rank. Those without an excluded slot come first, and then
+    those with the newest state."""
     plan = state.plan
     if plan is None:
         return []
@@ -69,8 +72,9 @@ def standby_nodes(state: JobState) -> list[Standby]:
             some = tuple((slot, ready[slot]) for slot in slots if slot in ready)
             whole = len(some) == len(slots) or (node in idle and node in held and held[node] >= 0)
             full = some if whole else ()
-            found.append(Standby(node, full, len(slots), held.get(node, -1)))
-    return sorted(found, key=lambda standby: (-standby.held_step, standby.node))
+            num_excluded = state.nodes[node] - len(slots)
+            found.append(Standby(node, full, len(slots), held.get(node, -1), num_excluded))
+    return sorted(found, key=lambda one: (one.num_excluded, -one.held_step, one.node))
 
 
 def num_nodes_left(state: JobState, dropped: Ranks) -> int:

@@ -38,6 +38,7 @@ from resilient.core.mesh import (
 )
 from resilient.core.model import (
     INSIDE,
+    SIGKILL_STATUS,
     Fault,
     FaultKind,
     Group,
@@ -70,7 +71,6 @@ from resilient.core.standby import Standby, slots_of, usable_nodes
 MAX_SPARE_DEATHS = 3
 _NODE_OF = operator.attrgetter("node")
 MAX_RESUME_STEPS = 1000
-SIGKILL_STATUS = -9
 LAST_STEP_TIMEOUT_S = 1200.0
 """How long a finished job may take to write its last step to disk. A large state needs many
 minutes, but a storage that never answers must not keep the job for ever."""
@@ -200,14 +200,15 @@ def _wait_for_first_nodes(draft: DecisionDraft) -> bool:
     it waits for further nodes until the last call is over. A later scale-up would interrupt every
     rank.
     """
+    _note_asked_ranks(draft, draft.state.nodes.values())
     state, config = draft.state, draft.state.config
     num_slots = sum(state.nodes.values()) - sum(s.node in state.nodes for s in state.excluded)
     num_nodes = len(usable_nodes(state))
     shortage = ""
     if num_nodes < config.min_nodes:
         shortage = f"{num_nodes} of at least {config.min_nodes} nodes have joined"
-    elif num_slots < max(config.min_world_size, 1):
-        shortage = f"{num_slots} of at least {config.min_world_size} slots are there"
+    elif num_slots < state.min_world_size:
+        shortage = f"{num_slots} of at least {state.min_world_size} slots are there{_hint(state)}"
     if shortage:
         draft.set(last_call_over=False)
         if state.nodes or state.min_nodes_deadline_s is not None:
@@ -226,6 +227,19 @@ def _wait_for_first_nodes(draft: DecisionDraft) -> bool:
         draft.set(last_call_over=True, deadline_s=None)
         return True
     return False
+
+
+def _note_asked_ranks(draft: DecisionDraft, sizes: Iterable[int]) -> None:
+    """Note how many ranks the user has asked for at least, if the nodes have these numbers of
+    slots."""
+    draft.set(num_asked_ranks=sum(sorted(sizes)[: draft.state.config.min_nodes]) or 1)
+
+
+def _hint(state: JobState) -> str:
+    """Name the options that allow fewer ranks, as the end of a sentence."""
+    if state.config.min_world_size is not None or not state.config.replace:
+        return ""
+    return " (--min-world-size, --nnodes MIN:MAX or --replace no would allow fewer ranks)"
 
 
 def _wait_for_nodes(
@@ -268,7 +282,10 @@ def kill_late(draft: DecisionDraft, workers: Iterable[Worker], reason: str) -> N
 
 def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
     """Make the first plan: one worker in every slot, with ranks in the order of nodes and slots."""
-    nodes = sorted(usable_nodes(draft.state))[: draft.state.config.max_nodes]
+    damaged = {slot.node for slot in draft.state.excluded}
+    best = sorted(usable_nodes(draft.state), key=lambda node: (node in damaged, node))
+    nodes = sorted(best[: draft.state.config.max_nodes])
+    _note_asked_ranks(draft, (draft.state.nodes[node] for node in nodes))
     slots = [slot for node in nodes for slot in slots_of(draft.state, node)]
     first = draft.state.next_number
     running = {
@@ -447,12 +464,22 @@ def _decide(draft: DecisionDraft) -> None:
     verdict = judge(draft.state)
     draft.state = verdict.state
     exclude(draft, verdict.excluded)
-    draft.enter(Phase.COLLECTING, draft.state.config.rendezvous_timeout_s)
+    draft.enter(Phase.COLLECTING, _replacement_timeout_s(draft.state))
     if verdict.outcome is None:
         draft.why(verdict.reason)
     elif verdict.outcome is not Outcome.DRAINED:
         # A drain may have to wait for a newer step. _advance_collecting ends the job then.
         end(draft, verdict.outcome, verdict.reason)
+
+
+def _replacement_timeout_s(state: JobState) -> float:
+    """Return how long a recovery waits for new workers. If the job needs every rank, they get as
+    much time as at its start."""
+    config = state.config
+    assert state.plan is not None
+    if state.min_world_size >= max(state.plan.world_size, 2):
+        return max(config.start_timeout_s, config.rendezvous_timeout_s)
+    return config.rendezvous_timeout_s
 
 
 def _advance_collecting(draft: DecisionDraft) -> None:
@@ -619,6 +646,8 @@ def _publish_placed(draft: DecisionDraft, chosen: Membership, template: Plan) ->
         parallel=state.parallel,
         donors=donors,
     )
+    if not last.first_world_size:  # the job does not need the slots that its first mesh leaves idle
+        draft.set(num_asked_ranks=min(state.num_asked_ranks, plan.world_size))
     _publish(draft, plan, [w for w in state.unranked if plan.rank_of(w) is not None])
 
 
@@ -691,10 +720,13 @@ def _too_few(state: JobState, chosen: Membership, coming: Iterable[Standby] = ()
     config, coming = state.config, list(coming)
     num_nodes = chosen.num_nodes + len(coming)
     size = chosen.world_size + sum(node.num_slots for node in coming)
-    if size < max(config.min_world_size, 1):
-        return f"{size} ranks can continue, but the minimum is {config.min_world_size}"
-    if num_nodes < config.min_nodes:
-        return f"{num_nodes} nodes can continue, but the minimum is {config.min_nodes}"
+    if 0 < num_nodes < config.min_nodes:
+        return (
+            f"{num_nodes} nodes can continue, but the minimum is {config.min_nodes} "
+            "(--nnodes MIN:MAX with a lower MIN would allow fewer nodes)"
+        )
+    if size < state.min_world_size:
+        return f"{size} ranks can continue, but the minimum is {state.min_world_size}{_hint(state)}"
     return why_no_mesh(state, chosen, [slot for n in coming for slot in slots_of(state, n.node)])
 
 
@@ -703,7 +735,7 @@ def _wait_for_workers(draft: DecisionDraft) -> None:
     applies, and not that for nodes."""
     draft.set(min_nodes_deadline_s=None)
     config, forming = draft.state.config, draft.state.phase is Phase.FORMING
-    bound_s = config.start_timeout_s if forming else config.rendezvous_timeout_s
+    bound_s = config.start_timeout_s if forming else _replacement_timeout_s(draft.state)
     draft.enter(draft.state.phase, bound_s)
 
 

@@ -107,9 +107,13 @@ class Checks:
         self.ensure(ranks == list(range(len(ranks))), "ranks", f"{name}: {ranks}")
         distinct = len(set(workers)) == len(set(slots)) == len(workers)
         self.ensure(distinct, "ranks", f"{name}: a worker or a slot twice")
-        self.ensure(
-            len(workers) >= config.min_world_size, "world size", f"{name}: {len(workers)} ranks"
-        )
+        least = self.cluster.settings.min_world_size
+        if plan.mesh is not None and config.min_world_size is None:
+            # The first mesh may leave slots idle, and so may a mesh on fewer nodes.
+            first = self.plans[min(self.plans)] if self.plans else plan
+            least = min(least, first.world_size)
+            least -= len(plan.idle) if config.min_nodes < config.max_nodes else 0
+        self.ensure(len(workers) >= least, "world size", f"{name}: {len(workers)} ranks")
         with_idle = nodes | {slot.node for slot in plan.idle}  # a mesh may not need every node
         self.ensure(
             config.min_nodes <= len(with_idle) and len(nodes) <= config.max_nodes,

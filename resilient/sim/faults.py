@@ -184,6 +184,13 @@ class Settings:
     request_timeout_s: float = 1.0
     fence_margin_s: float = 2.0
 
+    @property
+    def min_world_size(self) -> int:
+        """The number of slots without which the job must not train."""
+        config = self.config
+        asked = config.min_nodes * min(self.slots) if config.replace else 1
+        return config.min_world_size or asked
+
 
 MESHES = (
     Parallel(shard_data=True),
@@ -200,8 +207,9 @@ def settings(seed: int, num_nodes: int) -> Settings:
     max_nodes = rng.randint(max(1, num_nodes - 2), num_nodes)
     min_nodes = rng.randint(1, max(1, max_nodes // 2))
     checkpoints = rng.random() < 0.4
+    min_world_size = rng.choice([1, 1, 2]) if max_nodes > 1 else 1
     config = Config(
-        min_world_size=rng.choice([1, 1, 2]) if max_nodes > 1 else 1,
+        min_world_size=None if min_world_size == 1 and seed % 3 == 2 else min_world_size,
         num_spares=rng.choice([0, 1, 1]),
         replace=rng.random() < 0.85,
         max_deaths_per_slot=rng.choice([3, 6, 10]),

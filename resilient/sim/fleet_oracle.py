@@ -136,7 +136,7 @@ class FleetOracle:
         config = self.config
         if not config.min_nodes <= len(self.num_on) <= config.max_nodes:
             raise ValueError(f"{len(self.num_on)} nodes")
-        if plan.world_size < config.min_world_size:
+        if plan.world_size < (config.min_world_size or 1):
             raise ValueError(f"{plan.world_size} ranks")
         if not self.num_on.keys().isdisjoint(self.unreachable):
             raise ValueError(f"is on {min(self.num_on.keys() & self.unreachable)}, which has left")

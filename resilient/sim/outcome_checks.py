@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from resilient.core import events as ev
 from resilient.core import log as ch
-from resilient.core.model import Outcome, Worker
+from resilient.core.model import SIGKILL_STATUS, Outcome, Worker
 
 if TYPE_CHECKING:
     from resilient.sim.checkers import Checks
@@ -25,7 +25,8 @@ class OutcomeChecks:
     """The checks of the outcome of one job.
 
     Attributes:
-        raised: (step, frame) of every error that a train function has raised by itself.
+        raised: (step, frame) of every error that a train function has raised by itself, and (step,
+            exit status) of every crash.
     """
 
     def __init__(self, cluster: Cluster, checks: Checks) -> None:
@@ -62,6 +63,10 @@ class OutcomeChecks:
             terminates = any(isinstance(one, ev.TerminateWorker) for one in change.effects)
             self._ended_as_script |= terminates and not self._is_managed
 
+    def on_exit(self, step: int, status: int) -> None:
+        if status != SIGKILL_STATUS:
+            self.raised.append((step, str(status)))
+
     def on_step(self, model: GenerationModel) -> None:
         if self._stepped:
             self._stepped[-1] = model
@@ -89,7 +94,7 @@ class OutcomeChecks:
         ]
         nodes = sum(slots > 0 for slots in usable)
         most = sum(sorted(usable)[-config.max_nodes :])
-        if nodes >= config.min_nodes and most >= config.min_world_size:
+        if nodes >= config.min_nodes and most >= cluster.settings.min_world_size:
             self._lack_since_s = None
         elif self._lack_since_s is None:
             self._lack_since_s = cluster.timeline.now_s
@@ -140,7 +145,10 @@ class OutcomeChecks:
         return self._none_was_ready() or self._is_done()
 
     def _has_failed(self) -> bool:
-        return max(Counter(self.raised).values(), default=0) >= 2
+        """Return whether an error or a crash has come twice at the same step, or whether ranks
+        have still died without progress after an exclusion."""
+        has_moved = bool(self.cluster.excluded) and self._stepped[-1:] == [None]
+        return has_moved or max(Counter(self.raised).values(), default=0) >= 2
 
     def _is_unrecoverable(self) -> bool:
         cluster, config = self.cluster, self.cluster.settings.config
@@ -149,7 +157,8 @@ class OutcomeChecks:
         if since_s is not None and now_s - since_s >= config.min_nodes_timeout_s - SLACK_S:
             return True
         waited_s = now_s - self._published_s
-        if waited_s >= config.min_nodes_timeout_s - SLACK_S and cluster.starts_were_bad:
+        could_not_begin = cluster.starts_were_bad or self._is_bound_to_damaged_node()
+        if waited_s >= config.min_nodes_timeout_s - SLACK_S and could_not_begin:
             return True
         last = slice(-config.max_generations_without_progress, None)
         stepped = self._stepped[last]
@@ -158,6 +167,17 @@ class OutcomeChecks:
         ):
             return True
         return self._all_copies_are_lost() or self._too_few_slots()
+
+    def _is_bound_to_damaged_node(self) -> bool:
+        """Return whether exclusions have left the last plan with too few ranks, and a standby node
+        cannot help, because the other nodes may lack a part of the state."""
+        if not self.checks.plans:
+            return False
+        plan = self.checks.plans[max(self.checks.plans)]
+        barred = [its.slot for its in plan.members if its.slot in self.cluster.excluded]
+        is_bound = plan.mesh is not None or plan.nodes <= {slot.node for slot in barred}
+        is_few = plan.world_size - len(barred) < self.cluster.settings.min_world_size
+        return bool(barred) and is_bound and is_few
 
     def _all_copies_are_lost(self) -> bool:
         """Return whether no step has all of its shards. A node that was cut off after the last plan
@@ -198,4 +218,5 @@ class OutcomeChecks:
         ]
         config = self.cluster.settings.config
         most = sum(sorted(left)[-config.max_nodes :])
-        return most < config.min_world_size or sum(slots > 0 for slots in left) < config.min_nodes
+        num_nodes = sum(slots > 0 for slots in left)
+        return most < self.cluster.settings.min_world_size or num_nodes < config.min_nodes

@@ -137,6 +137,7 @@ class Process:
             return
         self.stage = "gone"
         if self.model is not None:
+            self.cluster.checks.outcome_checks.on_exit(self.step, status)
             self.model.lose(self, silent=False)
         self.say(ev.WorkerExited(self.worker, status, self.step, self.persisted))
 

@@ -78,7 +78,7 @@ def settings_lines(chosen: Settings) -> list[str]:
     return [
         f"nodes {len(chosen.slots)}, slots of each {','.join(map(str, slots))}, "
         f"with ranks {config.min_nodes} to {config.max_nodes} nodes, "
-        f"ranks at least {config.min_world_size}, spares of each {config.num_spares}, "
+        f"ranks at least {chosen.min_world_size}, spares of each {config.num_spares}, "
         f"replace {'yes' if config.replace else 'no'}, checkpoints {on_disk}, "
         f"memory checkpoints {in_memory}, mesh {show(chosen.parallel or 'none')}, "
         f"undo {'yes' if chosen.keeps_rollback else 'no'}, "

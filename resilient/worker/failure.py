@@ -58,7 +58,14 @@ def describe(
         harm,
         in_section,
         reentered,
+        exit_code=exit_code_of(error.__context__),
     )
+
+
+def exit_code_of(error: BaseException | None) -> int:
+    """Return the number that the script has passed to `sys.exit`; 0 for any other exception."""
+    code = error.code if isinstance(error, SystemExit) else 0
+    return code % 256 if isinstance(code, int) else 0
 
 
 def strip_own_frames(error: BaseException) -> None:

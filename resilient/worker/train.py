@@ -33,6 +33,7 @@ import torch
 from resilient import wire
 from resilient.core.layout import MeshLayout, choose
 from resilient.core.model import (
+    DEVICE_LOST_EXIT_CODE,
     INTERRUPTED,
     ErrorInfo,
     Harm,
@@ -74,7 +75,6 @@ METRICS_VARIABLE = "RESILIENT_METRICS"
 MEMORY_VARIABLE = "RESILIENT_MEMORY"
 REBALANCE_VARIABLE = "RESILIENT_REBALANCE"
 VERIFY_VARIABLE = "RESILIENT_VERIFY"
-DEVICE_LOST_EXIT_CODE = 71
 WRITER_WAIT_S = 30.0
 """How long the search for the newest checkpoint waits for one that is being written."""
 MAX_OPTION_ITEMS = 100_000
@@ -161,6 +161,8 @@ def train(
                         raise
                     frames = traceback.extract_tb(error.__traceback__)
                     advice = "Use `return` to end the function, or raise an exception"
+                    if failure.exit_code_of(error):
+                        advice = "The job ends with this exit code"
                     if frames and frames[-1].filename == argparse.__file__:
                         advice = "Parse the arguments before you call the train function"
                     raise ConfigError(
@@ -184,7 +186,7 @@ def train(
             # The user has to correct the script, so one line is more useful than a traceback.
             frame = failure.describe(error).frame
             say(f"{frame + ': ' if frame else ''}{error}")
-            raise SystemExit(2) from None
+            raise SystemExit(failure.exit_code_of(error.__context__) or 2) from None
         except BaseException as error:
             failure.strip_own_frames(error)
             raise

@@ -4,6 +4,8 @@ A file is one scenario. Lines:
 
     # text                       for people
     config replace=no min_world_size=2
+                                 min_world_size is 1 unless it is given; "none": the user has not
+                                 set the option
     world 4                      a node of 4 slots: workers w0..w3 train in generation 0; spares, if
                                  any are configured, are started as w4... (not ready yet)
     fresh 4                      the same node, before any worker is ready
@@ -28,6 +30,7 @@ of each that is inside on these nodes (on all, if none is named).
                                  generation that it is or was in, s: its step, and what it holds
     node-left n1                 its agent is gone; "uncertain": only its lease has ended. inc=: of
                                  that incarnation, without it the one that is there
+    exited w1 -11 at=train.py:7  it has crashed at this place
     hung w0 w1 stopped=w1        they stand still; w1 since the kernel has stopped it
     stacks 0:load 1:waits:all_reduce 2:stopped
                                  where these ranks are, according to their stacks
@@ -253,9 +256,9 @@ def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
 
 
 def _exited(line: Line, state: JobState) -> ev.Event:
-    return ev.WorkerExited(
-        line.worker(), int(line.words[1]), line.number("step", 0), line.number("persisted")
-    )
+    steps = line.number("step", 0), line.number("persisted")
+    place = line.options.get("at", "")
+    return ev.WorkerExited(line.worker(), int(line.words[1]), *steps, place=place)
 
 
 def _persisted(line: Line, state: JobState) -> ev.Event:
@@ -349,9 +352,10 @@ def parse_config(words: list[str]) -> Config:
     for word in words:
         name, _, value = word.partition("=")
         kind = types[name]
-        values[name] = (
-            value == "yes" if kind == "bool" else (int if kind == "int" else float)(value)
-        )
+        if kind == "bool":
+            values[name] = value == "yes"
+        else:
+            values[name] = None if value == "none" else (float if kind == "float" else int)(value)
     return Config(**values)
 
 

@@ -127,6 +127,29 @@ def test_until_the_first_commit_the_first_step_limit_holds(activity: d.Activity)
     assert bench.wait(2.0) is not None
 
 
+@pytest.mark.parametrize(("suspects", "limit_s"), [([A], 3 * 5 + 20), ([], 300)])
+def test_a_hang_that_returns_is_found_after_a_few_timeouts(
+    suspects: list[Worker], limit_s: float
+) -> None:
+    """The new process of A also gets the 20 s that the first step has taken. B waits for A."""
+    bench = Bench(A, B, hang_timeout_s=5.0)
+    bench.enter(A, B)
+    bench.train(A, B, num_steps=1, step_s=20.0)
+    assert bench.wait(6.0) is not None
+    bench.generation = 1
+    bench.detector.watch(1, [A, B], bench.now_s, suspects=suspects)
+    bench.enter(A, B)
+    assert bench.wait(limit_s - 1) is None
+    assert bench.wait(2.0) is not None
+
+
+def test_a_suspect_keeps_the_long_limit_if_no_step_was_ever_measured() -> None:
+    bench = Bench(A, hang_timeout_s=5.0)
+    bench.detector.watch(0, [A], bench.now_s, suspects=[A])
+    bench.enter(A)
+    assert bench.wait(299.0) is None
+
+
 def test_a_worker_that_never_enters_is_found() -> None:
     """Stopped while it waited at the decorator: its page is still that of an older generation."""
     bench = Bench(A, B, first_step_timeout_s=60.0)

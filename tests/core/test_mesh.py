@@ -215,6 +215,20 @@ def test_back_to_eight() -> None:
     assert world.wake_s is None
 
 
+def test_without_permission_the_mesh_keeps_its_size_but_needs_no_idle_slot() -> None:
+    config = Config(num_spares=0, min_world_size=None, min_nodes=2, max_nodes=2)
+    world = World(2, Parallel(max_replicas=3), config)
+    world.begin(1)
+    world.tell(ev.HealthCheckFailed(world.plan.members[0].slot, "bad"))
+    world.out(1)
+    assert (world.plan.generation, world.plan.world_size) == (1, 3)
+    world.begin(2)
+    world.tell(ev.HealthCheckFailed(world.plan.members[0].slot, "bad"))
+    world.out(2)
+    assert world.plan.generation == 1
+    assert "2 ranks can continue, but the minimum is 3 (--min-world-size, " in world.reason
+
+
 def test_who_only_stands_by_interrupts_nobody() -> None:
     """A fifth node makes the mesh no faster: a batch has two parts."""
     world = World(4, FREE, Config(num_spares=0, max_nodes=6))

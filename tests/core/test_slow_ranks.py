@@ -33,6 +33,7 @@ class Job:
         )
         self.summaries = {f"n{node}": WorkSummary() for node in range(len(ranks_on))}
         self.slow_ranks = SlowRanks(replaces=replaces)
+        self.min_world_size = 1
         self.now_s, self.step, self.num_sent = 100.0, 0, 0
         self.enter(0)
 
@@ -57,7 +58,9 @@ class Job:
                 if ranks:
                     self.num_sent += 1
                     measured = WorkMeasured(node, self.plan.generation, ranks)
-                    findings = self.slow_ranks.compare(measured, self.plan, self.now_s)
+                    findings = self.slow_ranks.compare(
+                        measured, self.plan, self.now_s, self.min_world_size
+                    )
                     found += [(number, finding) for finding in findings]
         return found
 
@@ -148,8 +151,8 @@ def test_the_slowest_of_several_slow_ranks_is_replaced_and_excluded() -> None:
 
 
 def test_no_slot_is_excluded_below_the_minimum_number_of_ranks() -> None:
-    job = Job(4)
-    job.slow_ranks = SlowRanks(replaces=True, min_world_size=4)
+    job = Job(4, replaces=True)
+    job.min_world_size = 4
     for generation in range(2):
         job.enter(generation)
         ((_, finding),) = job.train(40, lambda rank, _: ms(1, 199 if rank == 3 else 49))

@@ -48,7 +48,7 @@ def test_a_checksum_notices_two_flipped_signs_and_exchanged_rows():
 def test_the_majority_names_the_wrong_rank(launch, exact_unbroken):
     """Rank 0 writes the checkpoints. The second flip comes after the last regular comparison."""
     flips = ("--inject=flip-bit:rank=0,step=14", "--inject=flip-bit:rank=2,step=37")
-    run = launched(launch, "--verify-every=7", *flips)
+    run = launched(launch, "--verify-every=7", "--min-world-size=2", *flips)
     assert generations(run) == [(14, [1, 2, 3]), (35, [1, 3])], run.text()
     assert "recovery 1: rank 0 had wrong values in " in run.stderr, run.text()
     assert "hung" not in run.stderr and "Traceback" not in run.stderr, run.text()
@@ -66,7 +66,8 @@ def test_without_the_option_the_flipped_bit_changes_the_result(launch, exact_unb
 def test_two_ranks_recompute_the_step_to_name_the_wrong_one(launch, exact_unbroken):
     flip = "--inject=flip-bit:rank=0,step=12,at=after-step,times=2"
     arguments = ("--microbatches", "4")
-    run = launched(launch, "--verify-every=10", flip, arguments=arguments, num_ranks=2)
+    options = ("--verify-every=10", "--min-world-size=1", flip)
+    run = launched(launch, *options, arguments=arguments, num_ranks=2)
     assert generations(run) == [(10, [0, 1]), (10, [0, 1]), (10, [1])], run.text()
     assert "only one rank" in run.stderr, run.text()
     assert_same_state(run, exact_unbroken(*arguments))
@@ -226,6 +227,7 @@ def test_the_last_step_of_each_kind_of_loop_is_verified(launch, launcher, loop):
 
 @pytest.mark.slow
 def test_a_script_that_changes_one_rank_does_not_use_up_the_devices(launch, launcher):
-    run = launch("--verify-every=6", script=launcher.script(LOOPS), arguments=("one rank",)).wait()
+    options = ("--verify-every=6", "--min-world-size=1")
+    run = launch(*options, script=launcher.script(LOOPS), arguments=("one rank",)).wait()
     assert run.code == 2 and generations(run) == [(6, [1, 2, 3])], run.text()
     assert "bias at step 10 on two different devices" in run.stderr, run.text()

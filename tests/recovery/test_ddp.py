@@ -394,9 +394,8 @@ def test_a_rank_that_joins_gets_its_share(launch, launcher, etcd, tmp_path):
 @pytest.mark.slow
 @pytest.mark.cpu_only
 def test_a_slot_that_stays_slow_is_excluded(launch):
-    run = launch(
-        "--slow-ranks=replace", script=RESIZING, arguments=("--size", "2"), num_ranks=3
-    ).wait()
+    options = ("--slow-ranks=replace", "--min-world-size=2")
+    run = launch(*options, script=RESIZING, arguments=("--size", "2"), num_ranks=3).wait()
     assert run.code == 0 and run.generations == 3, run.text()
     assert "is excluded: it is slow with a new process, too" in run.stderr, run.text()
     assert_two_ranks_share_the_batches(launch, run.out)

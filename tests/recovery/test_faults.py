@@ -273,6 +273,7 @@ def test_a_slot_that_dies_three_times_is_excluded(launch, unbroken):
     run = recovered(
         launch,
         unbroken,
+        "--min-world-size=3",
         "--inject=kill:rank=1,step=10,times=3",
         arguments=arguments,
         generations=4,

@@ -92,7 +92,7 @@ def test_a_slot_that_is_not_fit_gets_no_rank_until_it_is_clean(
     launcher, probe, exact_unbroken, tmp_path
 ):
     out = tmp_path / "out"
-    job = start(launcher, probe, out, num_ranks=3)
+    job = start(launcher, probe, out, "--min-world-size=2", num_ranks=3)
     wait_until(lambda: list(out.glob("parts-*")), "it trains", lambda: job.stderr)
     probe.say(("exclude", 1))
     wait_until(lambda: job.events("HealthCheckFailed"), "it is told", lambda: job.stderr)

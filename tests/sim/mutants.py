@@ -95,9 +95,10 @@ class Mutant:
     def violation(self, seed: int) -> Violation | None:
         num_nodes = self.nodes[seed % len(self.nodes)]
         parallel = MESHES[seed % len(MESHES)] if self.has_mesh else None
-        chosen = replace(
-            settings(seed, num_nodes), memory_steps=self.memory_steps, parallel=parallel
-        )
+        drawn = settings(seed, num_nodes)
+        # A job that may train on fewer ranks meets more faults before it ends.
+        config = replace(drawn.config, min_world_size=drawn.config.min_world_size or 1)
+        chosen = replace(drawn, config=config, memory_steps=self.memory_steps, parallel=parallel)
         return run(seed, num_nodes=num_nodes, chosen=chosen).violation
 
     @contextmanager

@@ -7,9 +7,8 @@ import torch
 from torch.distributed import DistBackendError
 
 from resilient import wire
-from resilient.core.model import Harm
+from resilient.core.model import DEVICE_LOST_EXIT_CODE, Harm
 from resilient.devices import device
-from resilient.worker.train import DEVICE_LOST_EXIT_CODE
 from tests.warm import WarmServer
 from tests.worker.harness import Agent
 from tests.worker.test_train import STEPS, TOY, answers, finish, resume_point_of, unbroken

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from resilient import wire
+from resilient.core.model import DEVICE_LOST_EXIT_CODE
 from resilient.devices import groups, nccl
 from resilient.errors import ConfigError, DeviceFault
-from resilient.worker.train import DEVICE_LOST_EXIT_CODE
 from tests.waiting import wait_until
 from tests.warm import WarmServer
 from tests.worker.harness import Agent
