@@ -9,6 +9,9 @@ batches begins, all protected objects return to the committed step.
 An epoch ends when the script asks for the next one. The last epoch of a loop ends with the next
 loop over `job.epochs`, or when the train function returns. So a fault in the code after the loop
 repeats the last batch, too. steps.py explains how the end of an epoch is committed.
+
+An epoch is *cut short* if `max_steps` ends it, or if the script leaves both loops before the last
+batch and returns. Such an epoch does not count as ended, so a later job skips none of its batches.
 """
 
 from __future__ import annotations
@@ -86,6 +89,8 @@ class Epochs(Replicated):
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected, self._rank_state = context.protected, context.protected.rank_state
         self._is_in_epoch = False
+        self._is_in_loop = False  # the script has not asked for the epoch after the current one
+        self._was_left = False  # the train function has returned without asking for it
         self._max_steps: int | None = None  # of the loop in which the current epoch began
         self._loop = 0  # the number of the current loop over `job.epochs`, counted from 1
         self._total: int | None = None  # the argument of the newest loop of the job
@@ -111,9 +116,9 @@ class Epochs(Replicated):
 
     @property
     def _is_cut_short(self) -> bool:
-        """Whether `max_steps` has ended the current epoch, which continues in a later loop."""
+        """Whether the current epoch has batches left, with which a later loop continues."""
         is_whole = any(loader.is_at_end for loader in self.loaders)
-        return self.has_made(self._steps.step) and not is_whole
+        return (self.has_made(self._steps.step) or self._was_left) and not is_whole
 
     @property
     def _next_epoch(self) -> int:
@@ -154,7 +159,9 @@ class Epochs(Replicated):
             self._max_steps = limits.max_steps
             self._show_total(limits)
             self._begin()
+            self._is_in_loop = True
             yield self.num_ended
+            self._is_in_loop = False
 
     def _continues(self, limits: LoopLimits) -> bool:
         num_steps = self._steps.step + self._steps.is_made
@@ -312,6 +319,7 @@ class Epochs(Replicated):
                 "the train function has returned before it came to the loop over job.epochs() in "
                 "which the training was. Enter all loops in each call, also the finished ones"
             )
+        self._was_left = self._is_in_loop
         self._end(has_returned=True)
 
     def close(self) -> None:
