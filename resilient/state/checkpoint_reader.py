@@ -284,15 +284,19 @@ def saved_batch_size(directory: str | os.PathLike[str], wanted: dict[str, Any]) 
     Args:
         wanted: items by which the `state_dict()` of the loader is recognized.
     """
+    for state in newest_tree(directory).values():
+        if isinstance(state, dict) and wanted.items() <= state.items():
+            return int(state["global_batch_size"])
+    return None
+
+
+def newest_tree(directory: str | os.PathLike[str]) -> dict[str, Any]:
+    """Return the metadata of the newest checkpoint; {} if there is none that can be read."""
     with suppress(CheckpointError, OSError):
         for step in complete_steps(directory):
             path = step_dir(directory, step)
-            tree = read_tree(shard_dir(path, 0, check(path, thorough=False).num_shards))
-            for state in tree.values():
-                if isinstance(state, dict) and wanted.items() <= state.items():
-                    return int(state["global_batch_size"])
-            return None
-    return None
+            return read_tree(shard_dir(path, 0, check(path, thorough=False).num_shards))
+    return {}
 
 
 def read_tree(path: Path) -> dict[str, Any]:

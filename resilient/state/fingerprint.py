@@ -80,14 +80,15 @@ def of_tensor(tensor: Tensor) -> str:
 def of_snapshot(snapshot: StateSnapshot) -> dict[str, str]:
     """Return the fingerprint of each tensor, and one of everything else in each protected object.
 
-    The small state of the rank is left out, because each rank has its own.
+    The small state of the rank is left out, because each rank has its own. So is the first world
+    size, because runs on other numbers of ranks are compared, too.
     """
     found = {}
     for section in SECTIONS:
         for name, tensor in snapshot.section(section).items():
             found[name] = of_tensor(tensor)
     for name, node in snapshot.tree.items():
-        if name == RANK or node is None:
+        if name in (RANK, "job.first_call") or node is None:
             continue
         digest = hashlib.blake2b(encode(node), digest_size=DIGEST_BYTES)
         found[f"{name} (all but tensors)"] = digest.hexdigest()

@@ -27,12 +27,14 @@ from resilient.errors import ConfigError
 from resilient.frameworks import accelerate
 from resilient.gradients.pipeline import Pipeline
 from resilient.page import Activity
+from resilient.state.checkpoint_reader import newest_tree
 from resilient.state.gather import make_own_group
 from resilient.state.sharded import ShardedState
+from resilient.stderr import say
 from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, split_axis
 from resilient.torch_private.tensors import mark_as_stepped
-from resilient.training import epochs, sections
+from resilient.training import epochs, first_call, sections
 from resilient.training.batch_hooks import BatchHooks
 from resilient.training.checks import ScriptChecks
 from resilient.training.context import ProcessContext
@@ -76,6 +78,15 @@ class TrainCall:
     def step(self) -> int:
         repeated = self.epochs.repeated_step
         return self.steps.step if repeated is None else repeated
+
+    @property
+    def first_world_size(self) -> int:
+        context, first = self.context, self.context.first_call
+        if not first.world_size and context.checkpoints and self.step:
+            # Scripts read the value before `protect` restores it.
+            saved = newest_tree(context.checkpoints.directory).get(first_call.NAME, {})
+            first.world_size = saved.get("world_size", 0)
+        return first.world_size or context.first_world_size
 
     def _begin_building(self) -> None:
         self.steps.check()
@@ -214,7 +225,7 @@ class TrainCall:
         steps.votes.confirm()  # the set-up may have used collectives
         steps.sections.agree()
         generators = context.random_state.read()
-        step = self._restore(objects)
+        step = self._restore_and_compare(objects)
         if self.epochs.are_restored:
             # The code between `protect` and `job.epochs` runs again, and may draw a fixed random
             # tensor. `job.epochs` then sets the generators to those of the restored step.
@@ -265,6 +276,7 @@ class TrainCall:
         objects = {
             name: accelerate.unwrap(ddp.unwrap(value), num_ranks) for name, value in objects.items()
         }
+        objects[first_call.NAME] = self.context.first_call
         if self.steps.sections.recurring.tasks:
             objects[sections.NAME] = self.steps.sections.recurring
         if loaders:
@@ -281,6 +293,18 @@ class TrainCall:
         if context.protected.HAS_MESH:
             context.builds.drop()  # a sharded module belongs to one generation
             steps.gradients.add_protected(objects, self.mesh()["dp"])
+
+    def _restore_and_compare(self, objects: dict[str, Any]) -> int:
+        """Call `_restore`, and say if the optimizers were built otherwise in the first call."""
+        first, parallel = self.context.first_call, self.context.parallel
+        has_stages = parallel is not None and max(parallel.pipeline) > 1
+        built = first_call.hyperparameters_of(objects, has_stages=has_stages)
+        if not first.world_size and not self.step:  # a later step comes with the first values
+            first.world_size, first.hyperparameters = self.context.first_world_size, built
+        step = self._restore(objects)
+        if self.generation_context.rank == 0 and (changes := first.describe_changes(built)):
+            say(changes)
+        return step
 
     def _restore(self, objects: dict[str, Any]) -> int:
         """Restore the state of the objects, and return the number of committed steps."""

@@ -21,6 +21,7 @@ from resilient.state.fingerprint import Recorder
 from resilient.state.protect import Protected
 from resilient.state.rng import Generators, RandomState
 from resilient.training.build import BuildCache
+from resilient.training.first_call import FirstCall
 from resilient.training.injector import Injector
 from resilient.training.metrics import MetricsLog
 
@@ -85,8 +86,9 @@ class ProcessContext:
         client: the connection to the agent.
         protected: the training state.
         step: number of committed steps in this state.
-        first_world_size: number of ranks (with a mesh: of replicas) with which the job began. The
-            default size of the global batch follows from it.
+        first_world_size: number of ranks (with a mesh: of replicas) with which this start of the
+            job began. The default size of the global batch follows from it.
+        first_call: the values of the first call of the train function, also in an earlier start.
         exact, parallel: the arguments of `@resilient.train`.
         ran_out_of_memory: the device of this process had too little memory for a step.
         has_result: the train function has returned something else than None.
@@ -107,6 +109,7 @@ class ProcessContext:
     device: torch.device | None = None
     step: int = 0
     first_world_size: int = 1
+    first_call: FirstCall = field(default_factory=FirstCall)
     exact: bool = False
     parallel: Parallel | None = None
     ran_out_of_memory: bool = False

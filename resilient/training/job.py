@@ -66,6 +66,15 @@ class Job:
         return self._call.step
 
     @property
+    def first_world_size(self) -> int:
+        """Number of ranks with which the training began. With `parallel=`, it counts the replicas.
+
+        It stays the same on another number of ranks, and in a job that continues from a checkpoint.
+        The global batch stays the same, too. So compute hyperparameters from this number.
+        """
+        return self._call.first_world_size
+
+    @property
     def mesh(self) -> DeviceMesh:
         """The `DeviceMesh` of all ranks. Each call of the train function gets a new one.
 

@@ -1,0 +1,79 @@
+"""Remembers the world size and the hyperparameters of the first call of the train function.
+
+A script may compute a hyperparameter from the number of ranks. On fewer ranks it then gets another
+value, although the global batch stays the same. The first values are a part of the protected state,
+so new processes and jobs that continue from a checkpoint know them, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from resilient.state.objects import Replicated
+
+NAME = "job.first_call"
+"""Name of the `FirstCall` object among the protected objects."""
+
+
+class FirstCall(Replicated):
+    """The values of the first call of the train function. This is a protected object.
+
+    Attributes:
+        world_size: see `Job.first_world_size`. It is 0 until this process knows the value.
+        hyperparameters: a result of `hyperparameters_of`.
+    """
+
+    def __init__(self) -> None:
+        self.world_size = 0
+        self.hyperparameters: dict[str, str] = {}
+
+    def describe_changes(self, hyperparameters: Mapping[str, str]) -> str:
+        """Return a line about the hyperparameters that differ from the first ones, or ""."""
+        changes = [
+            f"{name} is {value} and was {self.hyperparameters[name]}"
+            for name, value in hyperparameters.items()
+            if self.hyperparameters.get(name, value) != value
+        ]
+        if not changes:
+            return ""
+        return (
+            "the train function builds its optimizer with other hyperparameters than at its first "
+            f"call: {'; '.join(changes)}. job.protect() restores the optimizer, but not the "
+            "variables of the script. If these values depend on the number of ranks, compute them "
+            f"from job.first_world_size, which is {self.world_size}"
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        # A flat dictionary is cheap in each commit, and a checkpoint stores it as it is.
+        return {"world_size": self.world_size, **self.hyperparameters}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.world_size = state["world_size"]
+        self.hyperparameters = {name: its for name, its in state.items() if name != "world_size"}
+
+
+def hyperparameters_of(objects: Mapping[str, Any], *, has_stages: bool) -> dict[str, str]:
+    """Return the values of each numeric hyperparameter as text, by names such as "optimizer.lr".
+
+    Args:
+        has_stages: each pipeline stage has its own parameter groups, so only the defaults count.
+    """
+    found: dict[str, set[str]] = {}
+    for name, optimizer in objects.items():
+        if not isinstance(optimizer, Optimizer):
+            continue
+        for group in [optimizer.defaults] if has_stages else optimizer.param_groups:
+            for key in optimizer.defaults:
+                # A scheduler has changed the learning rate already, often to zero.
+                value = group.get(f"initial_{key}", group.get(key))
+                if isinstance(value, Tensor) and value.numel() == 1:
+                    value = value.item()
+                numbers = value if isinstance(value, (tuple, list)) else [value]
+                if all(isinstance(number, (int, float)) for number in numbers):
+                    text = "/".join(f"{number:g}" for number in numbers)
+                    found.setdefault(f"{name}.{key}", set()).add(text)
+    return {name: ", ".join(sorted(values)) for name, values in found.items()}

@@ -1,0 +1,53 @@
+"""A job trains on fewer ranks only with permission, and the script can know how it began."""
+
+from __future__ import annotations
+
+import pytest
+
+SCRIPT = """
+import torch, resilient
+
+@resilient.train
+def main(job):
+    print(f"{job.first_world_size}\\n", end="")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01 * job.world_size)
+    warm_up = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: step / 10)
+    job.protect(model=model, optimizer=optimizer, warm_up=warm_up)
+    while job.step < 10:
+        model(torch.ones(1)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        warm_up.step()
+        job.commit()
+
+main()
+"""
+CHANGED = "other hyperparameters than at its first call: optimizer.lr is 0.02 and was 0.03."
+
+
+def test_a_job_ends_without_a_slot_and_continues_on_fewer_ranks_when_asked(
+    launch, launcher, tmp_path
+):
+    """In the second job, no process has seen the first call, and rank 0 is replaced."""
+    script, directory = launcher.script(SCRIPT), f"--checkpoint-dir={tmp_path / 'checkpoints'}"
+    places = ("step=4", "generation=1,at=restoring", "generation=2,at=restoring")
+    faults = [f"--inject=kill:rank=0,{place}" for place in places]
+    first = launch(directory, *faults, script=script, num_ranks=3).wait()
+    assert (first.code, first.generations) == (70, 3), first.text()
+    options = "--min-world-size, --nnodes MIN:MAX or --replace no would allow fewer ranks"
+    assert f"2 ranks can continue, but the minimum is 3 ({options})" in first.stderr, first.text()
+    assert "The next start continues from step" in first.stderr, first.text()
+    assert "hyperparameters" not in first.stderr, first.text()
+
+    second = launch(directory, "--inject=kill:rank=0,step=7", script=script, num_ranks=2).wait()
+    assert (second.code, second.stdout.split()) == (0, ["3"] * 4), second.text()
+    assert second.stderr.count(CHANGED) == second.generations == 2, second.text()
+
+
+@pytest.mark.slow
+def test_one_line_names_a_learning_rate_that_changes_with_the_loss_of_rank_0(launch, launcher):
+    options = ("--replace=no", "--inject=kill:rank=0,step=4")
+    run = launch(*options, script=launcher.script(SCRIPT), num_ranks=3).wait()
+    assert (run.code, run.stdout.split()) == (0, ["3"] * 5), run.text()
+    assert run.stderr.count(CHANGED) == 1, run.text()
