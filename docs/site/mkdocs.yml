@@ -26,6 +26,7 @@ nav:
       - A GPT on any mesh: examples/char_gpt.md
   - Running:
       - Several nodes: multi-node.md
+      - Fewer ranks: fewer-ranks.md
       - Monitoring: monitoring.md
       - Exit codes: exit-codes.md
       - Health checks: health.md
