@@ -31,14 +31,14 @@ from resilient.core.batches import (
     runs_of,
 )
 from resilient.data.interfaces import Division, Hooks, Position
-from resilient.data.sampling import EpochSampler, Shuffler, Start
+from resilient.data.sampling import EpochSampler, Shuffler, DrawStart
 from resilient.data.workers import Loader, Loading, LoadRequest
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.rng import RandomState, set_seed
 from resilient.stderr import say
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
-_decoder = msgspec.msgpack.Decoder(tuple[dict[str, bytes], Start | None])
+_decoder = msgspec.msgpack.Decoder(tuple[dict[str, bytes], DrawStart | None])
 
 
 @dataclass(frozen=True, eq=False)
@@ -167,7 +167,7 @@ class Indexed:
         self._pass: _Pass | None = None
         self._requests: dict[int, LoadRequest] = {}  # of the newest step, by microbatch
         self._shares: tuple[int, ...] = ()
-        self._start: Start | None = None  # of the draw of this epoch
+        self._start: DrawStart | None = None  # of the draw of this epoch
         self._prepare: Callable[[Division], Any] | None = None
         self.division = division
         self._identity = _identity_of(plain, self._shuffler)
@@ -256,7 +256,7 @@ class Indexed:
                 if isinstance(part, EpochSampler) and part.follows_job:
                     part.epoch = position.epoch
             if is_alone or not (trains or shuffler.is_whole):
-                start = Start(RandomState().read(), shuffler.read())
+                start = DrawStart(RandomState().read(), shuffler.read())
                 drawn = shuffler.draw()
             else:
                 drawn, start = shuffler.draw_together()

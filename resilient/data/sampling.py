@@ -6,7 +6,7 @@ for each shard that this rank needs. Any other sampler describes the whole data.
 indices or batches in turns, and the first ones fill up the last turn.
 
 A sampler is read to its end when a pass begins, which is called a *draw*. After a fault, the draw
-is repeated. So the state of the loader has the `Start` of the draw: the global generators that the
+is repeated. So the state of the loader has the `DrawStart` of the draw: the global generators that the
 draw has used, and the attributes of the sampler that it has changed.
 """
 
@@ -49,7 +49,7 @@ class EpochSampler(DistributedSampler):
         self.epoch, self.follows_job = epoch, False
 
 
-class Start(NamedTuple):
+class DrawStart(NamedTuple):
     """Everything that a draw depends on. `attributes` is a result of `Shuffler.read`."""
 
     generators: Generators
@@ -106,7 +106,7 @@ class Shuffler:
         """Read the sampler, as a DataLoader would."""
         return list(self._sampler.sampler if self.is_whole and self._batch_size else self._sampler)
 
-    def draw_together(self) -> tuple[list[Any], Start]:
+    def draw_together(self) -> tuple[list[Any], DrawStart]:
         """Draw with the random numbers of rank 0, and return the start of the draw, too.
 
         The global generators of each rank advance as with a DataLoader. The call is a collective if
@@ -121,7 +121,7 @@ class Shuffler:
         pairs = zip(before, generators.read(), strict=True)
         used = Generators(*(b"" if old == new else old for old, new in pairs))
         self._changed |= {key for key, _ in attributes.items() - self.read(is_all=True).items()}
-        start = Start(used, {key: attributes[key] for key in self.read() if key in attributes})
+        start = DrawStart(used, {key: attributes[key] for key in self.read() if key in attributes})
         if self._is_checked and not any(used):
             return drawn, start
         if not self._is_checked and checksum_of(self.repeat(start)) != checksum_of(drawn):
@@ -146,14 +146,14 @@ class Shuffler:
                 )
         return drawn, start
 
-    def repeat(self, start: Start, place: tuple[int, int] | None = None) -> list[Any]:
+    def repeat(self, start: DrawStart, place: tuple[int, int] | None = None) -> list[Any]:
         """Repeat a draw, and leave the sampler and the global generators as they are.
 
         Args:
             place: draw for this shard and this number of shards, instead of those of the sampler.
         """
         generators = RandomState()
-        now = Start(generators.read(), self.read())
+        now = DrawStart(generators.read(), self.read())
         try:
             with self._moved(*place) if place else contextlib.nullcontext():
                 self.write(start.attributes)

@@ -74,7 +74,7 @@ def with_plain_torch() -> list[list[float]]:
     logs: list[list[float]] = [[], []]
     for epoch in range(3):
         optimizer, totals = torch.optim.SGD(model.parameters(), lr=0.1 * 0.5**epoch), 0.0
-        for batch in data.view(5, 2, 4, 4):
+        for batch in data.view(5, 4, 2, 4).transpose(1, 2):  # the ranks take turns
             losses = model(batch).square().mean((1, 2))
             optimizer.zero_grad()
             losses.mean().backward()

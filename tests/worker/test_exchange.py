@@ -72,7 +72,7 @@ def assert_close(actual: list[Any], expected: list[Any], **tolerance: float) -> 
 def whole_gradient(schedule: BatchSchedule, step: int = 0) -> list[torch.Tensor | None]:
     """Return the gradient of a whole global batch, from plain autograd and in float64."""
     model = mlp(torch.float64)
-    _, start, stop = schedule.batch(step)
+    start, stop = schedule.batch(step)
     x, y = samples(schedule.num_samples, dtype=torch.float64)
     loss_of(model, x[start:stop], y[start:stop]).backward()
     return grads_of(model)
@@ -213,7 +213,7 @@ def train_gan(rank: int, world_size: int, in_turns: bool, set_to_none: bool) -> 
         optimizers = [(gan.opt_d, gan.opt_g)[step % 2]] if in_turns else [gan.opt_d, gan.opt_g]
         for optimizer in optimizers:
             optimizer.zero_grad(set_to_none)
-        for piece in stepper.microbatches(step) if stepper else [slice(*schedule.batch(step)[1:])]:
+        for piece in stepper.microbatches(step) if stepper else [slice(*schedule.batch(step))]:
             if gan.opt_d in optimizers:
                 F.softplus(-gan.d(x[piece])).mean().backward()
                 F.softplus(gan.d(gan.g(noise[piece]).detach())).mean().backward()

@@ -69,9 +69,19 @@ def check_trl(out: str) -> None:
 def check_accelerate(out: str) -> None:
     from accelerate import Accelerator, state
 
-    accelerator, loader = Accelerator(cpu=True), DataLoader([0])
-    loader._is_accelerate_prepared = True
-    assert accelerator.prepare(loader) is loader
+    @resilient.train
+    def main(job: resilient.Job) -> None:
+        early, late, forgotten = (job.loader(range(16), 2, num_replicas=2) for _ in range(3))
+        assert len(early) == 4
+        accelerator = Accelerator(cpu=True)
+        assert len(late) == len(forgotten) == 8
+        assert accelerator.prepare(late) is late and len(late) == 4
+        with pytest.raises(resilient.ConfigError, match="create the Accelerator first"):
+            accelerator.prepare(early)
+        with pytest.raises(resilient.ConfigError, match=r"pass the loader to accelerator\.prepare"):
+            job.protect(loader=forgotten)
+
+    main()
     state.AcceleratorState._reset_state(reset_partial_state=True)
     state.GradientState._reset_state()
     assert not state.PartialState._shared_state and not state.GradientState._shared_state
