@@ -93,7 +93,7 @@ class Gradients:
             ConfigError: one of its parameters was already added, or it is not supported.
         """
         for name, param in module.named_parameters():
-            if self._is_covered(param):
+            if self.is_covered(param):
                 raise ConfigError(
                     f"{name} is already in a module that DistributedDataParallel has wrapped: wrap "
                     "each parameter once, for example with one module that holds both"
@@ -115,7 +115,8 @@ class Gradients:
         reducer.clock = self._clock
         self._reducers.append(reducer)
 
-    def _is_covered(self, param: torch.Tensor) -> bool:
+    def is_covered(self, param: torch.Tensor) -> bool:
+        """Return whether the parameter is in a module that DDP has wrapped."""
         return any(id(param) in reducer.ids for reducer in self._reducers)
 
     def add_protected(
@@ -190,7 +191,7 @@ class Gradients:
         for name, value in objects.items():
             groups = value.param_groups if isinstance(value, torch.optim.Optimizer) else ()
             for param in (param for group in groups for param in group["params"]):
-                if param.requires_grad and not self._is_covered(param):
+                if param.requires_grad and not self.is_covered(param):
                     what = names.get(id(param), f"a parameter of shape {tuple(param.shape)}")
                     return (
                         f"{name} trains {what}, which is in no DistributedDataParallel module: "

@@ -1,7 +1,7 @@
 """The training state of a worker: how it is kept, copied, sent to other ranks and written to disk.
 
 * `protect` keeps the state of a process, so that the training can continue after a fault. `sharded`
-  does the same in jobs with a mesh.
+  does the same in jobs with a mesh, and `rank_shards` if whole tensors differ between the ranks.
 * `registry` and `optimizers` read and write the objects that are equal on all replicas.
 * `rank_state` keeps the small state of each rank. It reads the other objects with `objects`,
   `values` and `marks`, and the random number generators with `rng`.

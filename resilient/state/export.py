@@ -109,6 +109,8 @@ def _join(shards: list[Path], metadata: Any, wanted: set[str]) -> Tensors:
         wanted: the names of the tensors.
     """
     placement = read_placement(metadata, 0)
+    if not placement.tables:  # each rank had whole tensors, and a script would save those of rank 0
+        return read_tensors(shards[0], wanted)
     layouts = layouts_of(placement.tables)
     shard_of = classes_of(layouts, size_of(placement.mesh))
     tensors: Tensors = {}

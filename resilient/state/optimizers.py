@@ -33,6 +33,7 @@ class OptimizerEntry:
     """A protected optimizer.
 
     Attributes:
+        keeper: the optimizer that has the state; see `keeper_of`.
         params: the parameters of all groups.
         names: their names. The optimizer state refers to parameters by position, so their order
             must not change.
@@ -43,7 +44,7 @@ class OptimizerEntry:
 
     def __init__(self, name: str, optimizer: Optimizer) -> None:
         self.name = name
-        self.optimizer = optimizer
+        self.optimizer, self.keeper = optimizer, keeper_of(optimizer)
         self.names: list[str] = []
         self.num_first_groups = len(optimizer.param_groups)
         self.states: Tensors = {}
@@ -85,7 +86,7 @@ class OptimizerEntry:
         Otherwise, they stay the same objects.
         """
         groups = self._read_groups()
-        states = self.optimizer.state.values()
+        states = self.keeper.state.values()
         simple = _ONLY_DICTS.issuperset(map(type, states))
         values = list(chain.from_iterable(map(_values_of, states))) if simple else []
         old = self._values
@@ -103,7 +104,7 @@ class OptimizerEntry:
 
         indexes = {id(param): index for index, param in enumerate(self.params)}
         node: list[Any] = []
-        for owner, state in self.optimizer.state.items():
+        for owner, state in self.keeper.state.items():
             index = indexes.get(id(owner)) if isinstance(owner, Tensor) else owner
             if index is not None:
                 path = f"{self.name}.state.{index}"
@@ -230,12 +231,32 @@ class OptimizerEntry:
             tensor = states[key]
             return self.place(key, tensor, tensor.dtype, tensor.shape, kind)
 
-        self.optimizer.state.clear()
+        self.keeper.state.clear()
         for index_node, state in node[1]:
             index = unpack(index_node, _no_tensor)
             owner = self.params[index] if isinstance(index, int) else index
-            self.optimizer.state[owner] = unpack(state, get)
+            self.keeper.state[owner] = unpack(state, get)
         self._values = None
+
+
+def keeper_of(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer that has the state of this one, which is usually the same.
+
+    An optimizer that must gather its state before `state_dict()`, as ZeRO does, keeps it in an
+    inner optimizer. The inner one has only the parameters that this rank updates.
+
+    Raises:
+        ConfigError: there is no inner optimizer.
+    """
+    if not hasattr(optimizer, "consolidate_state_dict"):
+        return optimizer
+    for inner in vars(optimizer).values():
+        if isinstance(inner, Optimizer):
+            return inner
+    raise ConfigError(
+        f"{type(optimizer).__name__} has no torch optimizer for the parameters of this rank: "
+        "remove overlap_with_ddp=True, or use another optimizer"
+    )
 
 
 def groups_of(node: Node) -> list[Node]:

@@ -38,7 +38,7 @@ from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node
 from resilient.state.gather import gather_words, group_of
 from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness
-from resilient.state.rank_state import EpochStart, RankState, num_sections_in
+from resilient.state.rank_state import EpochStart, RankState, num_sections_in, record_of
 from resilient.state.registry import ProtectedObjects
 from resilient.state.rollback import STEPS_WITH_ROLLBACK, RollbackState, TensorState
 from resilient.state.snapshot import (
@@ -116,6 +116,8 @@ class Protected:
 
     Attributes:
         rank_state: the small state of this rank.
+        was_alone: several ranks have restored the state of a single one, and have not yet compared
+            what they make of it.
         rebalances: whether slow ranks get fewer samples (`--slow-ranks rebalance`). It is the same
             on all ranks.
         verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
@@ -169,6 +171,10 @@ class Protected:
         # The current generation.
         self._num_stepped = 0  # optimizer steps since the last commit
         self._scalers_seen: list[Any] = []
+        self.was_alone = False
+        # For each parameter whose optimizer state this rank may not need: the optimizer, the
+        # parameter, and the checksums of the parameter and of the state. See rank_shards.py.
+        self._unused: list[Any] = []
         self._sequence: int | None = None  # `_collectives()` after the first of these steps
         self._writes = False  # this rank writes its shard of each checkpoint
         self._publishes = False  # this rank publishes the complete checkpoints
@@ -271,7 +277,8 @@ class Protected:
                     checkpoint = self._read_memory_checkpoint(registry, step)
                 restored = self._keep_own(registry, step)
         if restored is not None:
-            own = None
+            own, layout = None, record_of(restored.tree[RANK][0]).layout
+            self.was_alone = layout == (1,) != self._layout
             if resume_point.kind is ResumeKind.MEMORY:
                 own = self.rank_state.find(step, predecessor, num_sections_in(restored.tree))
             self.rank_state.restore(restored, own or self._record_on_disk(step))
@@ -321,7 +328,7 @@ class Protected:
         kept."""
         for hook in self._hooks:
             hook.remove()
-        self._hooks, self._backends = [], []
+        self._hooks, self._backends, self._unused, self.was_alone = [], [], [], False
         self._registry = None
         self._group = _no_group
         self._tensor_cache = None
@@ -596,11 +603,14 @@ class Protected:
         if self._tensor_state.is_dirty:
             return
         has_closure = any(arg is not None for arg in args[1:]) or bool(kwargs.get("closure"))
+        self._sequence = None if has_closure else self._collectives()  # the step may have some
         if not self._tensor_state.before_step(self._registry, has_closure=has_closure):
             self._move_early("parameters are changed before optimizer.step()")
 
     def _after_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         if self._num_stepped == 0:  # a collective may follow any step, also the first of several
+            if self._sequence not in (None, self._collectives()):
+                self._tensor_state.is_split = True  # a fault can interrupt the optimizer itself
             self._sequence = self._collectives()
         self._num_stepped += 1
 
@@ -635,6 +645,7 @@ class Protected:
         The state counts as changed, even if no optimizer has stepped.
         """
         self._before_step(None, (), {})
+        self._sequence = None
 
     def commit(self, step: int, *, is_wary: bool = False) -> None:
         """Record the current state as that of `step` committed steps.
@@ -891,10 +902,6 @@ class Protected:
         if live is None or self._held(live.step) is None:
             return None
         return self._snapshot(live.step)
-
-    def parameters(self) -> Tensors:
-        """Return the parameters with which the script trains."""
-        return {} if self._registry is None else self._registry.parameters
 
     def live_tensors(self) -> Tensors:
         """Return the parameters and the optimizer state with which the script trains."""

@@ -51,6 +51,7 @@ class ProtectedObjects:
         always: keys of buffers that change without increasing their version counter.
         static: keys of parameters that are not trained, such as those of a frozen backbone.
         aliases: for each further name of a tied parameter, its name in `parameters`.
+        own_formats: the names of the optimizers that are read with `state_dict()`.
         of_rank: the objects that may differ between the ranks, by name.
     """
 
@@ -64,6 +65,7 @@ class ProtectedObjects:
         self.always: set[str] = set()
         self.static: set[str] = set()
         self.optimizers: list[OptimizerEntry] = []
+        self.own_formats: list[str] = []
         self.scalers: list[torch.amp.GradScaler] = []
         self.of_rank: dict[str, Any] = {}
         self._buffers: list[_Buffer] = []
@@ -165,11 +167,6 @@ class ProtectedObjects:
 
     def _add_optimizer(self, name: str, optimizer: Optimizer) -> None:
         kind = type(optimizer).__name__
-        if any(base.__name__ == "ZeroRedundancyOptimizer" for base in type(optimizer).__mro__):
-            raise ConfigError(
-                f"job.protect({name}=...) is a {kind}, which keeps another part of its state on "
-                "each rank: use an optimizer that keeps all of it"
-            )
         if not getattr(
             type(optimizer).step, "hooked", False
         ) or "_optimizer_step_pre_hooks" not in (vars(optimizer)):
@@ -177,7 +174,8 @@ class ProtectedObjects:
                 f"job.protect({name}=...) has the type {kind}, whose step() runs no torch step "
                 "hooks: call torch.optim.Optimizer.__init__() in it"
             )
-        given = [id(value) for value in self.objects.values()]
+        entry = OptimizerEntry(name, optimizer)
+        given = [id(value) for value in (*self.objects.values(), entry.keeper)]
         for attribute, inner in vars(optimizer).items():
             if isinstance(inner, Optimizer) and id(inner) not in given:
                 raise ConfigError(
@@ -187,11 +185,10 @@ class ProtectedObjects:
         if any(other is optimizer for other in self._hooked):
             return  # given twice under two names
         self._hooked.append(optimizer)
-        own_format = (
+        own_format = entry.keeper is optimizer and (
             type(optimizer).state_dict is not Optimizer.state_dict
             or type(optimizer).load_state_dict is not Optimizer.load_state_dict
         )
-        entry = OptimizerEntry(name, optimizer)
         for index, param in enumerate(entry.params):
             key = f"{name}.param.{index}"
             self._check(param, key)
@@ -201,6 +198,7 @@ class ProtectedObjects:
                 self.parameters[key] = param
         if own_format:
             self._others.append((name, optimizer))  # only it knows what its state is
+            self.own_formats.append(name)
         else:
             self.optimizers.append(entry)
 

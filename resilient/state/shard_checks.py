@@ -58,7 +58,7 @@ def check_protectable(registry: ProtectedObjects) -> None:
         raise ConfigError(
             "a module with get_extra_state() cannot be resharded: keep that state in buffers"
         )
-    known = {id(entry.optimizer) for entry in registry.optimizers}
+    known = {id(entry.keeper) for entry in registry.optimizers}
     for optimizer in registry.hooked:
         if id(optimizer) not in known or isinstance(optimizer, torch.optim.LBFGS):
             raise ConfigError(

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -62,18 +62,21 @@ from resilient.state.sharding import (
     exchange,
     layouts_of,
     make_states,
+    shards_in,
     share,
     with_states,
 )
 from resilient.state.snapshot import NAMES, PLACEMENT_KEY, StateSnapshot, Tensors, local_of
 from resilient.wire import WriteCheckpoint
 
+_Sharded = TypeVar("_Sharded", bound="ShardedState")
+
 _OWNER = ".owner"  # key in the metadata of a part that goes to another process
 _VALUES = ".values"
 """Key in the metadata of a part, for optimizer state that is not a tensor; see `Values`."""
 
 
-class _HeldPart(NamedTuple):
+class HeldPart(NamedTuple):
     """A part of the state that is in this process. It may belong to another rank: then it comes
     from a checkpoint or from an idle process.
 
@@ -97,6 +100,11 @@ class _HeldPart(NamedTuple):
         snapshot.tree[_OWNER] = [self.generation, placement.shard, placement.rank, self.part.record]
         return snapshot
 
+    @staticmethod
+    def from_snapshot(snapshot: StateSnapshot) -> HeldPart:
+        """Return the part for a result of `to_snapshot`."""
+        return _held_part(snapshot, *snapshot.tree.pop(_OWNER))
+
 
 class _RankReport(msgspec.Struct, frozen=True, array_like=True):
     """The report that a rank sends to all other ranks before the state is moved.
@@ -118,6 +126,7 @@ class ShardedState(Protected):
     """Like `Protected`, for generations with a mesh. Call `enter` before each `protect`."""
 
     HAS_MESH = True
+    KEEPS_WHOLE_TENSORS = False  # see rank_shards.py
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -126,30 +135,35 @@ class ShardedState(Protected):
     def _init_parts(self) -> None:
         self._mesh: Mesh = (1, 1, 1)
         self._placement: ShardPlacement | None = None  # of the live state
-        self._older: _HeldPart | None = None  # from before this generation, until a commit
+        self._older: HeldPart | None = None  # from before this generation, until a commit
         self._param_names: dict[str, list[str]] = {}  # for each optimizer, in its order
         self._aliases: dict[str, str] = {}  # see `ProtectedObjects`
         self._copied_bytes = -1  # size of the parameters in the last note about copies
-        self._kept: list[_HeldPart] = []  # from idle processes, until a commit
+        self._kept: list[HeldPart] = []  # from idle processes, until a commit
         self._copy_every = AUTOMATIC
         self._reads_memory = False  # the last restore has needed a memory checkpoint
 
     @classmethod
-    def convert(cls, state: Protected) -> ShardedState:
+    def convert(cls: type[_Sharded], state: Protected) -> _Sharded:
         """Turn the object into a `ShardedState`, unless it is one already, and return it.
 
         Without `parallel=`, a process learns only late that the job uses FSDP2: from the objects of
-        `job.protect`, or from an order of the agent. The object has no state yet at that time, but
-        many parts of the worker refer to it. So it changes its class, and is not replaced.
+        `job.protect`, or from an order of the agent. Many parts of the worker refer to the object
+        at that time. So it changes its class, and is not replaced.
 
         Raises:
             ConfigError: the job verifies its replicas.
         """
+        is_new = not isinstance(state, ShardedState)
+        if is_new and state.verify_every:
+            raise ConfigError(
+                "--verify-every does not support FSDP2, or other state that differs between the "
+                "ranks: remove the option"
+            )
         if not isinstance(state, cls):
-            if state.verify_every:
-                raise ConfigError("--verify-every does not support FSDP2: remove the option")
             state.__class__ = cls
-            assert isinstance(state, cls)
+        assert isinstance(state, cls)
+        if is_new:
             state._wants_to_rebalance = False
             state._init_parts()
         return state
@@ -183,7 +197,6 @@ class ShardedState(Protected):
             CheckpointMissing: no rank has some element of a tensor.
             CheckpointCorrupt: the restored state is not complete, or differs between replicas.
         """
-        checks.check_protectable(registry)
         group, older, self._reads_memory = self._group(), None, False
         if resume_point.kind is ResumeKind.INITIAL:
             tables = self._begin_sharded(registry, group)
@@ -194,11 +207,9 @@ class ShardedState(Protected):
             tables = self._reshard(registry, resume_point, parts, predecessor, group)
         else:
             tables = self._load_sharded(registry, resume_point, group)
-        shards = classes_of(layouts_of(tables), self._world_size)
-        self._placement = ShardPlacement.of(tables, self._mesh, self._rank, shards)
-        self._generation, self._shard = generation, _shard_of(self._placement)
+        shards, self._generation = self._place(tables), generation
         self._tensor_state.drop_rollback()
-        self._older = older
+        self._older = older if tables else None  # a whole shard is restored in its own memory
         self._param_names = {e.name: registry.param_names(e) for e in registry.optimizers}
         self._aliases = dict(registry.aliases)
         self._adopt(registry, resume_point, shards)
@@ -208,9 +219,17 @@ class ShardedState(Protected):
         self._begin_copies(resume_point, group)
         self._say_what_is_copied(registry)
 
+    def _place(self, tables: bytes) -> list[int]:
+        """Take the place of this rank in new sharding metadata. Return the shard of each rank."""
+        shards = shards_in(tables, self._world_size)
+        self._placement = ShardPlacement.of(tables, self._mesh, self._rank, shards)
+        self._shard = _shard_of(self._placement)
+        return shards
+
     def _begin_sharded(self, registry: ProtectedObjects, group: Any) -> bytes:
         """Begin at step 0. All replicas take the values of the first one. Return the new sharding
         metadata."""
+        checks.check_protectable(registry)
         self._tensor_state.drop()
         self._older = None
         self._kept = []
@@ -230,7 +249,7 @@ class ShardedState(Protected):
         self,
         registry: ProtectedObjects,
         resume_point: ResumePoint,
-        parts: Mapping[int, _HeldPart],
+        parts: Mapping[int, HeldPart],
         predecessor: Page | None,
         group: Any,
     ) -> bytes:
@@ -242,6 +261,7 @@ class ShardedState(Protected):
         Returns:
             The new sharding metadata.
         """
+        checks.check_protectable(registry)
         any_part = next(iter(parts.values()), None)
         old = layouts_of(share(None if any_part is None else any_part.placement.tables, group))
         states, values = self._gather_states(parts, group)
@@ -295,7 +315,7 @@ class ShardedState(Protected):
         return moved.tables
 
     def _tell(
-        self, old_rank: int, parts: Mapping[int, _HeldPart], records: dict[int, bytes], group: Any
+        self, old_rank: int, parts: Mapping[int, HeldPart], records: dict[int, bytes], group: Any
     ) -> list[_RankReport]:
         """Return the reports of all ranks, in their order. Collective."""
         mesh = next((held_part.placement.mesh for held_part in parts.values()), None)
@@ -303,7 +323,7 @@ class ShardedState(Protected):
         reports = gather(msgspec.msgpack.encode(report), group)
         return [msgspec.msgpack.decode(data, type=_RankReport) for data in reports]
 
-    def _parts_of(self, resume_point: ResumePoint) -> dict[int, _HeldPart]:
+    def _parts_of(self, resume_point: ResumePoint) -> dict[int, HeldPart]:
         """Return the parts of the resume point that this process has, by the rank that they belong
         to."""
         wanted = resume_point.sharding_id, resume_point.step
@@ -319,14 +339,14 @@ class ShardedState(Protected):
             and tensor_state is not None
         ):
             part = self._share_of(resume_point.step)
-            found[placement.rank] = _HeldPart(
+            found[placement.rank] = HeldPart(
                 placement, resume_point.step, tensor_state.generation, part
             )
         return found
 
     def _add_memory_checkpoints(
-        self, resume_point: ResumePoint, parts: dict[int, _HeldPart], group: Any
-    ) -> dict[int, _HeldPart]:
+        self, resume_point: ResumePoint, parts: dict[int, HeldPart], group: Any
+    ) -> dict[int, HeldPart]:
         """Return the parts from which this rank restores. Collective.
 
         If the ranks together have every shard that the memory checkpoint has, this rank uses its
@@ -360,7 +380,7 @@ class ShardedState(Protected):
                 parts[held.placement.rank] = held
         return parts
 
-    def _in_memory(self, resume_point: ResumePoint) -> dict[int, _HeldPart]:
+    def _in_memory(self, resume_point: ResumePoint) -> dict[int, HeldPart]:
         """Return the parts of the resume point in the memory of this node, by shard."""
         checkpoints, parts = self._memory_checkpoints, {}
         if checkpoints is not None:
@@ -371,7 +391,7 @@ class ShardedState(Protected):
 
     def _shards_of(
         self, resume_point: ResumePoint, *, from_memory: bool = False
-    ) -> dict[int, _HeldPart]:
+    ) -> dict[int, HeldPart]:
         """Return the newest part for each shard that this process or its node has.
 
         Args:
@@ -392,7 +412,7 @@ class ShardedState(Protected):
         more_bytes = len(self._placement.tables) + sum(local_of(its).nbytes for its in tied)
         return super()._num_bytes_to_copy(live) + more_bytes
 
-    def _old_rank(self, parts: Mapping[int, _HeldPart]) -> int:
+    def _old_rank(self, parts: Mapping[int, HeldPart]) -> int:
         """Return the rank that this process had when it got its own part. -1: all parts belong to
         others."""
         for placement in (
@@ -433,7 +453,7 @@ class ShardedState(Protected):
         raise CheckpointCorrupt(f"{key} is state of an optimizer that is not protected")
 
     def _gather_states(
-        self, parts: Mapping[int, _HeldPart], group: Any
+        self, parts: Mapping[int, HeldPart], group: Any
     ) -> tuple[list[StateTensor], checks.Values]:
         """Return the optimizer state that any rank has. Collective.
 
@@ -462,7 +482,7 @@ class ShardedState(Protected):
         return list(found.values()), values
 
     def _share_metadata(
-        self, step: int, any_part: _HeldPart | None, reports: list[_RankReport], group: Any
+        self, step: int, any_part: HeldPart | None, reports: list[_RankReport], group: Any
     ) -> StateSnapshot:
         """Return the metadata that all ranks have in common. The first rank that has it sends it to
         all others. Collective.
@@ -602,14 +622,14 @@ class ShardedState(Protected):
         self._older = self._placement = None
         self._kept = []
         node, num_shards = disk.load_placement(directory, resume_point.step)
-        if node is None:
+        if node is None or not (node[0] or self.KEEPS_WHOLE_TENSORS):
             raise ConfigError(
                 f"the checkpoint of step {resume_point.step} was written by a job without "
                 "parallel= and FSDP2: leave them out, or choose another --checkpoint-dir"
             )
         old = read_placement(node, resume_point.step)
         try:
-            classes = classes_of(layouts_of(old.tables), size_of(old.mesh))
+            classes = shards_in(old.tables, size_of(old.mesh))
         except (msgspec.MsgspecError, LookupError) as error:
             raise CheckpointCorrupt(
                 f"the sharding metadata cannot be read: {error}", step=resume_point.step
@@ -619,7 +639,7 @@ class ShardedState(Protected):
             rank = classes.index(shard) if shard in classes else shard
             if rank % self._world_size == self._rank:
                 snapshot = disk.load(directory, resume_point.step, shard)
-                parts[rank] = _HeldPart(
+                parts[rank] = HeldPart(
                     replace(old, rank=rank, shard=shard), resume_point.step, -1, part_of(snapshot)
                 )
                 self._progress()
@@ -665,7 +685,7 @@ class ShardedState(Protected):
     def take(self, group: Any) -> None:
         """Receive the shards that rank 0 of the group sends with `give`, and keep them."""
         while (snapshot := transfer.receive(0, transfer.new_memory, group, self._progress)).tree:
-            self._kept.append(_held_part(snapshot, *snapshot.tree.pop(_OWNER)))
+            self._kept.append(HeldPart.from_snapshot(snapshot))
 
     def take_out(self, resume_point: ResumePoint) -> tuple[Node, Tensors]:
         """Return the parts of the resume point that this process has, for `put_in`."""
@@ -685,16 +705,16 @@ class ShardedState(Protected):
                 key.removeprefix(prefix): t for key, t in tensors.items() if key.startswith(prefix)
             }
             snapshot = StateSnapshot.unflatten(step, tree, own)
-            self._kept.append(_held_part(snapshot, *snapshot.tree.pop(_OWNER)))
+            self._kept.append(HeldPart.from_snapshot(snapshot))
 
 
 def _held_part(
     snapshot: StateSnapshot, generation: int, shard: int, rank: int, record: bytes | None
-) -> _HeldPart:
+) -> HeldPart:
     """Return the part that a rank has turned into a snapshot."""
     placement = read_placement(snapshot.tree[PLACEMENT_KEY], snapshot.step)
     part = part_of(snapshot)._replace(record=record)
-    return _HeldPart(replace(placement, rank=rank, shard=shard), snapshot.step, generation, part)
+    return HeldPart(replace(placement, rank=rank, shard=shard), snapshot.step, generation, part)
 
 
 def _shard_of(placement: ShardPlacement) -> Shard:

@@ -534,6 +534,11 @@ def classes_of(layouts: Layouts, world_size: int) -> list[int]:
     ]
 
 
+def shards_in(tables: bytes, world_size: int) -> list[int]:
+    """Return the shard of each rank. Without tables, each rank has its own; see rank_shards.py."""
+    return classes_of(layouts_of(tables), world_size) if tables else list(range(world_size))
+
+
 # ---------------------------------------------------------------- the state of one rank
 
 

@@ -26,6 +26,7 @@ from resilient.frameworks import accelerate
 from resilient.gradients.pipeline import Pipeline
 from resilient.page import Activity
 from resilient.state.gather import make_own_group
+from resilient.state.rank_shards import RankShards
 from resilient.state.sharded import ShardedState
 from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, split_axis
@@ -195,8 +196,8 @@ class TrainCall:
         self._check_protectable(objects, has_unnamed)
         self.before_protect()
         objects = self._with_own_objects(objects)
-        self._find_shards(objects)
-        if not context.protected.HAS_MESH:
+        has_mesh = self._find_shards(objects)
+        if not has_mesh:
             steps.gradients.check_covers(objects)
             steps.gradients.add_unwrapped(objects)
         steps.watch([value for value in objects.values() if isinstance(value, Optimizer)])
@@ -209,7 +210,10 @@ class TrainCall:
         steps.votes.confirm()  # the set-up may have used collectives
         steps.sections.agree()
         generators = context.random_state.read()
+        if not has_mesh:
+            RankShards.choose(context.protected, self.generation_context.resume_point)
         step = self._restore(objects)
+        RankShards.watch(context.protected)
         if self.epochs.are_restored:
             # The code between `protect` and `job.epochs` runs again, and may draw a fixed random
             # tensor. `job.epochs` then sets the generators to those of the restored step.
@@ -218,7 +222,7 @@ class TrainCall:
             context.protected.drop_added_groups()
         for optimizer in steps.optimizers if step else ():
             mark_as_stepped(optimizer)
-        self._checks = ScriptChecks(objects, self.generation_context, context.protected, steps)
+        self._checks = ScriptChecks(objects, self.generation_context, steps)
         self.monitors.attach([hooks.loader for hooks in self._batch_hooks if hooks.protected])
         steps.begin(step)
         steps.check()
@@ -266,16 +270,18 @@ class TrainCall:
             objects[epochs.NAME] = self.epochs
         return objects
 
-    def _find_shards(self, objects: dict[str, Any]) -> None:
-        """Prepare for a sharded state, if the job has a mesh or the script has used FSDP2."""
+    def _find_shards(self, objects: dict[str, Any]) -> bool:
+        """Return whether the job has a mesh or the script has used FSDP2, and prepare for it."""
         context, steps = self.context, self.steps
         if is_fully_sharded(objects.values(), self.generation_context.world_size):
             if context.exact:
                 raise ConfigError("exact=True does not support FSDP2: use DistributedDataParallel")
             ShardedState.convert(context.protected)
-        if context.protected.HAS_MESH:
-            context.builds.drop()  # a sharded module belongs to one generation
-            steps.gradients.add_protected(objects, self.mesh()["dp"], steps.others_may_commit)
+        elif context.parallel is None:
+            return False
+        context.builds.drop()  # a sharded module belongs to one generation
+        steps.gradients.add_protected(objects, self.mesh()["dp"], steps.others_may_commit)
+        return True
 
     def _restore(self, objects: dict[str, Any]) -> int:
         """Restore the state of the objects, and return the number of committed steps."""

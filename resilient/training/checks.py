@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -22,18 +21,12 @@ from torch.utils.data import DataLoader
 
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
-from resilient.state.gather import gather_words
 from resilient.state.objects import Fields, Replicated, State
-from resilient.state.protect import Protected
-from resilient.state.snapshot import checksum
+from resilient.state.optimizers import keeper_of
 from resilient.stderr import say
 from resilient.torch_private.tensors import scale_of
 from resilient.training.carried import CarriedVariables
 from resilient.training.steps import Steps
-
-MAX_ROUNDING = 1e-6
-"""Largest difference of a parameter between the ranks, relative to its largest element. Ranks with
-different devices round differently."""
 
 _WITHOUT_OPTIMIZERS = (
     nn.Module, Optimizer, LRScheduler, torch.amp.GradScaler, Replicated, Fields, State, list, dict,
@@ -55,12 +48,11 @@ class ScriptChecks:
         self,
         objects: Mapping[str, Any],
         generation_context: GenerationContext,
-        protected: Protected,
         steps: Steps,
     ) -> None:
-        self._objects, self._protected, self._steps = objects, protected, steps
-        self._generation_context = generation_context
-        self._known_optimizers = list(steps.optimizers)  # optimizers that may step
+        self._objects, self._steps = objects, steps
+        # These optimizers may step.
+        self._known_optimizers = [*steps.optimizers, *map(keeper_of, steps.optimizers)]
         self._has_checked_first_step = False
         self._carried: CarriedVariables | None = None
         if generation_context.rank == generation_context.generation == 0:
@@ -79,7 +71,6 @@ class ScriptChecks:
     def _between_steps(self) -> None:
         if self._steps.step == 1 and not self._has_checked_first_step:
             self._has_checked_first_step = True
-            self._check_ranks_agree()
             self._check_forgotten()
         if self._carried is not None:
             message = self._carried.look(sys._getframe(), self._steps.step)
@@ -105,35 +96,6 @@ class ScriptChecks:
                 "protected itself. Pass it to job.protect(), too (optimizer=optimizer)"
             )
         self._known_optimizers.append(optimizer)
-
-    def _check_ranks_agree(self) -> None:
-        """Compare the parameters of all ranks after the first step.
-
-        Raises:
-            ConfigError: they differ by more than rounding errors.
-        """
-        generation_context = self._generation_context
-        is_replicated = generation_context.mesh is None and not self._protected.shard_name
-        if not is_replicated or generation_context.world_size == 1 or not dist.is_initialized():
-            return
-        parameters = self._protected.parameters()
-        sums = [checksum(param) for param in parameters.values()]
-        sums_by_rank = gather_words(sums, dist.group.WORLD)
-        sums_by_name = zip(*sums_by_rank, strict=True)
-        for name, sums_of_param in zip(parameters, sums_by_name, strict=True):
-            if len(set(sums_of_param)) == 1:
-                continue
-            param = parameters[name].detach()
-            first = param.clone()
-            dist.broadcast(first, 0)  # the parameter of rank 0
-            difference = (param - first).abs().max() / first.abs().max().clamp(min=1e-30)
-            dist.all_reduce(difference, dist.ReduceOp.MAX)
-            if not difference.item() < MAX_ROUNDING:
-                raise ConfigError(
-                    f"{name} differs between the ranks after the first step. Wrap every trained "
-                    "module in DistributedDataParallel, and use the same optimizer settings on all "
-                    "ranks"
-                )
 
     def _check_forgotten(self) -> None:
         """Check that all schedulers, gradient scalers and averages of the training are protected.

@@ -95,7 +95,7 @@ class Monitors:
         step = self._context.step
         if step > self._compared_step and is_comparison_due(step):
             self._compared_step = step
-            self._protected.compare_ranks()
+            self._steps.compare_ranks()
 
     def _verify_if_due(self) -> None:
         if self._verifier is not None and self._verifier.is_due(self._context.step):

@@ -53,6 +53,7 @@ from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.gradients.averaging import Gradients
 from resilient.page import Activity
+from resilient.state.rank_shards import RankShards
 from resilient.torch_private.gloo import ConnectionWatch
 from resilient.training.context import ProcessContext
 from resilient.training.sections import AFTER_BATCHES, Section, Sections
@@ -498,6 +499,11 @@ class Steps:
         with self.sections.once(name, timeout_s, is_repeated=self.phase is not StepPhase.STEPPING):
             yield
 
+    def compare_ranks(self) -> None:
+        """Find out which small values and which tensors differ between the ranks. Collective."""
+        RankShards.split(self._protected, self.gradients.is_covered)
+        self._protected.compare_ranks()
+
     def _close_step(self) -> None:
         """End the work on the batch."""
         self.gradients.settle()
@@ -510,11 +516,11 @@ class Steps:
     def _commit(self) -> None:
         context, step = self._context, self._context.step + 1
         is_held = self.phase is StepPhase.HELD
-        if step == 1 and not is_held:
+        if (step == 1 or self._protected.was_alone) and not is_held:
             # The ranks do not know yet which of their values differ, so no rank may stay behind.
             self.votes.before_optimizer()
             self._protected.rank_state.keep(step, is_complete=True)
-            self._protected.compare_ranks()
+            self.compare_ranks()
         with self.votes.committing():
             self._protected.commit(step, is_wary=is_held)
         if is_held:
@@ -580,7 +586,7 @@ class Steps:
         if is_held:  # other ranks commit the step as soon as this rank has voted
             self._protected.rank_state.keep(self.step, is_complete=True)
         self.votes.wait_for_all()
-        self._protected.compare_ranks()
+        self.compare_ranks()
         self.pending.clear()  # `zip` may have taken a further batch of a longer loader
         advance()
         self._after_batches = None

@@ -134,7 +134,7 @@ def continue_order(context: ProcessContext) -> tuple[wire.Start, Page | None] | 
     start = wire.decode_from_agent(order)
     if not isinstance(start, wire.Start):
         raise ConfigError(f"{path} is not a file of this worker")
-    if start.mesh is not None:
+    if start.resume_point.sharding_id:
         ShardedState.convert(context.protected)
     context.protected.put_in(held, tensors)
     return start, Page(page_fd) if page_fd >= 0 else None

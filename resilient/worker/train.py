@@ -558,7 +558,7 @@ class _Worker:
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Call the train function once, and answer the order with exactly one report."""
         client, context = self._client, self._context
-        if start.mesh is not None:
+        if start.resume_point.sharding_id:
             ShardedState.convert(context.protected)
         if start.in_new_process and self._has_entered and self._program is not None:
             may_retry = new_process.start_again(self._program, client, context, start, predecessor)

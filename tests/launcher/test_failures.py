@@ -170,7 +170,6 @@ def _hide(number: re.Match[str]) -> str:
 
 WRAPPED = "DistributedDataParallel(torch.nn.Linear(4, 1)"
 MISTAKES = {
-    "ranks differ": ("lr=1e-6", "lr=0.1 + job.rank", 2, "differs between the ranks"),
     "no DDP": (WRAPPED, "(torch.nn.Linear(4, 1)", 2, "DistributedDataParallel"),
     "mixed precision": (WRAPPED, f"{WRAPPED}, mixed_precision=object()", 2, "mixed_precision="),
     "process group": (

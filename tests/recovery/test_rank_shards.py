@@ -1,0 +1,102 @@
+"""Parameters and optimizer state that differ between the ranks survive faults.
+
+The right values come from one process with plain torch; see rank_shards_script.py.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from resilient.state.export import export
+from tests.forms import slow
+from tests.recovery.harness import Run, final_state
+from tests.recovery.rank_shards_script import expected
+
+SCRIPT = Path(__file__).with_name("rank_shards_script.py")
+ROUNDING = 1e-12  # the order of a sum depends on the number of ranks
+
+
+def run_job(launch, arguments: str, *options: str, num_ranks: int = 2, code: int = 0) -> Run:
+    job = launch(*options, script=SCRIPT, arguments=arguments.split(), num_ranks=num_ranks)
+    run = job.wait()
+    assert run.code == code, run.text()
+    return run
+
+
+def kills(*places: str) -> list[str]:
+    return [f"--inject=kill:{place}" for place in places]
+
+
+def assert_models(run: Run, models: list[dict], tolerance: float = 0.0) -> None:
+    for rank, model in enumerate(models):
+        got = final_state(run.out, rank)["model"]
+        torch.testing.assert_close(got, model, rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize("kind", ["zero", slow("owner"), slow("sliced")])
+def test_each_rank_is_killed(launch, kind: str) -> None:
+    """The first kill comes directly after the ranks have found that they differ."""
+    run = run_job(launch, kind, *kills("rank=1,step=1", "rank=0,step=9,at=after-step"))
+    assert run.generations == 3, run.text()
+    assert_models(run, expected(kind))
+
+
+@pytest.mark.parametrize("kind", [slow("owner"), slow("stateless")])
+def test_a_kill_between_the_collectives_of_the_optimizer(launch, kind: str) -> None:
+    """Without optimizer state, the ranks are replicas, and need no memory checkpoint."""
+    run = run_job(launch, f"{kind} --strike", "--memory-checkpoint-every=0")
+    assert run.generations == 2, run.text()
+    assert ("is a shard" in run.stderr) == (kind == "owner"), run.text()
+    assert_models(run, expected(kind))
+
+
+@pytest.mark.parametrize("kind", [slow("zero"), "owner"])
+def test_fewer_ranks_twice(launch, kind: str) -> None:
+    """The second time, no rank may use the state that it has got in vain the first time."""
+    faults = kills("rank=1,step=3,generation=0", "rank=0,step=11,generation=1")
+    options = "--replace=no", "--memory-checkpoint-every=2", *faults
+    run = run_job(launch, kind, *options, num_ranks=4)
+    assert run.generations == 3 and "keeps its own" not in run.stderr, run.text()
+    assert_models(run, expected(kind), ROUNDING)
+    assert sum(final_state(run.out, rank)["num_states"] for rank in range(2)) == 4
+
+
+@pytest.mark.parametrize(
+    ("kind", "sizes"), [slow("zero", (2, 2)), slow("zero", (1, 3, 2)), slow("owner", (1, 2, 1, 2))]
+)
+def test_restarts_from_disk(launch, tmp_path: Path, kind: str, sizes: tuple[int, ...]) -> None:
+    for number, num_ranks in enumerate(sizes, 1):
+        arguments = kind if number == len(sizes) else f"{kind} --steps={3 * number}"
+        run = run_job(launch, arguments, f"--checkpoint-dir={tmp_path}/saved", num_ranks=num_ranks)
+    resume_point = run.effects("PublishPlan")[0]["plan"]["resume_point"]
+    assert resume_point["step"] == 3 * (len(sizes) - 1)
+    assert_models(run, expected(kind), 0.0 if set(sizes) == {2} else ROUNDING)
+    export(f"{tmp_path}/saved", f"{tmp_path}/model.pt")
+    assert_models(run, [torch.load(tmp_path / "model.pt")])
+
+
+@pytest.mark.slow
+def test_state_that_only_the_optimizer_can_divide(launch) -> None:
+    run = run_job(launch, "sliced", "--replace=no", *kills("rank=1,step=5"), num_ranks=3, code=2)
+    warning, error, *_ = (line for line in run.stderr.splitlines() if "can divide" in line)
+    assert "is a shard" in warning and "from 3 to 2" in error, run.text()
+
+
+@pytest.mark.parametrize("local_from", [0, slow(4)])
+def test_local_sgd(launch, local_from: int) -> None:
+    """The ranks can be several steps apart. With a warm-up, they are replicas at first."""
+    faults = kills("rank=1,step=7", "rank=0,step=12")
+    run = run_job(launch, f"adam --local-from={local_from}", *faults)
+    assert run.generations == 3, run.text()
+    assert_models(run, expected("adam", local_from))
+
+
+@pytest.mark.slow
+def test_local_sgd_on_fewer_ranks(launch) -> None:
+    options = "--replace=no", *kills("rank=1,step=7")
+    run = run_job(launch, "adam --local-from=0 --steps=11", *options, num_ranks=3)
+    assert "from 3 to 2, so each rank keeps its own" in run.stderr, run.text()
+    assert_models(run, [final_state(run.out, 1)["model"]])  # the last step has an average
