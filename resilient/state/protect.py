@@ -116,8 +116,8 @@ class Protected:
 
     Attributes:
         rank_state: the small state of this rank.
-        was_alone: several ranks have restored the state of a single one, and have not yet compared
-            what they make of it.
+        must_compare: the tensors of the ranks may begin to differ in this step, so the ranks compare
+            them before its commit; see rank_shards.py.
         rebalances: whether slow ranks get fewer samples (`--slow-ranks rebalance`). It is the same
             on all ranks.
         verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
@@ -171,7 +171,7 @@ class Protected:
         # The current generation.
         self._num_stepped = 0  # optimizer steps since the last commit
         self._scalers_seen: list[Any] = []
-        self.was_alone = False
+        self.must_compare = False
         # For each parameter whose optimizer state this rank may not need: the optimizer, the
         # parameter, and the checksums of the parameter and of the state. See rank_shards.py.
         self._unused: list[Any] = []
@@ -278,7 +278,7 @@ class Protected:
                 restored = self._keep_own(registry, step)
         if restored is not None:
             own, layout = None, record_of(restored.tree[RANK][0]).layout
-            self.was_alone = layout == (1,) != self._layout
+            self.must_compare = layout == (1,) != self._layout  # one rank could not differ
             if resume_point.kind is ResumeKind.MEMORY:
                 own = self.rank_state.find(step, predecessor, num_sections_in(restored.tree))
             self.rank_state.restore(restored, own or self._record_on_disk(step))
@@ -328,7 +328,7 @@ class Protected:
         kept."""
         for hook in self._hooks:
             hook.remove()
-        self._hooks, self._backends, self._unused, self.was_alone = [], [], [], False
+        self._hooks, self._backends, self._unused, self.must_compare = [], [], [], False
         self._registry = None
         self._group = _no_group
         self._tensor_cache = None
@@ -604,7 +604,8 @@ class Protected:
             return
         has_closure = any(arg is not None for arg in args[1:]) or bool(kwargs.get("closure"))
         self._sequence = None if has_closure else self._collectives()  # the step may have some
-        if not self._tensor_state.before_step(self._registry, has_closure=has_closure):
+        may_wait = has_closure or self.must_compare
+        if not self._tensor_state.before_step(self._registry, may_wait=may_wait):
             self._move_early("parameters are changed before optimizer.step()")
 
     def _after_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:

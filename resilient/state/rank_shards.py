@@ -78,7 +78,8 @@ class RankShards(ShardedState):
     @classmethod
     def watch(cls, state: Protected) -> None:
         """Note the restored optimizer state, if this rank may not use all of it."""
-        if state._registry and (state._was_resized if isinstance(state, cls) else state.was_alone):
+        is_resized = state._was_resized if isinstance(state, cls) else state.must_compare
+        if is_resized and state._registry is not None:
             state._unused = [
                 (entry, param, checksum(_sample(param)), _checksums_in(entry.keeper.state[param]))
                 for entry in state._registry.optimizers
@@ -97,10 +98,11 @@ class RankShards(ShardedState):
             ConfigError: the script has forgotten DDP, or the job verifies its replicas.
         """
         registry, live, group = state._registry, state._tensor_state.live, state._peers()
+        is_first, state.must_compare = state.must_compare, False
         if state.HAS_MESH or registry is None or live is None or group is None:
             return
         unused, state._unused = state._unused, []
-        is_first, state.was_alone = live.step == 0 or state.was_alone, False
+        is_first |= live.step == 0
         if live.step and state.verify_every:
             return  # a difference is then a fault of the hardware, which the verifier finds
         summary = _summarize_live(registry, is_sample=not is_first)
@@ -115,7 +117,7 @@ class RankShards(ShardedState):
             param = registry.parameters[name]
             if name in conflicts and id(param) in trained and not is_averaged(param):
                 raise ConfigError(
-                    f"{name} differs between the ranks after the first step: wrap every trained "
+                    f"{name} differs between the ranks after a step: wrap every trained "
                     "module in DistributedDataParallel. For local steps, use its no_sync()"
                 )
         shards = cls.convert(state)

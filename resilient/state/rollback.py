@@ -136,13 +136,13 @@ class RollbackState:
         """Whether the script may change parameters before an optimizer steps."""
         return self.is_early or self.is_moved_early or self.is_static_moved
 
-    def before_step(self, registry: ProtectedObjects, *, has_closure: bool) -> bool:
+    def before_step(self, registry: ProtectedObjects, *, may_wait: bool) -> bool:
         """Handle the first optimizer step after a commit, and take a rollback copy if one is
         needed.
 
         Args:
-            has_closure: the optimizer calls a closure, which runs a backward pass, and so
-                collectives, between two updates of the parameters.
+            may_wait: a collective comes before the commit, for example in the backward pass of a
+                closure, between two updates of the parameters.
 
         Returns:
             False if the state was changed since the commit, so that no copy can be taken.
@@ -154,7 +154,7 @@ class RollbackState:
             is_clean = (
                 self._is_clean(live) if self._has_copy_of(live) else live.has_same_parameters()
             )
-        is_wanted = self.is_copied_each_step or has_closure or self.is_early
+        is_wanted = self.is_copied_each_step or may_wait or self.is_early
         if is_clean and is_wanted and not self._has_copy_of(live):
             self._take_rollback(registry)
         self.is_dirty = True

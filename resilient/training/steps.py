@@ -516,7 +516,7 @@ class Steps:
     def _commit(self) -> None:
         context, step = self._context, self._context.step + 1
         is_held = self.phase is StepPhase.HELD
-        if (step == 1 or self._protected.was_alone) and not is_held:
+        if (step == 1 or self._protected.must_compare) and not is_held:
             # The ranks do not know yet which of their values differ, so no rank may stay behind.
             self.votes.before_optimizer()
             self._protected.rank_state.keep(step, is_complete=True)
