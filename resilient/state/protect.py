@@ -116,8 +116,8 @@ class Protected:
 
     Attributes:
         rank_state: the small state of this rank.
-        must_compare: the tensors of the ranks may begin to differ in this step, so the ranks compare
-            them before its commit; see rank_shards.py.
+        must_compare: the tensors of the ranks may begin to differ in this step, so the ranks
+            compare them before its commit; see rank_shards.py.
         rebalances: whether slow ranks get fewer samples (`--slow-ranks rebalance`). It is the same
             on all ranks.
         verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.

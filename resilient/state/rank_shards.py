@@ -34,7 +34,7 @@ from resilient.state.protect import Protected, Shard, disk_module
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import Held, reshard
 from resilient.state.sharded import HeldPart, ShardedState
-from resilient.state.sharding import Layouts, Part, StateTensor
+from resilient.state.sharding import MIN_NAME_OF_TABLES, Layouts, Part, StateTensor
 from resilient.state.snapshot import NAMES, RANK, StateSnapshot, Tensors, checksum
 
 NUM_SAMPLES = 1024
@@ -61,6 +61,12 @@ class RankShards(ShardedState):
     KEEPS_WHOLE_TENSORS = True
 
     _was_resized = False  # the number of ranks has changed at some time in the job
+
+    @staticmethod
+    def was_cut(state: Protected, resume_point: ResumePoint) -> bool:
+        """Return whether the job has had a mesh. A script may leave FSDP2 out on a single rank."""
+        names = resume_point.sharding_id, state._shard.sharding_id
+        return max(names) >= MIN_NAME_OF_TABLES
 
     @classmethod
     def choose(cls, state: Protected, resume_point: ResumePoint) -> None:

@@ -40,6 +40,9 @@ State: TypeAlias = Mapping[str, Tensor]
 Mesh: TypeAlias = tuple[int, int, int]
 """Sizes of the axes (pp, dp, tp)."""
 
+MIN_NAME_OF_TABLES = 1 << 32
+"""A smaller `ShardPlacement.name` says that there are no tables."""
+
 
 class _Tensor(msgspec.Struct, frozen=True, array_like=True):
     """A tensor of a rank.
@@ -548,7 +551,8 @@ class ShardPlacement:
 
     Attributes:
         tables: the tables of all ranks; see `exchange`.
-        name: a number that identifies the tables; see `StateCopy.sharding_id`.
+        name: a number that identifies the tables; see `StateCopy.sharding_id`. Without tables, it
+            is the number of ranks.
         rank: the rank in this generation.
         shard, num_shards: the part of the state that the rank has. Replicas have the same shard.
     """
@@ -564,7 +568,7 @@ class ShardPlacement:
     def of(cls, tables: bytes, mesh: Mesh, rank: int, shards: Sequence[int]) -> ShardPlacement:
         """Return the placement of a rank, given the shard of each rank; see `classes_of`."""
         digest = hashlib.blake2b(tables, digest_size=8, person=str(mesh).encode()[:16]).digest()
-        name = int.from_bytes(digest, "big") >> 1 or 1
+        name = int.from_bytes(digest, "big") >> 1 | MIN_NAME_OF_TABLES if tables else len(shards)
         return cls(tables, name, mesh, rank, shards[rank], max(shards) + 1)
 
 

@@ -273,11 +273,12 @@ class TrainCall:
     def _find_shards(self, objects: dict[str, Any]) -> bool:
         """Return whether the job has a mesh or the script has used FSDP2, and prepare for it."""
         context, steps = self.context, self.steps
+        resume_point = self.generation_context.resume_point
         if is_fully_sharded(objects.values(), self.generation_context.world_size):
             if context.exact:
                 raise ConfigError("exact=True does not support FSDP2: use DistributedDataParallel")
             ShardedState.convert(context.protected)
-        elif context.parallel is None:
+        elif context.parallel is None and not RankShards.was_cut(context.protected, resume_point):
             return False
         context.builds.drop()  # a sharded module belongs to one generation
         steps.gradients.add_protected(objects, self.mesh()["dp"], steps.others_may_commit)
