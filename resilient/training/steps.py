@@ -6,13 +6,15 @@ Theory of operation
 A *step* is everything that the script does with one global batch. A step is *made* when a protected
 optimizer has stepped, or when a gradient scaler or the script has skipped it. It is *committed* at
 the next call of the runtime, usually the request for the next batch. So the code between
-`optimizer.step()` and the next batch belongs to the step. After a fault, all ranks continue from
-the newest step that some rank has committed.
+`optimizer.step()` and the next batch belongs to the step. If the script requests a batch before the
+step is made, this batch belongs to the step, too. After a fault, all ranks continue from the newest
+step that some rank has committed.
 
 A usual commit needs no message to other ranks. This is safe, because a rank can make a step only
 with the gradients of all ranks. So the ranks are at most one step apart, and a rank that is behind
 gets the state from one that is ahead. Only its own small state is missing there. Each rank
-therefore records this state before it lets the others go on; see `others_may_commit`.
+therefore records this state before it lets the others go on; see `others_may_commit`. With local
+steps, the ranks can be further apart. Their states are shards then; see state/rank_shards.py.
 
 **The last step of an epoch includes the code after the batches.** This step is *held*, and is
 committed when every rank has come to the end of the epoch. So a fault in an evaluation returns to
@@ -112,7 +114,7 @@ TRANSITIONS: dict[StepPhase, dict[StepPhase, str]] = {
         StepPhase.AMENDING: "the epoch has no step",
     },
     StepPhase.LAST_STEP: {
-        StepPhase.STEPPING: "the script gives the batch back",
+        StepPhase.STEPPING: "the script gives the batch back, or requests another one",
         StepPhase.HELD: "the step is made",
         StepPhase.AMENDING: "the script leaves the loop before the optimizer step",
     },
@@ -150,7 +152,11 @@ class Steps:
         self.after_batches: list[Callable[[], None]] = []
         self.clock = StepClock(context.page, device)
         self.gradients = Gradients(
-            generation_context, device, exact=context.exact, clock=self.clock
+            generation_context,
+            device,
+            exact=context.exact,
+            clock=self.clock,
+            before_sending=self.others_may_commit,
         )
         check = functools.partial(context.check, generation_context.generation)
         self.votes = Votes(device, generation_context.world_size, check, self._keep_rank_state)
@@ -159,6 +165,7 @@ class Steps:
         self._device, self._protected = device, context.protected
         self._is_protected = False
         self._num_uncommitted = 0  # see MAX_UNCOMMITTED
+        self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
         self._connections = ConnectionWatch()
         self._hooks: list[RemovableHandle] = []
@@ -257,7 +264,7 @@ class Steps:
         self._context.page.set_step(step)
         if self.votes.in_each_step or self._context.exact:
             self._watch_scalers()
-        if not self.gradients.are_exchanged and self._generation_context.world_size > 1:
+        if not self.gradients.are_watched and self._generation_context.world_size > 1:
             self._hook_foreign_exchange()
         points = self._context.injector.points
         for optimizer in self.optimizers:
@@ -350,7 +357,7 @@ class Steps:
             self._protected.rank_state.keep(self._context.step + 1)
 
     def _hook_foreign_exchange(self) -> None:
-        """Call `others_may_commit` early enough if DDP or FSDP exchanges the gradients.
+        """Call `others_may_commit` early enough if FSDP or the script exchanges the gradients.
 
         Then it is not known when the other ranks have all gradients of a step and may commit it.
         But they cannot have them before this rank has computed its first gradients. So the state is
@@ -414,15 +421,20 @@ class Steps:
             )
         if self._context.step == 0 or self.is_after_batches:
             self._count_uncommitted()
-        if self.gradients.are_exchanged:
-            self.gradients.flush(optimizer)
-        else:
-            # DDP or FSDP has exchanged the gradients. If this exchange was interrupted, only the
-            # abort of the generation shows it.
+        if not self.gradients.flush(optimizer):
+            # The script may have caught the error of an exchange. Only the abort shows this.
+            if self.gradients.are_watched and self.has_lost_connection:
+                self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
             self.check()
             self.others_may_commit()
+        self._notice_local_step()
         self.votes.before_optimizer()
         self.clock.end_wait()
+
+    def _notice_local_step(self) -> None:
+        """Compare the ranks in the first two steps in `no_sync()`. One may end with an average."""
+        if self.gradients.are_local and self._num_local_steps < 2:
+            self._protected.must_compare = True
 
     def _count_uncommitted(self) -> None:
         self._num_uncommitted += 1
@@ -459,24 +471,15 @@ class Steps:
                 self._commit()
         self.check()
 
-    def refuse_missing_step(self) -> None:
-        """Raise an exception, because the script wants a batch without a step for the last one.
+    def extend_step(self) -> None:
+        """Let the step go on with another batch, because no optimizer has stepped for the last one.
 
-        Raises:
-            ConfigError: the loop is wrong.
-            Interrupted: the generation was aborted.
+        The script has left this batch out, or accumulates its gradients by hand.
         """
-        if self.has_lost_connection:
-            # The loop may be right: the train function may have caught the error of a collective,
-            # and left out the optimizer step.
-            self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
-            self.check()
-        raise ConfigError(
-            f"the next batch was requested after step {self.step} without an optimizer step: call "
-            "optimizer.step() once for each batch, and protect the optimizer (and the GradScaler, "
-            "if there is one). To accumulate gradients over several batches, pass accumulate= to "
-            "job.loader(). To leave a batch out, call job.skip()"
-        )
+        self.pending.clear()
+        self._context.page.progress()
+        if self.phase is StepPhase.LAST_STEP:
+            self._move(StepPhase.STEPPING)
 
     def run_between_steps(self) -> None:
         """Do what all ranks do together between two steps, or after the batches of an epoch."""
@@ -506,6 +509,8 @@ class Steps:
 
     def _close_step(self) -> None:
         """End the work on the batch."""
+        self._notice_local_step()  # a gradient scaler may have skipped the step on this rank alone
+        self._num_local_steps += self.gradients.are_local
         self.gradients.settle()
         self._protected.end_step()  # this notices the collectives over gloo, but not those on GPUs
         if self._protected.stepped and not self.votes.is_step_confirmed:

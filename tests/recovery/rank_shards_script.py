@@ -9,6 +9,7 @@ import argparse
 import copy
 import os
 import signal
+import time
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -99,6 +100,8 @@ def expected(kind: str, local_from: int = NUM_STEPS, device="cpu") -> list[dict]
     optimizers = [make_optimizer(kind, model) for model in models]
     pairs = list(zip(*(model.parameters() for model in models), strict=True))
     for step in range(NUM_STEPS):
+        if kind == "late" and step == 2:
+            optimizers[1][0].param_groups[0]["lr"] *= 2
         for rank, model in enumerate(models):
             backward(model, step, rank, 2)
         for first, second in pairs if step < local_from else ():
@@ -126,6 +129,13 @@ def main(job, args):
     optimizer, scheduler = make_optimizer(args.kind, model, job.rank, job.world_size, strike)
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler)
     for step in range(job.step, args.steps):
+        if args.hold and job.generation == 0 and step == 11 + 2 * job.rank:
+            (args.out / f"held-{job.rank}").touch()
+            while True:
+                time.sleep(0.01)
+                job.log({})  # this raises an exception after a fault
+        if args.kind == "late" and (step, job.rank) == (2, 1):
+            optimizer.param_groups[0]["lr"] *= 2
         is_local = step >= args.local_from
         with model.no_sync() if is_local else nullcontext():
             backward(model, step, job.rank, job.world_size)
@@ -143,9 +153,10 @@ def main(job, args):
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
-    parser.add_argument("kind", choices=["zero", "owner", "sliced", "stateless", "adam"])
+    parser.add_argument("kind", choices=["zero", "owner", "sliced", "stateless", "adam", "late"])
     parser.add_argument("--out", type=Path)
     parser.add_argument("--steps", type=int, default=NUM_STEPS)
     parser.add_argument("--local-from", type=int, default=NUM_STEPS)
+    parser.add_argument("--hold", action="store_true", help="stop the ranks two steps apart")
     parser.add_argument("--strike", action="store_true")
     main(parser.parse_args())

@@ -5,6 +5,7 @@ The right values come from one process with plain torch; see rank_shards_script.
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,9 @@ import torch
 from resilient.state.export import export
 from tests.forms import slow
 from tests.recovery.harness import Run, final_state
+from tests.recovery.nodes import Nodes
 from tests.recovery.rank_shards_script import expected
+from tests.waiting import wait_until
 
 SCRIPT = Path(__file__).with_name("rank_shards_script.py")
 ROUNDING = 1e-12  # the order of a sum depends on the number of ranks
@@ -42,6 +45,22 @@ def test_each_rank_is_killed(launch, kind: str) -> None:
     run = run_job(launch, kind, *kills("rank=1,step=1", "rank=0,step=9,at=after-step"))
     assert run.generations == 3, run.text()
     assert_models(run, expected(kind))
+
+
+@pytest.mark.slow
+def test_kills_before_the_comparison_and_in_a_recovery(launch) -> None:
+    faults = "rank=1,step=0,at=after-step", "rank=0,step=6", "rank=1,generation=2,at=restoring"
+    run = run_job(launch, "owner", *kills(*faults))
+    assert run.generations == 4, run.text()
+    assert_models(run, expected("owner"))
+
+
+@pytest.mark.slow
+def test_a_later_comparison_finds_a_difference(launch) -> None:
+    """The ranks begin to differ in step 2, and compare after step 4."""
+    run = run_job(launch, "late", "--memory-checkpoint-every=1", *kills("rank=1,step=4"))
+    assert run.generations == 2, run.text()
+    assert_models(run, expected("late"))
 
 
 @pytest.mark.parametrize("kind", [slow("owner"), slow("stateless")])
@@ -100,3 +119,27 @@ def test_local_sgd_on_fewer_ranks(launch) -> None:
     run = run_job(launch, "adam --local-from=0 --steps=11", *options, num_ranks=3)
     assert "from 3 to 2, so each rank keeps its own" in run.stderr, run.text()
     assert_models(run, [final_state(run.out, 1)["model"]])  # the last step has an average
+
+
+@pytest.mark.slow
+def test_a_node_is_lost_while_the_ranks_are_steps_apart(launcher, etcd, tmp_path: Path) -> None:
+    job = Nodes(
+        launcher, etcd.endpoint, tmp_path / "out", "adam", "--local-from=0", "--hold",
+        script=SCRIPT, options=("--nnodes=2:2", "--memory-checkpoint-every=100"),
+    )  # fmt: skip
+    first, _ = job.start(), job.start()
+
+    def have_both_shards() -> bool:
+        texts = (path.read_text() for path in launcher.base.rglob("journal.jsonl"))
+        events = [json.loads(its).get("event", {}) for t in texts for its in t.split("\n")[:-1]]
+        reports = [its for its in events if its.get("type") == "CheckpointsInMemory"]
+        shards = {(its["node"], copy["shard"]) for its in reports for copy in its["state_copies"]}
+        return len(shards) == 4
+
+    wait_until(lambda: len(list(job.out.glob("held-*"))) == 2, "the ranks stop", job.seen)
+    wait_until(have_both_shards, "the copies arrive", job.seen)
+    job.kill(first)
+    job.start()
+    assert job.finish() == [0, 0], job.seen()
+    for rank, model in enumerate(expected("adam", 0)):
+        torch.testing.assert_close(final_state(job.out, rank)["model"], model, rtol=0, atol=0)
