@@ -23,7 +23,7 @@ from torch import Tensor
 
 from resilient.core.model import ResumeKind, ResumePoint
 from resilient.core.reshard import Even, Grid, Holders, TensorLayout
-from resilient.errors import ConfigError
+from resilient.errors import CheckpointMissing, ConfigError
 from resilient.page import Page
 from resilient.state import transfer
 from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode, pack, unpack
@@ -116,7 +116,7 @@ class RankShards(ShardedState):
         if all(its == digests[0] for its in digests):
             return
         _drop_unused(unused)
-        survey = _survey({state._rank: _summarize_live(registry, is_sample=not is_first)}, group)
+        survey = _survey({group.rank(): _summarize_live(registry, is_sample=not is_first)}, group)
         conflicts = _conflicts(survey)
         trained = {id(p) for its in registry.hooked for g in its.param_groups for p in g["params"]}
         for name in registry.parameters if is_first else ():
@@ -128,17 +128,17 @@ class RankShards(ShardedState):
                 )
         shards = cls.convert(state)
         shards._unused, shards._was_resized = unused, bool(unused)
-        if shards._rank == 0:
-            partial = (key for key, its in survey.items() if len(its) < shards._world_size)
-            name, (limit, _) = next(chain(conflicts, partial)), _limit(registry, survey)
-            shards._note(
+        shards._begin_shards(registry, live.step, survey)
+
+    def _begin_shards(self, registry: ProtectedObjects, step: int, survey: _Survey) -> None:
+        """Turn the last committed step into shards, in the middle of a generation. Collective."""
+        if self._rank == 0:
+            partial = (key for key, its in survey.items() if len(its) < self._world_size)
+            name, (limit, _) = next(chain(_conflicts(survey), partial)), _limit(registry, survey)
+            self._note(
                 f"{name} differs between the ranks, so the state of each rank is a shard"
                 + (f". On another number of ranks, {limit}" if limit else "")
             )
-        shards._begin_shards(registry, live.step)
-
-    def _begin_shards(self, registry: ProtectedObjects, step: int) -> None:
-        """Turn the last committed step into shards, in the middle of a generation. Collective."""
         self._tensor_state.stop_borrowing()
         if (checkpoints := self._memory_checkpoints) is not None:
             for old in checkpoints.steps():  # they would give all ranks the state of one
@@ -148,7 +148,7 @@ class RankShards(ShardedState):
         self._prepare_disk(resume_point, self._place(b""))
         self._tensor_state.is_sharded = True
         # If the step in progress has overwritten the committed one, the copies begin after it.
-        first = step if self.has_step(step) else step + 1
+        (first,) = max(gather_words([step if self.has_step(step) else step + 1], self._group()))
         configs = self._gather_configs(registry, self._copy_every)
         self._agree_on_options(configs, first, self._generation, None)
         self.checkpoint_in_memory()
@@ -203,12 +203,19 @@ class RankShards(ShardedState):
         Returns:
             The shard, and whether this rank continues the old rank. Else it is an additional one.
         """
-        reports = [decode(its) for its in gather(encode([self._old_rank(parts), [*parts]]), group)]
-        senders = {old: rank for rank, (_, olds) in enumerate(reports) for old in olds}
+        own = [
+            self._old_rank(parts),
+            [*parts],
+            [its.placement.num_shards for its in parts.values()],
+        ]
+        reports = [decode(its) for its in gather(encode(own), group)]
+        senders = {old: rank for rank, (_, olds, _) in enumerate(reports) for old in olds}
+        if {num_shards for *_, sizes in reports for num_shards in sizes} != {len(senders)}:
+            raise CheckpointMissing(f"the ranks have only the shards {sorted(senders)}")
         olds = [*range(self._world_size)]
         if len(senders) != self._world_size:  # a rank that has survived keeps its shard
-            free = iter(sorted(senders.keys() - {old for old, _ in reports}))
-            olds = [old if old >= 0 else next(free, -1) for old, _ in reports]
+            free = iter(sorted(senders.keys() - {old for old, *_ in reports}))
+            olds = [old if old >= 0 else next(free, -1) for old, *_ in reports]
         mine = None
         for rank, old in enumerate(olds):  # the common order prevents a deadlock
             wanted = old if old >= 0 else rank % len(senders)

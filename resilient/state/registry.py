@@ -343,7 +343,10 @@ class ProtectedObjects:
             del groups[entry.num_first_groups :]
             for names in names_of(tree[entry.name])[len(groups) :]:
                 if params.keys() >= set(names):  # else `OptimizerEntry.check` refuses the state
-                    groups.append({"params": [params[name] for name in names]})
+                    # An inner optimizer learns of the group only through the outer one.
+                    is_plain = entry.keeper is entry.optimizer
+                    add = groups.append if is_plain else entry.optimizer.add_param_group
+                    add({"params": [params[name] for name in names]})
             entry.look_again()
         self._find_trained()
 
