@@ -80,6 +80,15 @@ class Gradients:
         and it is not known when the other ranks have them."""
         return bool(self._reducers)
 
+    @property
+    def are_local(self) -> bool:
+        """Whether the newest backward pass of a DDP module has run in `no_sync()`."""
+        return any(isinstance(its, DdpWatch) and its.is_local for its in self._reducers)
+
+    def is_covered(self, param: torch.Tensor) -> bool:
+        """Return whether DDP averages the gradients of this parameter."""
+        return id(param) in self._wrapped
+
     # ------------------------------------------------------------ before the loop
 
     def add(self, ddp: DistributedDataParallel) -> None:
