@@ -31,7 +31,7 @@ from resilient.core.batches import (
     runs_of,
 )
 from resilient.data.interfaces import Division, Hooks, Position
-from resilient.data.sampling import EpochSampler, Shuffler, DrawStart
+from resilient.data.sampling import DrawStart, EpochSampler, Shuffler
 from resilient.data.workers import Loader, Loading, LoadRequest
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.rng import RandomState, set_seed

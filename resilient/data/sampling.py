@@ -6,7 +6,7 @@ for each shard that this rank needs. Any other sampler describes the whole data.
 indices or batches in turns, and the first ones fill up the last turn.
 
 A sampler is read to its end when a pass begins, which is called a *draw*. After a fault, the draw
-is repeated. So the state of the loader has the `DrawStart` of the draw: the global generators that the
+is repeated. So the state of the loader has a `DrawStart`: the global generators that the
 draw has used, and the attributes of the sampler that it has changed.
 """
 
