@@ -33,6 +33,7 @@ from resilient.stderr import say
 from resilient.torch_private import gloo
 from resilient.torch_private.process_groups import (
     backend_of,
+    end_interrupted_batches,
     forget_process_groups,
     process_groups,
 )
@@ -306,6 +307,7 @@ def leave(*, orderly: bool = False) -> None:
         nccl.aborts.begin()
     if not nccl.aborts.wait(_ABORT_TIMEOUT_S):
         raise DeviceFault(f"an NCCL communicator could not be aborted within {_ABORT_TIMEOUT_S} s")
+    end_interrupted_batches()
     if dist.is_initialized() and not aborted:
         try:
             dist.destroy_process_group()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import Any
 
@@ -45,6 +46,19 @@ def forget_process_groups() -> None:
     distributed_c10d._update_default_pg(None)
     distributed_c10d._unregister_all_process_groups()
     world.group_count = 0
+
+
+def end_interrupted_batches() -> None:
+    """End the batches of NCCL operations that an exception has interrupted in this thread.
+
+    `batch_isend_irecv` does not end its batch if the communicator was aborted. NCCL would then hold
+    back all later operations of the thread, also those of new groups. Each of them would seem to
+    complete, and leave its tensor unwritten.
+    """
+    for group in distributed_c10d._world.pg_coalesce_state:
+        if hasattr(backend := backend_of(group, "cuda"), "_group_end"):
+            with suppress(RuntimeError):  # a batch without a device has not begun in NCCL
+                backend._group_end()
 
 
 def is_making_group() -> bool:

@@ -148,3 +148,30 @@ def test_an_abort_with_nobody_blocked_and_a_second_one(python: Any) -> None:
             torch.accelerator.synchronize()
         """
     )
+
+
+def test_messages_arrive_after_an_abort_has_interrupted_a_batch_of_them(python: Any) -> None:
+    """Pipeline schedules send their messages in such batches."""
+    python(
+        """
+        import torch.distributed as dist
+        from resilient.devices import groups, nccl
+        device = groups.pick_device(0)
+
+        def send_to_itself():
+            sent, received = torch.ones(3, device=device), torch.zeros(3, device=device)
+            messages = [dist.P2POp(dist.isend, sent, 0), dist.P2POp(dist.irecv, received, 0)]
+            for work in dist.batch_isend_irecv(messages):
+                work.wait()
+            return received.tolist()
+
+        for _ in range(2):
+            groups.join_alone(device)
+            assert send_to_itself() == [1, 1, 1]
+            nccl.aborts.begin()
+            assert nccl.aborts.wait(60)
+            with pytest.raises(RuntimeError, match="aborted"):
+                send_to_itself()
+            groups.leave()
+        """
+    )

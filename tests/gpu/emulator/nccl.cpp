@@ -245,6 +245,7 @@ const char* ncclGetLastError(ncclComm_t) { return last_error_text; }
 
 ncclResult_t ncclGroupStart() { return group_depth++, ncclSuccess; }
 ncclResult_t ncclGroupEnd() {
+  if (group_depth == 0) return ncclInvalidUsage;
   if (--group_depth > 0) return ncclSuccess;
   for (auto& [place, messages] : std::exchange(grouped, {})) {
     size_t num_bytes = 0;
