@@ -255,6 +255,8 @@ class Checks:
                 continue
             if not process.agent.runs or process.agent.host.is_frozen:
                 continue
+            if process.agent.state.lost_lease:  # it is away, even if the store still has its lease
+                continue
             if now_s < process.progress_s + SETTLED_S:
                 continue
             if not self.cluster.network.is_quiet(worker.node):
