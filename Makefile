@@ -122,6 +122,7 @@ test-frameworks: VENV := .venv$(SUFFIX)-frameworks
 test-frameworks:
 	@$(MAKE) --no-print-directory VENV=$(VENV) $(VENV)/.frameworks
 	$(VENV)/bin/python -m pytest -n 3 --dist worksteal tests/recovery/frameworks
+	$(VENV)/bin/python -m pytest -m frameworks tests/equivalence
 
 $(VENV)/.frameworks: $(VENV)/.dev
 	@$(PIP) -e '.[transformers,accelerate,lightning]' trl datasets webdataset
