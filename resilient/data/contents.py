@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -11,6 +12,9 @@ import torch
 from torch import Tensor
 
 from resilient.state.marks import ATOMS
+
+_MAX_ELEMENTS = 4096
+"""A checksum covers at most this number of evenly spaced elements of a tensor, so it is cheap."""
 
 
 def leaves_of(data: Any) -> Iterator[Any]:
@@ -33,12 +37,16 @@ def checksum_of(data: Any) -> int:
     total = 0
     for leaf in leaves_of(data):
         if isinstance(leaf, Tensor) and leaf.layout is torch.strided and not leaf.is_nested:
-            flat = leaf.detach().cpu().flatten().clone(memory_format=torch.contiguous_format)
+            flat = leaf.detach().flatten()[:: 1 + leaf.numel() // _MAX_ELEMENTS]
+            flat = flat.cpu().clone(memory_format=torch.contiguous_format)
             total = zlib.crc32(flat.view(torch.uint8).numpy().data, total)
         elif hasattr(leaf, "tobytes") and getattr(leaf, "dtype", None) != "O":  # numpy or PIL
             total = zlib.crc32(leaf.tobytes(), total)
         elif type(leaf) in ATOMS or type(leaf) is list:
             total = zlib.crc32(repr(leaf).encode(), total)
+        elif dataclasses.is_dataclass(leaf):
+            values = [getattr(leaf, field.name, None) for field in dataclasses.fields(leaf)]
+            total = zlib.crc32(b"%d" % checksum_of(values), total)
     return total
 
 

@@ -10,7 +10,7 @@ from one generation to the next. After a fault, a shard reaches its position in 
 A source is not trusted to repeat itself. So the checksum of a batch is saved from time to time,
 with the state of the source before it. A state may be incomplete: that of `datasets` lacks the
 shuffle buffer. If a restored source fails or gives another batch, it is read from the beginning
-instead. If it still gives another batch, the job ends.
+instead. If it still gives another batch, the job ends. stream.py checks the newest batch, too.
 
 Random numbers that this process draws while it reads a batch depend only on the seed, the position
 and the shard.
@@ -140,16 +140,25 @@ class OpenShard:
                 if death:
                     say(f"a data worker of shard {self._number} died ({death}); it is replaced")
                 elif is_doubted:
-                    say(
-                        f"shard {self._number} of the data does not continue correctly after "
-                        "load_state_dict(), for example because of a shuffle buffer. So it is read "
-                        "again from the beginning of the epoch"
-                    )
+                    self._say_state_is_wrong()
                     base = replace(base, state=b"")
                 else:
                     raise
             finally:
                 self._hooks = None
+
+    def discard_loaded_state(self) -> None:
+        """Close the source if it has continued from a saved state, which may be incomplete."""
+        if self._doubted_until:
+            self._say_state_is_wrong()
+            self.close()
+
+    def _say_state_is_wrong(self) -> None:
+        say(
+            f"shard {self._number} of the data does not continue correctly after "
+            "load_state_dict(), for example because of a shuffle buffer. So it is read again from "
+            "the beginning of the epoch"
+        )
 
     def saved_at(self, index: int) -> Saved | None:
         """Return what was saved before a batch that was just read, if anything."""
@@ -198,9 +207,9 @@ class OpenShard:
         set_seed(mix(_SOURCE, options.seed, epoch, self._number, index))
         self._waiting_since_s = time.monotonic()
         item = next(self._iterator, _END)
-        batch = item if isinstance(item, ShardBatch) else ShardBatch(item)
+        batch = item if isinstance(item, ShardBatch) else ShardBatch(item, 1, checksum_of(item))
         is_compared = is_known and (index == base.index or item is _END)
-        if is_compared and (item is _END or checksum_of_batch(batch) != base.checksum):
+        if is_compared and (item is _END or batch.checksum != base.checksum):
             raise ConfigError(
                 f"shard {self._number} gives other samples than before the fault, so samples would "
                 "be skipped or repeated: give its shuffling a fixed seed"
@@ -210,7 +219,7 @@ class OpenShard:
             # in the next epoch.
             self.length, self._iterator, self._source, self._stateful = index, None, None, None
             return None
-        saved = Saved(index, state, checksum_of_batch(batch)) if is_saved else None
+        saved = Saved(index, state, batch.checksum) if is_saved else None
         self._num_read += 1
         self._kept[index] = _KeptBatch(batch, saved)
         self._kept.pop(index - options.num_kept, None)
@@ -266,11 +275,6 @@ class _KeptBatch:
 
     def _read_versions(self) -> list[int]:
         return [version_of(tensor) for tensor in self._tensors if not tensor.is_inference()]
-
-
-def checksum_of_batch(batch: ShardBatch) -> int:
-    """Return a checksum that does not depend on whether the samples are collated."""
-    return checksum_of(batch.data) if batch.checksum is None else batch.checksum
 
 
 def _is_at_its_end(state: Any) -> bool:

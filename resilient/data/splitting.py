@@ -48,12 +48,12 @@ class ShardBatch(NamedTuple):
     Attributes:
         data: the result of `collate_fn`, or a list of samples that are not collated yet.
         num_samples: a ready batch counts as one sample.
-        checksum: of the first and the last sample. None: the batch was ready.
+        checksum: of the first and the last sample, so it does not depend on `collate_fn`.
     """
 
     data: Any
-    num_samples: int = 1
-    checksum: int | None = None
+    num_samples: int
+    checksum: int
 
 
 class Cut(NamedTuple):

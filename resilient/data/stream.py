@@ -14,25 +14,29 @@ padding. They are real and varied, so they do no harm to the statistics of Batch
 
 The ranks share a `_Record` of each shard, from which any rank can take the shard over. They
 exchange records only when a shard has saved its position, or has ended.
+
+The all-reduce of each step also adds up the checksums of the batches that were read ahead, and the
+sum is a part of the position. So the first step after a fault shows whether all shards continue
+with the right batch. If they do not, the shards that have loaded a state read the epoch again.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-import operator
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 import torch
 import torch.distributed as dist
+from msgspec.structs import replace
 
 from resilient.core.batches import GlobalBatch, Microbatch, batch_seed, mix, run_of, runs_of
 from resilient.data.contents import copy_containers
 from resilient.data.interfaces import Division, Hooks, Position
-from resilient.data.sources import OpenShard, ReadOptions, Saved, Shards, checksum_of_batch
+from resilient.data.sources import OpenShard, ReadOptions, Saved, Shards
 from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.gather import gather, group_of
@@ -52,6 +56,9 @@ class _Record(msgspec.Struct, frozen=True, array_like=True):
     length: int | None = None
 
 
+_NUM_COMPARED = 8
+"""Number of batches that the first step reads twice. A single batch can be equal by chance, for
+example if the data is a random mixture of two sources."""
 _NO_RECORD = _Record()
 _decoder = msgspec.msgpack.Decoder(dict[int, _Record])
 
@@ -63,12 +70,15 @@ class _Sums(NamedTuple):
         num_unfinished: number of shards that have a batch for the next step.
         num_records: number of shards with a new record.
         mismatch: not 0 if two ranks have read different samples from the same shard.
+        checksum, next_checksum: of the first batch of each shard in this step, and in the next one.
     """
 
     num_samples: int = 0
     num_unfinished: int = 0
     num_records: int = 0
     mismatch: int = 0
+    checksum: int = 0
+    next_checksum: int = 0
 
 
 class Stream:
@@ -104,6 +114,7 @@ class Stream:
         self._spares: Shards = {}  # second readers of shards, which leave the position as it is
         self._records: dict[int, _Record] = {}
         self._encoded = b""  # the records as one value, which a commit need not copy
+        self._checksums: dict[str, int] = {}  # of the newest step and the next one, by position
         self._contents: list[list[ShardBatch]] = []  # of each microbatch in the newest step
         self._filler: ShardBatch | None = None  # the padding of a rank without any data
         self._is_checked = False
@@ -138,14 +149,9 @@ class Stream:
     # ------------------------------------------------------------ one step
 
     def batch(self, position: Position) -> GlobalBatch | None:
-        division, began_ns = self.division, time.perf_counter_ns()
-        with self._set_apart():
-            mismatch = self._check_repeats()
-            by_shard, num_unfinished, records = self._read_step(position)
+        division = self.division
+        by_shard, sums = self._read_checked(position)
         batches = [batch for its in by_shard for batch in its]
-        num_samples = sum(batch.num_samples for batch in batches if batch)
-        self._hooks.loaded(began_ns, num_samples)
-        sums = self._exchange(_Sums(num_samples, num_unfinished, len(records), mismatch), records)
         if not sums.num_samples:
             if not position.num_before:
                 raise ConfigError(f"the data of job.loader() is empty in epoch {position.epoch}")
@@ -164,21 +170,49 @@ class Stream:
             tuple(run * division.accumulate for run in runs),
         )
 
-    def _read_step(
-        self, position: Position
-    ) -> tuple[list[list[ShardBatch | None]], int, dict[int, _Record]]:
-        """Read the shards of this replica.
+    def _read_checked(self, position: Position) -> tuple[list[list[ShardBatch | None]], _Sums]:
+        """Return the batches of each shard of this replica, and the sums over all replicas.
 
-        Returns:
-            The batches of each shard, the number of shards that have more, and the new records.
+        Raises:
+            ConfigError: the shards do not continue with the batches that were read ahead.
         """
         shards = self._claim_shards() if self._hooks.protected else self._unprotected
+        index = position.num_before
+        expected = self._checksums.get(str(index)) if index else None
+        while True:
+            began_ns = time.perf_counter_ns()
+            with self._set_apart():
+                by_shard, own, records = self._read_step(position, shards)
+            self._hooks.loaded(began_ns, own.num_samples)
+            sums, records = self._exchange(own, records)
+            if expected in (None, sums.checksum):
+                break
+            if not any(record.saved.state for record in self._records.values()):
+                raise ConfigError(
+                    "the iterable data of job.loader() gives other samples than before the fault, "
+                    "so samples would be skipped or repeated: give its shuffling a fixed seed"
+                )
+            for shard in shards.values():
+                shard.discard_loaded_state()
+            for number, record in self._records.items():
+                self._records[number] = replace(record, saved=replace(record.saved, state=b""))
+        self._checksums = {str(index): sums.checksum, str(index + 1): sums.next_checksum}
+        if records:
+            self._records |= records
+            self._encoded = msgspec.msgpack.encode(self._records)
+        return by_shard, sums
+
+    def _read_step(
+        self, position: Position, shards: Shards
+    ) -> tuple[list[list[ShardBatch | None]], _Sums, dict[int, _Record]]:
+        """Return the batches of each shard of this replica, its sums, and its new records."""
+        mismatch = self._check_repeats()
         numbers, options = self._numbers, self._read_options()
         for number in shards.keys() - set(numbers):  # other replicas read these shards now
             shards.pop(number).close()
         start = position.num_before * self.division.accumulate
         stop = start + self.division.accumulate
-        by_shard, num_unfinished, records = [], 0, {}
+        by_shard, aheads, records = [], [], {}
         for number in numbers:
             old = self._records.get(number, _NO_RECORD)
             shard = shards.setdefault(number, OpenShard(number))
@@ -189,57 +223,67 @@ class Stream:
                 for index in range(start, stop + 1)
             )
             by_shard.append(batches)
-            num_unfinished += ahead is not None
+            aheads.append(ahead)
             has_ended = ahead is None and old.length is None
             saved = batches[0] and shard.saved_at(start)
             new = _Record(saved or old.saved, shard.length if has_ended else old.length)
             if new != old:
                 records[number] = new
-        return by_shard, num_unfinished, records
+        sums = _Sums(
+            sum(batch.num_samples for batches in by_shard for batch in batches if batch),
+            sum(ahead is not None for ahead in aheads),
+            len(records),
+            mismatch,
+            _checksum_of(numbers, [batches[0] for batches in by_shard]),
+            _checksum_of(numbers, aheads),
+        )
+        return by_shard, sums, records
 
     def _check_repeats(self) -> int:
-        """Read the first batch of the data at the first call, and return `_Sums.mismatch`.
+        """Read the first batches of the data at the first call, and return `_Sums.mismatch`.
 
-        Replica 0 reads it once. Another replica reads it twice, and uses the second result. This
-        also shows whether a pass over the data changes the next one.
+        Replica 0 reads them once. Another replica reads them twice, and uses the second result.
+        This also shows whether a pass over the data changes the next one.
         """
         is_due, self._is_checked = not self._is_checked, True
         if not is_due or not self._is_first_of_replica:
             return 0
         replica, other = self.division.replica, min(1, self.division.num_replicas - 1)
-        factors = [1] * (replica == 0) + [0, -1] * (replica == other)
-        batches = [self._read_first(0, 0) for _ in factors]
-        checksums = [checksum_of_batch(batch) if batch else 0 for batch in batches]
-        return sum(map(operator.mul, factors, checksums))
+        mismatch, indices, options = 0, range(_NUM_COMPARED), self._read_options()
+        for factor in [1] * (replica == 0) + [0, -1] * (replica == other):
+            with contextlib.closing(OpenShard(0)) as shard:
+                batches = (shard.read(0, index, Saved(), options) for index in indices)
+                mismatch += factor * _checksum_of(indices, batches)
+        return mismatch
 
     def _read_first(self, number: int, epoch: int) -> ShardBatch | None:
         """Return the first batch of a shard, from a source of its own."""
         return OpenShard(number).read(epoch, 0, Saved(), self._read_options())
 
-    def _exchange(self, own: _Sums, records: dict[int, _Record]) -> _Sums:
-        """Return the sums over all replicas, and take the new records of all shards.
+    def _exchange(
+        self, own: _Sums, records: dict[int, _Record]
+    ) -> tuple[_Sums, dict[int, _Record]]:
+        """Return the sums over all replicas, and the new records of all shards.
 
         Raises:
             ConfigError: the data depends on the rank, or does not repeat itself.
         """
-        sums, found = own, [msgspec.msgpack.encode(records)]
+        sums = own
         if self.division.num_replicas > 1:
             words = torch.tensor(own if self._is_first_of_replica else _Sums(), device="cpu")
             gloo.wait(dist.all_reduce(words, group=group_of(None), async_op=True))
             sums = _Sums(*words.tolist())
             if sums.num_records:
-                found = gather(found[0] if self._is_first_of_replica else b"", None)
+                encoded = msgspec.msgpack.encode(records if self._is_first_of_replica else {})
+                found = map(_decoder.decode, gather(encoded, None))
+                records = {number: record for its in found for number, record in its.items()}
         if sums.mismatch:
             raise ConfigError(
                 "the iterable data of job.loader() gives other samples each time, or on each rank. "
                 "Give its shuffling a fixed seed, and create its generators in __iter__. Pass all "
                 "data instead of the part of one rank, or a function make(shard, num_shards, epoch)"
             )
-        if sums.num_records:
-            for data in filter(None, found):
-                self._records |= _decoder.decode(data)
-            self._encoded = msgspec.msgpack.encode(self._records)
-        return sums
+        return sums, records
 
     def load(self, position: Position, microbatch: Microbatch) -> Any:
         # The microbatches after those of the shards repeat them, as padding.
@@ -310,17 +354,24 @@ class Stream:
 
     def end_epoch(self) -> None:
         self._records, self._encoded, self._spares, self._unprotected = {}, b"", {}, {}
+        self._checksums = {}
 
     def identity(self) -> dict[str, Any]:
         return {"num_samples": None, "seed": self.division.seed}
 
     def state_dict(self) -> dict[str, Any]:
-        return {"records": self._encoded}
+        return {"records": self._encoded, "checksums": self._checksums}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._encoded = state["records"]
+        self._encoded, self._checksums = state["records"], state["checksums"]
         try:
             self._records = _decoder.decode(self._encoded) if self._encoded else {}
         except msgspec.MsgspecError as error:
             raise CheckpointCorrupt(f"the position in the data cannot be read: {error}") from None
         self._is_checked |= bool(self._records)
+
+
+def _checksum_of(places: range, batches: Iterable[ShardBatch | None]) -> int:
+    """Return a checksum that can be added to that of other places, and cannot overflow then."""
+    pairs = zip(places, batches, strict=True)
+    return sum(mix(place, batch.checksum) % 2**32 for place, batch in pairs if batch)

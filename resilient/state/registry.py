@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader, IterableDataset
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import Node, check_tensor, pack, unpack
@@ -157,6 +158,12 @@ class ProtectedObjects:
             raise ConfigError(
                 f"job.protect({name}=...) has the type {type(value).__name__}, an optimizer "
                 "without torch's step hooks: protect the torch.optim.Optimizer that it drives"
+            )
+        data = value.dataset if isinstance(value, DataLoader) else value
+        if isinstance(data, IterableDataset) and not isinstance(value, _REPLICATED):
+            raise ConfigError(
+                f"job.protect({name}=...) cannot check that iterable data continues with the right "
+                "sample: pass the whole data to job.loader(), and protect that loader"
             )
         if isinstance(value, _REPLICATED):
             self._others.append((name, value))

@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
-from tests.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of, net, update
+from tests.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of, net
 from tests.equivalence.scripts import RANDOM
 from tests.equivalence.table import row
 
@@ -224,19 +224,8 @@ def stream_with_a_shuffle_buffer(job):
     return fit(job, DDP(net()), loader, loss=loss_of_numbers)
 
 
-def fit_on_protected_stream(job, stream):
-    from datasets.distributed import split_dataset_by_node
-
-    stream, model = split_dataset_by_node(stream, job.rank, job.world_size), DDP(net())
-    optimizer = adam(model)
-    job.protect(model=model, optimizer=optimizer, stream=stream)
-    for _, sample in zip(range(job.step, 20), stream, strict=False):
-        loss_of_numbers(model, {"id": [sample["id"]]}).backward()
-        update(optimizer)
-        job.commit()
-    return {"model": model, "optimizer": optimizer}
-
-
-@row("rank=1,step=7", needs=DATASETS, needs_all_ranks="it divides its data by the world size")
-def stream_that_the_script_protects(job):
-    return fit_on_protected_stream(job, stream_of_files(3, 9, 40, 40))
+@row("rank=1,step=7", needs=DATASETS)
+def stream_with_files_of_different_lengths(job):
+    """The two ranks are in different files, and at different places of their files."""
+    loader = job.loader(stream_of_files(3, 9, 45, 39), 4, state_every=2)
+    return fit(job, DDP(net()), loader, loss=loss_of_numbers)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import gc
 import random
 import signal
@@ -21,6 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from resilient.data import sources as sources_module
+from resilient.data import stream as stream_module
 from resilient.data.loader import JobLoader
 from resilient.data.sources import MAX_DEATHS, Shards
 from resilient.errors import ConfigError, Interrupted
@@ -96,6 +98,12 @@ def no_process_is_left():
     yield
     gc.collect()
     wait_until(lambda: not children(), f"no children {children()}")
+
+
+@pytest.fixture
+def short_first_check(monkeypatch):
+    """Keep the check of the first step from reading as far as an item that does harm."""
+    monkeypatch.setattr(stream_module, "_NUM_COMPARED", 1)
 
 
 @pytest.fixture(scope="module")
@@ -363,10 +371,18 @@ class Unloadable(StatefulItems):
         raise IndexError("the state does not fit")
 
 
-@pytest.mark.parametrize("kind", [Shuffled, Unloadable])
+class Forgetful(StatefulItems):
+    """Its state lacks a counter, which shows only in the second item after the state."""
+
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        for count, item in enumerate(super().__iter__()):
+            yield item + count * (item[2] % 3)
+
+
+@pytest.mark.parametrize("kind", [Shuffled, Unloadable, Forgetful])
 def test_a_state_that_does_not_work_is_not_used(kind, capfd):
     def loader() -> JobLoader:
-        return stream(lambda shard, _, epoch: kind(shard, epoch), batch_size=1, state_every=2)
+        return stream(lambda shard, _, epoch: kind(shard, epoch), batch_size=1, state_every=3)
 
     whole, first = as_lists(loader()), loader()
     as_lists(first, 4)
@@ -378,6 +394,27 @@ def test_a_state_that_does_not_work_is_not_used(kind, capfd):
 
 
 # ---------------------------------------------------------------- several ranks
+
+
+def go_on_with_one_new_rank(rank: int) -> None:
+    def loader(shards: Shards) -> JobLoader:
+        options = {"batch_size": 1, "state_every": 3, "num_replicas": 2, "shards": shards}
+        return stream(make, rank=rank, world_size=2, **options)
+
+    def make(shard: int, num_shards: int, epoch: int) -> Any:
+        opened.append(shard)
+        return Forgetful(shard, epoch)
+
+    opened, shards = [], Shards()
+    whole, first = as_lists(loader(Shards()), 7), loader(shards)
+    as_lists(first, 4)
+    opened.clear()
+    assert as_lists(hand_over(first, loader(Shards() if rank else shards)), 3) == whole[4:]
+    assert opened == [1, 1] * rank
+
+
+def test_only_the_rank_that_has_loaded_a_wrong_state_reads_again(tmp_path):
+    run_ranks(tmp_path, 2, go_on_with_one_new_rank)
 
 
 def of_rank(rank: int, world_size: int, kind: str, start: Any, num_steps: int | None) -> Any:
@@ -467,6 +504,7 @@ def test_a_dead_data_worker_is_replaced(kind, how, tmp_path, capfd):
     assert signal.getsignal(signal.SIGCHLD) is handler
 
 
+@pytest.mark.usefixtures("short_first_check")
 def test_data_workers_that_die_again_and_again_are_an_error(tmp_path):
     loader = stream(harmed("loader-1", "kill", tmp_path / "deaths", 1000), num_replicas=1)
     with pytest.raises(RuntimeError, match=f"died {MAX_DEATHS} times at batch .* of epoch 0"):
@@ -476,6 +514,7 @@ def test_data_workers_that_die_again_and_again_are_an_error(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["loader-0", "loader-1", "stateful-1"])
+@pytest.mark.usefixtures("short_first_check")
 def test_an_exception_of_the_data_set_arrives(kind, tmp_path):
     making, shards = harmed(kind, "raise", tmp_path / "raised", 1), Shards()
     loader = stream(making, shards=shards, num_replicas=1)
@@ -485,7 +524,7 @@ def test_an_exception_of_the_data_set_arrives(kind, tmp_path):
     assert as_lists(again) == as_lists(stream(Making(kind), num_replicas=1))[2:]
 
 
-@pytest.mark.usefixtures("torch_never_looks")
+@pytest.mark.usefixtures("torch_never_looks", "short_first_check")
 @pytest.mark.parametrize("kind", ["loader-1", "stateful-1"])
 def test_an_abort_ends_the_wait_for_data_and_the_loader_lives_on(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(sources_module, "_HANGS_S", 1000.0)  # no wait is long
@@ -502,7 +541,7 @@ def test_an_abort_ends_the_wait_for_data_and_the_loader_lives_on(kind, tmp_path,
     assert making.num_calls == num_calls
 
 
-@pytest.mark.usefixtures("torch_never_looks")
+@pytest.mark.usefixtures("torch_never_looks", "short_first_check")
 def test_a_data_worker_that_hangs_is_ended_at_once(tmp_path, monkeypatch):
     monkeypatch.setattr(sources_module, "_HANGS_S", 1000.0)
     shards, hooks = Shards(), Hooks()
@@ -517,6 +556,7 @@ def test_a_data_worker_that_hangs_is_ended_at_once(tmp_path, monkeypatch):
     assert not is_running(pid) and not is_running(other)
 
 
+@pytest.mark.usefixtures("short_first_check")
 def test_what_was_waited_for_long_is_made_anew(tmp_path, monkeypatch):
     monkeypatch.setattr(sources_module, "_HANGS_S", 0.0)  # every wait is long
     making, shards, hooks = harmed("loader-1", "hang", tmp_path / "m", 1), Shards(), Hooks()
@@ -555,7 +595,9 @@ def test_one_loader_for_every_epoch_keeps_its_data_workers():
 def test_a_script_ends_at_once_though_its_data_workers_hang():
     script = PATIENT + textwrap.dedent(
         """
+        from resilient.data import stream
         from tests.worker.loaders import make_loader
+        stream._NUM_COMPARED = 1
         def make(shard, num_shards, epoch):
             yield from range(4)
             hang()  # this is only read ahead
@@ -594,6 +636,11 @@ def give(*batches: Any) -> Callable[..., Any]:
 USED_UP = iter(range(100))
 
 
+@dataclasses.dataclass
+class Sample:
+    value: float
+
+
 class OwnGenerator(IterableDataset):
     def __init__(self) -> None:
         self.generator = random.Random(0)
@@ -621,6 +668,8 @@ class OwnLoader(DataLoader):
         (OwnLoader(Count()), {}, "takes the place of this OwnLoader"),
         (give(1, 2), {"num_workers": 2}, "each data worker would read the whole"),
         (lambda *_: USED_UP, {}, "gives other samples each time"),
+        (lambda *_: [0, 1, 2, random.SystemRandom().random()], {}, "a fixed seed"),
+        (lambda *_: [Sample(random.SystemRandom().random())], {}, "a fixed seed"),
         (lambda *_: [random.SystemRandom().random()], {}, "Give its shuffling a fixed seed"),
     ],
 )
@@ -635,4 +684,12 @@ def test_a_source_that_gives_other_samples_after_a_fault_is_an_error(length):
     as_lists(first, 5)
     again = hand_over(first, stream(give(*[torch.ones(1)] * length), num_replicas=1))
     with pytest.raises(ConfigError, match="shard 0 gives other samples than before the fault"):
+        as_lists(again)
+
+
+def test_a_source_that_changes_after_its_first_batch_is_an_error_after_a_fault():
+    first = stream(give(*torch.arange(9)), num_replicas=1, state_every=100)
+    as_lists(first, 5)
+    again = hand_over(first, stream(give(*-torch.arange(9)), num_replicas=1, state_every=100))
+    with pytest.raises(ConfigError, match="gives other samples than before the fault"):
         as_lists(again)
