@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
-from tests.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of, net
+from tests.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of, net, update
 from tests.equivalence.scripts import RANDOM
 from tests.equivalence.table import row
 
@@ -229,3 +229,18 @@ def stream_with_files_of_different_lengths(job):
     """The two ranks are in different files, and at different places of their files."""
     loader = job.loader(stream_of_files(3, 9, 45, 39), 4, state_every=2)
     return fit(job, DDP(net()), loader, loss=loss_of_numbers)
+
+
+@row(needs=DATASETS, refusal="pass the whole data to job.loader()")
+def stream_that_the_script_protects(job):
+    from datasets.distributed import split_dataset_by_node
+
+    stream = split_dataset_by_node(stream_of_files(3, 9, 45, 39), job.rank, job.world_size)
+    model = DDP(net())
+    optimizer = adam(model)
+    job.protect(model=model, optimizer=optimizer, stream=stream)
+    for sample in stream:
+        loss_of_numbers(model, {"id": [sample["id"]]}).backward()
+        update(optimizer)
+        job.commit()
+    return {"model": model, "optimizer": optimizer}

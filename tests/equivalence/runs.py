@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from tests.equivalence.table import Row
-from tests.launcher.harness import Launcher
+from tests.launcher.harness import Launcher, Run
 from tests.recovery.harness import flatten
 from tests.waiting import wait_until
 from tests.warm import WarmServer
@@ -58,6 +58,12 @@ def read_result(out: Path) -> Result:
             counts[step, rank] += 1
     states = [flatten(torch.load(path)) for path in sorted(out.glob("final-*.pt"))]
     return Result(states, dict(batches), [*map(sorted, steps.values())], [*rates.values()])
+
+
+def _result_of(run: Run, *, has_fault: bool) -> Result:
+    assert run.status == 0, run.stderr
+    assert (len(run.effects("PublishPlan")) > 1) == has_fault, run.stderr
+    return read_result(run.directory)
 
 
 def is_installed(row: Row) -> bool:
@@ -113,30 +119,26 @@ class Runs:
 
     def unbroken(self, row: Row, num_ranks: int) -> Result:
         if (row, num_ranks) not in self._unbroken:
-            self._unbroken[row, num_ranks] = self._converted(row, num_ranks, has_fault=False)
+            self._unbroken[row, num_ranks] = _result_of(
+                self.launch(row, num_ranks), has_fault=False
+            )
         return self._unbroken[row, num_ranks]
 
     def killed(self, row: Row, num_ranks: int, *options: str) -> Result:
         place = dict(item.split("=") for item in row.kill.split(","))
         if place.get("at") == "second-batch":
-            return self._converted(row, num_ranks, options, (place["rank"], place["step"]))
-        return self._converted(row, num_ranks, (*options, f"--inject=kill:{row.kill}"))
+            run = self.launch(row, num_ranks, *options, dies_in=(place["rank"], place["step"]))
+        else:
+            run = self.launch(row, num_ranks, *options, f"--inject=kill:{row.kill}")
+        return _result_of(run, has_fault=True)
 
-    def _converted(
-        self,
-        row: Row,
-        num_ranks: int,
-        options: Iterable[str] = (),
-        arguments: Iterable[str] = (),
-        *,
-        has_fault: bool = True,
-    ) -> Result:
+    def launch(self, row: Row, num_ranks: int, *options: str, dies_in: Iterable[str] = ()) -> Run:
+        """Run the converted script to its end. It writes to the directory of the run."""
         out = self._base / f"run{len(self.launcher.runs)}"
         launch = ("--standalone", f"--nproc-per-node={num_ranks}", *options)
-        run = self.launcher(*launch, HERE / "converted.py", out, row.name, *arguments)
-        assert run.wait(out) == 0, run.stderr
-        assert (len(run.effects("PublishPlan")) > 1) == has_fault, run.stderr
-        return read_result(out)
+        run = self.launcher(*launch, HERE / "converted.py", out, row.name, *dies_in)
+        run.wait(out)
+        return run
 
     def close(self) -> None:
         """End the launches of torchrun that a failed test has left."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import random
 
 import torch
@@ -10,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.fsdp import fully_shard
+from torch.func import functional_call
 from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim import lr_scheduler
@@ -75,14 +77,31 @@ def accumulation_that_the_loader_does_not_know(job):
     return accumulate_three(job, job.loader(Points(), 4))
 
 
-@row("rank=1,step=14", differs_on_fewer="each rank makes steps of its own")
+@row("rank=1,step=14", differs_on_fewer="each rank uses its local gradient")
+def local_gradient_under_no_sync(job):
+    """Each rank moves along its own gradient, and the ranks average the gradients from there."""
+    model = DDP(net())
+    optimizer, loader = adam(model), job.loader(Points(), 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(NUM_EPOCHS):
+        for batch in loader:
+            with model.no_sync():
+                F.cross_entropy(model(batch[1]), batch[2]).backward()
+            moved = {name: p + 0.5 * p.grad for name, p in model.named_parameters()}
+            optimizer.zero_grad()
+            loss_of(functools.partial(functional_call, model, moved), batch).backward()
+            update(optimizer)
+    return {"model": model, "optimizer": optimizer}
+
+
+@row(refusal="differs between the ranks after the first step")
 def local_steps(job):
     """The ranks step by themselves, and average their parameters after every fourth step."""
     model = DDP(net())
     optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.1), job.loader(Points(), 4)
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(NUM_EPOCHS):
-        for index, batch in enumerate(loader, getattr(loader, "num_done", 0)):
+        for index, batch in enumerate(loader):
             with model.no_sync():
                 loss_of(model, batch).backward()
             update(optimizer)
@@ -285,7 +304,7 @@ class Delayed(lr_scheduler.LRScheduler):
         return self.inner.get_last_lr()
 
 
-@row("rank=0,step=15")
+@row(refusal="scheduler.inner")
 def scheduler_in_a_scheduler(job):
     model = DDP(net())
     optimizer = adam(model)

@@ -32,6 +32,8 @@ class Row:
         needs_all_ranks: the reason why the script cannot run on fewer ranks.
         draws_in_workers: whether data workers draw random numbers. These may differ from those of
             the original, so the model is compared with that of the run without a fault.
+        refusal: words of the line that ends the job in its first steps, because a recovery could
+            not restore the state of this script. Such a row needs no `kill`.
     """
 
     script: Script
@@ -42,13 +44,14 @@ class Row:
     differs_on_fewer: str = ""
     needs_all_ranks: str = ""
     draws_in_workers: bool = False
+    refusal: str = ""
 
     @property
     def name(self) -> str:
         return self.script.__name__
 
 
-def row(kill: str, **expected: Any) -> Callable[[Script], Row]:
+def row(kill: str = "", **expected: Any) -> Callable[[Script], Row]:
     """Return a decorator that makes a row of a script."""
     return lambda script: Row(script, kill, **expected)
 

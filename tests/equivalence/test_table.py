@@ -17,6 +17,7 @@ from tests.equivalence.runs import (
     assert_same_global_batches,
     assert_same_states,
     is_installed,
+    read_result,
 )
 from tests.equivalence.table import Row, all_rows, rows_of
 from tests.warm import WarmServer
@@ -40,7 +41,7 @@ def for_each(rows: list[Row]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize(("row", "num_ranks"), list(cases(rows)))
 
 
-ROWS = list(all_rows().values())
+ROWS = [row for row in all_rows().values() if not row.refusal]
 
 
 @pytest.fixture(scope="module")
@@ -80,3 +81,11 @@ def test_on_fewer_ranks(runs: Runs, row: Row, num_ranks: int) -> None:
     assert shrunk.rates == original.rates, "the learning rates differ"
     if not row.differs_on_fewer:
         assert_same_states(shrunk, original, TOLERANCE)
+
+
+@for_each([row for row in all_rows().values() if row.refusal])
+def test_a_refusal_comes_in_the_first_steps(runs: Runs, row: Row, num_ranks: int) -> None:
+    runs.original(row, num_ranks)  # torch accepts the script
+    run = runs.launch(row, num_ranks)
+    assert run.status == 2 and row.refusal in run.stderr, run.stderr
+    assert len(read_result(run.directory).steps) <= 2
