@@ -6,6 +6,7 @@ import importlib.util
 import json
 import os
 import signal
+import tempfile
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -78,7 +79,6 @@ class Runs:
     """
 
     def __init__(self, warm: WarmServer, base: Path, selected: Iterable[tuple[Row, int]]) -> None:
-        self.launcher = Launcher(warm, base)
         self._warm, self._base, self._selected = warm, base, list(dict.fromkeys(selected))
         self._torchruns: dict[int, int] = {}  # the pid, by the number of ranks
         self._unbroken: dict[tuple[Row, int], Result] = {}
@@ -134,10 +134,16 @@ class Runs:
 
     def launch(self, row: Row, num_ranks: int, *options: str, dies_in: Iterable[str] = ()) -> Run:
         """Run the converted script to its end. It writes to the directory of the run."""
-        out = self._base / f"run{len(self.launcher.runs)}"
+        # A launcher remembers pids. One for the whole table would outlive their reuse.
+        launcher = Launcher(self._warm, Path(tempfile.mkdtemp(prefix=row.name, dir=self._base)))
+        out = launcher.base / "run0"
         launch = ("--standalone", f"--nproc-per-node={num_ranks}", *options)
-        run = self.launcher(*launch, HERE / "converted.py", out, row.name, *dies_in)
-        run.wait(out)
+        run = launcher(*launch, HERE / "converted.py", out, row.name, *dies_in)
+        try:
+            run.wait(out)
+        finally:
+            left = launcher.clean_up()
+        assert left == {}
         return run
 
     def close(self) -> None:

@@ -53,7 +53,6 @@ def runs(
     found = Runs(warm, tmp_path_factory.mktemp("table"), selected)
     yield found
     found.close()
-    assert found.launcher.clean_up() == {}
 
 
 @for_each(ROWS)
