@@ -140,16 +140,18 @@ def fit_with_lightning(job, model, loader, *, thaws_in=0, strategy="ddp", **opti
     class Module(lightning.LightningModule):
         def __init__(self) -> None:
             super().__init__()
-            self.net = model
+            self.net, self.backbone = model, model[0]
 
         def on_train_epoch_start(self):
-            self.net[0].requires_grad_(self.current_epoch >= thaws_in)
+            if thaws_in:
+                self.backbone.requires_grad_(self.current_epoch >= thaws_in)
 
         def training_step(self, batch, index):
             return loss_of(self.net, batch)
 
         def configure_optimizers(self):
-            optimizer, length = adam(self), self.trainer.estimated_stepping_batches
+            optimizer = torch.optim.AdamW([p for p in self.parameters() if p.requires_grad], 0.01)
+            length = self.trainer.estimated_stepping_batches
             scheduler = lr_scheduler.CosineAnnealingLR(optimizer, length)
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
@@ -193,6 +195,15 @@ def lightning_with_a_backbone_that_thaws(job):
     return fit_with_lightning(job, net(), DataLoader(Points(), 4), **options)
 
 
+@row(needs=LIGHTNING, refusal="freezes parameters before DDP sees them")
+def lightning_with_backbone_finetuning(job):
+    """Under torchrun, the ranks silently train different backbones."""
+    from lightning.pytorch.callbacks import BackboneFinetuning
+
+    callbacks = [BackboneFinetuning(NUM_EPOCHS - 1)]
+    return fit_with_lightning(job, net(), DataLoader(Points(), 4), callbacks=callbacks)
+
+
 # ------------------------------------------------------------ streams of `datasets`
 
 DATASETS = ("datasets", "torchdata.stateful_dataloader")
@@ -227,7 +238,7 @@ def stream_with_a_shuffle_buffer(job):
 @row("rank=1,step=7", needs=DATASETS)
 def stream_with_files_of_different_lengths(job):
     """The two ranks are in different files, and at different places of their files."""
-    loader = job.loader(stream_of_files(3, 9, 45, 39), 4, state_every=2)
+    loader = job.loader(stream_of_files(3, 45, 45, 3), 4, state_every=2)
     return fit(job, DDP(net()), loader, loss=loss_of_numbers)
 
 
@@ -235,7 +246,7 @@ def stream_with_files_of_different_lengths(job):
 def stream_that_the_script_protects(job):
     from datasets.distributed import split_dataset_by_node
 
-    stream = split_dataset_by_node(stream_of_files(3, 9, 45, 39), job.rank, job.world_size)
+    stream = split_dataset_by_node(stream_of_files(3, 45, 45, 3), job.rank, job.world_size)
     model = DDP(net())
     optimizer = adam(model)
     job.protect(model=model, optimizer=optimizer, stream=stream)

@@ -44,6 +44,7 @@ class PlainJob:
 
     def __init__(self) -> None:
         self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
+        self.first_world_size = self.world_size
         self._told_the_epoch: list[Any] = []
 
     def loader(
@@ -65,7 +66,7 @@ class PlainJob:
         elif not isinstance(options["sampler"], DistributedSampler):
             options["sampler"] = EveryNth(options["sampler"])
         loader = DataLoader(data, batch_size, **options)
-        loader.step_due = True
+        loader.step_due, loader.num_done = True, 0
         return loader
 
     def _part_of(self, stream: Any) -> Any:

@@ -30,6 +30,7 @@ from tests.equivalence.recording import note_samples
 from tests.equivalence.table import row
 
 RANDOM = "each rank draws its own random numbers"
+LOCAL_STEPS = "each rank makes steps of its own"
 LOCAL_STATISTICS = "the buffers depend on the local batch"
 
 # ------------------------------------------------------------ the options of DDP
@@ -94,21 +95,30 @@ def local_gradient_under_no_sync(job):
     return {"model": model, "optimizer": optimizer}
 
 
-@row(refusal="differs between the ranks after the first step")
-def local_steps(job):
-    """The ranks step by themselves, and average their parameters after every fourth step."""
+def fit_with_local_steps(job, first_epoch):
+    """From this epoch on, the ranks step by themselves, and average after every fourth step."""
     model = DDP(net())
     optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.1), job.loader(Points(), 4)
     job.protect(model=model, optimizer=optimizer, loader=loader)
-    for _ in job.epochs(NUM_EPOCHS):
-        for index, batch in enumerate(loader):
-            with model.no_sync():
+    for epoch in job.epochs(NUM_EPOCHS):
+        for index, batch in enumerate(loader, loader.num_done):
+            with model.no_sync() if epoch >= first_epoch else contextlib.nullcontext():
                 loss_of(model, batch).backward()
             update(optimizer)
             if index % 4 == 3:
                 for parameter in model.parameters():
                     dist.all_reduce(parameter.detach().div_(job.world_size))
     return {"model": model, "optimizer": optimizer}
+
+
+@row("rank=0,step=14", differs_on_fewer=LOCAL_STEPS)
+def local_steps(job):
+    return fit_with_local_steps(job, first_epoch=0)
+
+
+@row("rank=1,step=14", differs_on_fewer=LOCAL_STEPS)
+def local_steps_after_a_warm_up(job):
+    return fit_with_local_steps(job, first_epoch=1)
 
 
 class Centred(nn.Module):
@@ -312,9 +322,9 @@ def scheduler_in_a_scheduler(job):
     return fit(job, model, optimizer=optimizer, scheduler=scheduler)
 
 
-@row("rank=1,step=15", needs_all_ranks="it computes its learning rate from the world size")
+@row("rank=1,step=15")
 def rate_from_the_world_size(job):
-    model, peak = DDP(net()), 0.02 * job.world_size
+    model, peak = DDP(net()), 0.02 * job.first_world_size
     groups = [{"params": layer.parameters()} for layer in model.module[::2]]
     optimizer = torch.optim.SGD(groups, lr=peak)
 

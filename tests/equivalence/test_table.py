@@ -72,7 +72,7 @@ def test_with_a_kill(runs: Runs, row: Row, num_ranks: int) -> None:
     assert_same_states(killed, original if has_original_bits else runs.unbroken(row, num_ranks))
 
 
-@for_each([row for row in ROWS if not row.needs_all_ranks])
+@for_each(ROWS)
 def test_on_fewer_ranks(runs: Runs, row: Row, num_ranks: int) -> None:
     original, shrunk = runs.original(row, num_ranks), runs.killed(row, num_ranks, "--replace=no")
     assert len(shrunk.states) == num_ranks - 1
