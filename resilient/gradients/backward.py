@@ -136,6 +136,11 @@ class DdpWatch(BackwardHooks):
     ) -> None:
         super().__init__(ddp.module, before_sending)
         self._ddp, self._clock = ddp, clock
+        self.is_local = False  # the newest backward pass has run in `no_sync()`
+
+    def _enter_backward(self) -> None:
+        self.is_local = not self._counts()
+        super()._enter_backward()
 
     def _counts(self) -> bool:
         # Both are False if the forward pass and the backward pass run in `no_sync()`.

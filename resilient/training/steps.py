@@ -13,7 +13,8 @@ step that some rank has committed.
 A usual commit needs no message to other ranks. This is safe, because a rank can make a step only
 with the gradients of all ranks. So the ranks are at most one step apart, and a rank that is behind
 gets the state from one that is ahead. Only its own small state is missing there. Each rank
-therefore records this state before it lets the others go on; see `others_may_commit`.
+therefore records this state before it lets the others go on; see `others_may_commit`. With local
+steps, the ranks can be further apart. Their states are shards then; see state/rank_shards.py.
 
 **The last step of an epoch includes the code after the batches.** This step is *held*, and is
 committed when every rank has come to the end of the epoch. So a fault in an evaluation returns to
@@ -54,6 +55,7 @@ from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.gradients.averaging import Gradients
 from resilient.page import Activity
+from resilient.state.rank_shards import RankShards
 from resilient.torch_private.gloo import ConnectionWatch
 from resilient.training.context import ProcessContext
 from resilient.training.sections import AFTER_BATCHES, Section, Sections
@@ -163,6 +165,7 @@ class Steps:
         self._device, self._protected = device, context.protected
         self._is_protected = False
         self._num_uncommitted = 0  # see MAX_UNCOMMITTED
+        self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
         self._connections = ConnectionWatch()
         self._hooks: list[RemovableHandle] = []
@@ -424,8 +427,14 @@ class Steps:
                 self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
             self.check()
             self.others_may_commit()
+        self._notice_local_step()
         self.votes.before_optimizer()
         self.clock.end_wait()
+
+    def _notice_local_step(self) -> None:
+        """Compare the ranks in the first two steps in `no_sync()`. One may end with an average."""
+        if self.gradients.are_local and self._num_local_steps < 2:
+            self._protected.must_compare = True
 
     def _count_uncommitted(self) -> None:
         self._num_uncommitted += 1
@@ -493,8 +502,15 @@ class Steps:
         with self.sections.once(name, timeout_s, is_repeated=self.phase is not StepPhase.STEPPING):
             yield
 
+    def compare_ranks(self) -> None:
+        """Find out which small values and which tensors differ between the ranks. Collective."""
+        RankShards.split(self._protected, self.gradients.is_covered)
+        self._protected.compare_ranks()
+
     def _close_step(self) -> None:
         """End the work on the batch."""
+        self._notice_local_step()  # a gradient scaler may have skipped the step on this rank alone
+        self._num_local_steps += self.gradients.are_local
         self.gradients.settle()
         self._protected.end_step()  # this notices the collectives over gloo, but not those on GPUs
         if self._protected.stepped and not self.votes.is_step_confirmed:
@@ -505,11 +521,11 @@ class Steps:
     def _commit(self) -> None:
         context, step = self._context, self._context.step + 1
         is_held = self.phase is StepPhase.HELD
-        if step == 1 and not is_held:
+        if (step == 1 or self._protected.must_compare) and not is_held:
             # The ranks do not know yet which of their values differ, so no rank may stay behind.
             self.votes.before_optimizer()
             self._protected.rank_state.keep(step, is_complete=True)
-            self._protected.compare_ranks()
+            self.compare_ranks()
         with self.votes.committing():
             self._protected.commit(step, is_wary=is_held)
         if is_held:
@@ -575,7 +591,7 @@ class Steps:
         if is_held:  # other ranks commit the step as soon as this rank has voted
             self._protected.rank_state.keep(self.step, is_complete=True)
         self.votes.wait_for_all()
-        self._protected.compare_ranks()
+        self.compare_ranks()
         self.pending.clear()  # `zip` may have taken a further batch of a longer loader
         advance()
         self._after_batches = None
