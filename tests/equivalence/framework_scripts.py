@@ -235,10 +235,10 @@ def stream_with_a_shuffle_buffer(job):
     return fit(job, DDP(net()), loader, loss=loss_of_numbers)
 
 
-@row("rank=1,step=7", needs=DATASETS)
-def stream_with_files_of_different_lengths(job):
-    """The two ranks are in different files, and at different places of their files."""
-    loader = job.loader(stream_of_files(3, 45, 45, 3), 4, state_every=2)
+@row("rank=1,step=18", needs=DATASETS)
+def stream_that_continues_from_its_state(job):
+    """The saved position is in the middle of a file."""
+    loader = job.loader(stream_of_files(*[6] * 16), 4, state_every=2)
     return fit(job, DDP(net()), loader, loss=loss_of_numbers)
 
 
@@ -246,7 +246,7 @@ def stream_with_files_of_different_lengths(job):
 def stream_that_the_script_protects(job):
     from datasets.distributed import split_dataset_by_node
 
-    stream = split_dataset_by_node(stream_of_files(3, 45, 45, 3), job.rank, job.world_size)
+    stream = split_dataset_by_node(stream_of_files(48, 48), job.rank, job.world_size)
     model = DDP(net())
     optimizer = adam(model)
     job.protect(model=model, optimizer=optimizer, stream=stream)
