@@ -76,7 +76,7 @@ test: lint
 	$(BIN)/python -m pytest $(XDIST_FLAGS) -m 'not slow' --ignore=tests/gpu tests
 
 test-fast: $(VENV)/.dev
-	$(BIN)/python -m pytest -n 2 -m 'not slow' tests/core tests/sim tests/report tests/test_imports.py
+	$(BIN)/python -m pytest -n 2 -m 'not slow' tests/core tests/sim tests/report tests/check tests/test_imports.py
 
 # Three tests run at a time, because they mostly wait for leases and timeouts.
 test-multinode: $(VENV)/.dev

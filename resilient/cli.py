@@ -1,9 +1,9 @@
-"""The `resilient` command. It reads the files of jobs, and does not change them.
+"""The `resilient` command. It checks scripts, and reads the files of jobs.
 
+    resilient check SCRIPT [ARGS]   test whether a script trains the same model with faults
     resilient report LOGDIR         show the faults and recoveries of a job, and the time lost
     resilient status [LOGDIR]       the same for a running job, with the step of each rank
     resilient doctor                check whether this node can train, and say what to do if not
-    resilient verify RUN_A RUN_B    find the first step and tensor in which two runs differ
     resilient checkpoints DIR       list the checkpoints in a directory, and check them
     resilient export CHECKPOINT OUT write the trained module to a .safetensors or .pt file
     resilient sim run               run simulated clusters under random faults
@@ -33,13 +33,13 @@ from pathlib import Path
 import msgspec
 
 from resilient import wire
+from resilient.check import command as check_command
 from resilient.core.events import TimePassed
 from resilient.core.model import Config
 from resilient.errors import ConfigError
 from resilient.health import doctor
 from resilient.rendezvous import failover_record
 from resilient.report import cli as report_cli
-from resilient.report import verify
 from resilient.report.journal import GAVE_UP, IN_BUCKET, Journal, Record, find_journal, read_journal
 from resilient.sim import cli as sim_cli
 from resilient.sim.replay import Recorded, Replayed, difference_text, fields_of_one, replay
@@ -77,12 +77,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="resilient", description="Reports on jobs that resilient-run has launched."
+        prog="resilient", description="Checks scripts, and reports on the jobs of resilient-run."
     )
     parser.add_argument("--version", action="version", version=f"resilient {_version()}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
+    check_command.add_commands(commands)
     report_cli.add_commands(commands)
-    verify.add_commands(commands)
     doctor.add_commands(commands)
     checkpoints = commands.add_parser(
         "checkpoints",

@@ -14,6 +14,7 @@ hooks:
 nav:
   - Home: index.md
   - User guide: user-guide.md
+  - Check a script: check.md
   - Frameworks:
       - Hugging Face Trainer: huggingface-trainer.md
       - Accelerate: accelerate.md

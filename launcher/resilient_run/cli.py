@@ -205,8 +205,6 @@ def make_parser() -> argparse.ArgumentParser:
     add("memory-checkpoint-every", type=int, default=None, metavar="STEPS", help="steps between "
         "two checkpoints in the memory of the node, from which the job continues if all ranks die "
         "at once; 0 turns them off (default: they cost about 0.5 %% of the time)")  # fmt: skip
-    add("fingerprint-every", type=int, default=0, metavar="STEPS", help="steps between two "
-        "records of the state's checksums, for `resilient verify` (default: none)")  # fmt: skip
     add("verify-every", type=int, default=0, metavar="STEPS", help="steps between two comparisons "
         "of the state of all ranks, which find silent data corruption (default: none)")  # fmt: skip
     seconds("interrupt-timeout", 5, "time to leave the train function after a fault; then the "
@@ -396,8 +394,6 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
         )
     if (args.memory_checkpoint_every or 0) < 0:
         raise ConfigError("--memory-checkpoint-every must not be negative")
-    if args.fingerprint_every < 0:
-        raise ConfigError("--fingerprint-every must not be negative")
     if args.checkpoint_dir:
         _check_checkpoint_dir(args.checkpoint_dir)
     if args.verify_every:
@@ -440,7 +436,6 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
         checkpoint_keep_every=args.checkpoint_keep_every,
         checkpoint_compress=args.checkpoint_compress,
         checkpoint_copy_to=args.checkpoint_copy_to,
-        fingerprint_every=args.fingerprint_every,
         memory_checkpoint_every=args.memory_checkpoint_every,
         signals_to_handle=signals_to_handle,
         signals=signals,

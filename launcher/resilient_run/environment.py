@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping
 
 from resilient.core.model import Member, Plan, Slot
-from resilient.report import metrics, verify
+from resilient.report import metrics
 from resilient_run.options import Options
 
 OF_A_RANK = (
@@ -93,9 +93,6 @@ def of_process(
         environment["RESILIENT_REBALANCE"] = "1"
     if options.verify_every:
         environment["RESILIENT_VERIFY"] = str(options.verify_every)
-    if options.fingerprint_every and run_directory:
-        directory = os.path.abspath(os.path.join(run_directory, verify.DIRECTORY))
-        environment["RESILIENT_FINGERPRINTS"] = f"{directory},{options.fingerprint_every}"
     if run_directory:
         directory = os.path.abspath(os.path.join(run_directory, metrics.DIRECTORY))
         environment["RESILIENT_METRICS"] = directory

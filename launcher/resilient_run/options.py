@@ -97,7 +97,6 @@ class Options:
     checkpoint_compress: bool = False
     checkpoint_copy_to: str = ""
     verify_every: int = 0
-    fingerprint_every: int = 0
     memory_checkpoint_every: int | None = None
     signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
     signals: tuple[int, ...] = field(default=(15, 2, 1, 3))

@@ -11,6 +11,6 @@
 * `memory_checkpoint` and `peer_checkpoint` keep copies in host memory. `checkpoint_writer` and
   `checkpoint_reader` handle checkpoints on disk. `writer_process` writes them outside the workers.
 * `encoding` converts plain values to bytes, and `gather` exchanges them between ranks.
-* `export` writes the trained module as a plain state dict. `fingerprint` records hashes of the
-  state.
+* `export` writes the trained module as a plain state dict. `fingerprint` computes checksums of
+  tensors.
 """

@@ -221,6 +221,7 @@ class TrainCall:
         self._checks = ScriptChecks(objects, self.generation_context, context.protected, steps)
         self.monitors.attach([hooks.loader for hooks in self._batch_hooks if hooks.protected])
         steps.begin(step)
+        self.monitors.record(objects)
         steps.check()
 
     def _check_protectable(self, objects: dict[str, Any], has_unnamed: bool) -> None:

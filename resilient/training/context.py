@@ -12,12 +12,12 @@ from typing import Protocol
 import torch
 
 from resilient import wire
+from resilient.check.records import Trial
 from resilient.core.parallel import Parallel
 from resilient.data.sources import ShardCache
 from resilient.data.workers import LoaderCache
 from resilient.errors import Interrupted
 from resilient.page import Page
-from resilient.state.fingerprint import Recorder
 from resilient.state.protect import Protected
 from resilient.state.rng import Generators, RandomState
 from resilient.training.build import BuildCache
@@ -90,7 +90,7 @@ class ProcessContext:
         exact, parallel: the arguments of `@resilient.train`.
         ran_out_of_memory: the device of this process had too little memory for a step.
         has_result: the train function has returned something else than None.
-        recorder: writes fingerprints of the state, if the user has asked for them.
+        trial: the order of `resilient check`, if this command has started the job.
         metrics: writes the values of `job.log`.
         first_random_state: state of the random number generators before the first call of the train
             function.
@@ -111,7 +111,7 @@ class ProcessContext:
     parallel: Parallel | None = None
     ran_out_of_memory: bool = False
     has_result: bool = False
-    recorder: Recorder | None = None
+    trial: Trial | None = None
     metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
     first_random_state: Generators | None = None
     interrupted_section_step: int = -1

@@ -40,7 +40,8 @@ NAME = "job.epochs"
 
 
 class AlreadyReturned(BaseException):
-    """Ends a call of the train function, which had returned None on every rank before."""
+    """Ends a call of the train function, which had returned None on every rank before. It also
+    ends the runs of `resilient check`."""
 
 
 class LoopLimits(NamedTuple):

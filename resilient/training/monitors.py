@@ -6,7 +6,8 @@ between two steps.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
@@ -17,8 +18,12 @@ from resilient.state.gather import gather_words
 from resilient.state.rank_state import is_comparison_due
 from resilient.stderr import say
 from resilient.training.context import ProcessContext
+from resilient.training.epochs import AlreadyReturned
 from resilient.training.steps import StepPhase, Steps
 from resilient.training.verifier import Verifier
+
+if TYPE_CHECKING:
+    from resilient.training.recorder import Recorder
 
 
 class Monitors:
@@ -30,6 +35,7 @@ class Monitors:
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected = context.protected
         self._verifier: Verifier | None = None
+        self._recorder: Recorder | None = None
         self._loaders: Sequence[JobLoader] = ()
         self._compared_step = max(1, generation_context.resume_point.step)
         self._rebalance_due = generation_context.resume_point.step + NUM_STEPS + 1
@@ -41,7 +47,6 @@ class Monitors:
             loaders: the protected loaders.
         """
         steps, self._loaders = self._steps, loaders
-        steps.after_commit.append(self._record_fingerprints)
         steps.between_steps += [self._run_tasks, self._compare_small_state]
         if every := self._protected.verify_every:
             self._verifier = Verifier(every, self._generation_context.resume_point)
@@ -53,19 +58,26 @@ class Monitors:
             steps.between_steps.append(self._rebalance)
         steps.after_batches += [self.verify, self._run_tasks]
 
-    def _record_fingerprints(self) -> None:
-        context, generation_context = self._context, self._generation_context
-        if context.recorder is None or not context.recorder.is_due(context.step):
+    def record(self, objects: Mapping[str, Any]) -> None:
+        """Record each optimizer step, and end the run early, if `resilient check` asks for that."""
+        context, generation, steps = self._context, self._generation_context, self._steps
+        if (trial := context.trial) is None:
             return
-        snapshot = self._protected.snapshot()
-        if snapshot is not None:
-            context.recorder.record(
-                snapshot,
-                rank=generation_context.rank,
-                world_size=generation_context.world_size,
-                generation=generation_context.generation,
-                prefix=self._protected.shard_name,
-            )
+        from resilient.training.recorder import Recorder  # it imports the slow compiler of torch
+
+        name = f"{generation.generation}-{generation.rank}"
+        recorder = self._recorder = Recorder(trial, objects, name, lambda: steps.step)
+        has_mesh = context.parallel is not None
+        recorder.begin(steps.step, generation.world_size, is_exact=context.exact, has_mesh=has_mesh)
+
+        def between_steps() -> None:
+            # An injected kill comes next. If it interrupted another rank in the last step, this
+            # rank could rightly lack a part of its small state, and the result would vary.
+            steps.votes.wait_for_all()
+            if recorder.last_step + 1 >= trial.num_steps:
+                raise AlreadyReturned
+
+        steps.between_steps.append(between_steps)
 
     def _checkpoint_on_disk(self) -> None:
         """Begin to write a step to disk if it is time, unless it was only restored."""
@@ -160,5 +172,7 @@ class Monitors:
                 )
 
     def close(self) -> None:
-        """Release the loaders."""
-        self._loaders = ()
+        """Release the objects of the script."""
+        if self._recorder is not None:
+            self._recorder.close()
+        self._loaders, self._recorder = (), None

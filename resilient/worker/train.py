@@ -31,6 +31,7 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 import torch
 
 from resilient import wire
+from resilient.check.records import read_trial
 from resilient.core.layout import MeshLayout, choose
 from resilient.core.model import (
     INTERRUPTED,
@@ -52,10 +53,10 @@ from resilient.node_memory import NodeMemory
 from resilient.page import Activity, Page
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.state.checkpoint_files import DiskRequest
-from resilient.state.fingerprint import Recorder
 from resilient.state.marks import ATOMS
 from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.protect import Protected
+from resilient.state.rng import set_seed
 from resilient.state.sharded import ShardedState
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
@@ -69,7 +70,6 @@ from resilient.worker import failure, idle_rank_transfer, new_process
 from resilient.worker.agent_client import AgentClient
 
 CHECKPOINT_VARIABLE = "RESILIENT_CHECKPOINT"
-FINGERPRINTS_VARIABLE = "RESILIENT_FINGERPRINTS"
 METRICS_VARIABLE = "RESILIENT_METRICS"
 MEMORY_VARIABLE = "RESILIENT_MEMORY"
 REBALANCE_VARIABLE = "RESILIENT_REBALANCE"
@@ -140,6 +140,10 @@ def train(
     def main(*args: Any, **kwargs: Any) -> Any:
         calls.append(None)
         script_packages.add(fn.__module__.partition(".")[0])
+        if (trial := read_trial()) is not None:
+            from resilient.worker import plain_job  # it imports the slow compiler of torch
+
+            plain_job.divert(trial, lambda job: fn(job, *args, **kwargs), init_process_group)
         result = None
         first = _FirstValues(fn, (*args, *kwargs.values()))
 
@@ -188,6 +192,8 @@ def train(
         except BaseException as error:
             failure.strip_own_frames(error)
             raise
+        if trial is not None:
+            sys.exit(0)  # the rest of the script expects a trained model
         return result
 
     if fn.__module__ == "__main__":
@@ -491,7 +497,7 @@ class _Worker:
             _checkpoints(),
             exact=exact,
             parallel=parallel,
-            recorder=_recorder(),
+            trial=read_trial(),
             metrics=MetricsLog(os.environ.get(METRICS_VARIABLE, ""), say),
         )
         # The error that the train function has raised in the newest generation, unless an abort or
@@ -679,6 +685,8 @@ class _Worker:
         """Reset the random number generators. If the job begins at step 0, drop the old modules."""
         context = self._context
         if context.first_random_state is None:
+            if context.trial is not None and context.trial.is_seeded and start.generation == 0:
+                set_seed(start.rank)
             context.first_random_state = context.random_state.read()
         else:  # the function may draw random numbers before `job.protect`
             context.random_state.write(context.first_random_state)
@@ -908,9 +916,3 @@ def _checkpoints() -> CheckpointOptions | None:
     """Return the options that the agent has put into the environment."""
     directory, *numbers = os.environ.get(CHECKPOINT_VARIABLE, "").rsplit(",", 4)
     return CheckpointOptions(directory, *map(int, numbers)) if directory else None
-
-
-def _recorder() -> Recorder | None:
-    """Return the recorder of fingerprints, if the agent has asked for them."""
-    directory, _, every = os.environ.get(FINGERPRINTS_VARIABLE, "").rpartition(",")
-    return Recorder(directory, int(every), say) if directory else None

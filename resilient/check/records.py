@@ -1,0 +1,140 @@
+"""The order for one run of `resilient check`, and the records that its ranks write.
+
+Each rank writes one file in each generation. The first line is a `Heading`, and each further line
+describes one call of `optimizer.step()`. A value has a few numbers there, however large it is.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from dataclasses import dataclass
+from enum import IntEnum
+from pathlib import Path
+
+import msgspec
+
+VARIABLE = "RESILIENT_CHECK"
+"""The environment variable in which the ranks get their `Trial`, as JSON."""
+
+
+class Trial(msgspec.Struct, frozen=True):
+    """What the ranks of a run must do.
+
+    Attributes:
+        num_steps: the run ends after this number of steps.
+        is_plain: the script gets a job that has only torch's own parts.
+        is_seeded: the first processes seed their generators before the train function.
+        is_simplified: dropout is off, and BatchNorm normalises each sample by itself. So the
+            gradient of a sample does not depend on the rank that computes it.
+        directory: the place for the records.
+    """
+
+    num_steps: int
+    is_plain: bool = False
+    is_seeded: bool = False
+    is_simplified: bool = False
+    directory: str = ""
+
+
+def read_trial() -> Trial | None:
+    """Return the order of `resilient check`, if this command has started the process."""
+    text = os.environ.get(VARIABLE)
+    return msgspec.json.decode(text, type=Trial) if text else None
+
+
+class Heading(msgspec.Struct, frozen=True):
+    """What a rank knows about its script when it begins to train.
+
+    Attributes:
+        step: the step from which the generation continues.
+        has_loader: the script protects a loader of the job.
+        has_random_data: the data set or `collate_fn` draws random numbers.
+        has_workers: the loader has data workers.
+        not_plain: a feature of the script that plain torch does not have; "" if there is none.
+    """
+
+    step: int
+    is_exact: bool = False
+    has_batch_norm: bool = False
+    has_loader: bool = False
+    has_random_data: bool = False
+    has_workers: bool = False
+    not_plain: str = ""
+
+
+class Role(IntEnum):
+    """The role of a value in a step. Causes come before their effects."""
+
+    RATE = 0  # or another hyperparameter of an optimizer
+    GRADIENT = 1
+    OPTIMIZER = 2
+    PARAMETER = 3
+    BUFFER = 4
+    OBJECT = 5
+
+
+class Digest(msgspec.Struct, frozen=True, array_like=True):
+    """The summary of one value.
+
+    Attributes:
+        group: the values with this name are measured together, such as all gradients of a model.
+            One of them alone may consist only of rounding errors.
+        bits: a checksum.
+        sketch: a few numbers that change about as much as the value does. A number is its own
+            sketch, and a string has none.
+    """
+
+    role: Role
+    group: str
+    bits: int
+    sketch: list[float]
+
+
+class StepRecord(msgspec.Struct, frozen=True):
+    """One rank after one call of `optimizer.step()`.
+
+    Attributes:
+        num_samples, samples: the number of rows in the input of the model, and the sum of their
+            checksums. Both can be added up over the ranks.
+        is_random: the step has drawn from the global random number generators.
+        epsilon: the precision of the forward pass, as in `torch.finfo`.
+    """
+
+    step: int
+    values: dict[str, Digest]
+    num_samples: int = 0
+    samples: int = 0
+    is_random: bool = False
+    epsilon: float = 0.0
+
+
+@dataclass(frozen=True)
+class Recording:
+    """The records of one run.
+
+    Attributes:
+        headings: one for each generation that has begun to train.
+        steps: for each call of `optimizer.step()`, the records by rank.
+    """
+
+    headings: list[Heading]
+    steps: list[dict[int, StepRecord]]
+
+
+def read_recording(directory: Path) -> Recording:
+    """Read the files GENERATION-RANK.jsonl. If a step was repeated, its last repetition counts."""
+    headings: dict[int, Heading] = {}
+    steps: dict[tuple[int, int], dict[int, StepRecord]] = {}  # a step can have several calls
+    files = {tuple(map(int, path.stem.split("-"))): path for path in directory.glob("*.jsonl")}
+    for (generation, rank), path in sorted(files.items()):
+        lines = path.read_bytes().split(b"\n")[:-1]  # a killed rank may leave an incomplete line
+        if lines and generation not in headings:
+            heading = headings[generation] = msgspec.json.decode(lines[0], type=Heading)
+            steps = {key: ranks for key, ranks in steps.items() if key[0] < heading.step}
+        num_calls: Counter[int] = Counter()
+        for line in lines[1:]:
+            record = msgspec.json.decode(line, type=StepRecord)
+            num_calls[record.step] += 1
+            steps.setdefault((record.step, num_calls[record.step]), {})[rank] = record
+    return Recording(list(headings.values()), [steps[key] for key in sorted(steps)])

@@ -1,0 +1,96 @@
+"""A small training with one habit for each argument. Without an argument, it is right."""
+
+import os
+import random
+import sys
+import time
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn import functional as F
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+import resilient
+
+HABITS = set(sys.argv[1:])
+inputs = torch.randn(150, 6, generator=torch.Generator().manual_seed(0))
+targets = inputs[:, :2].sin()
+
+
+class Noisy(torch.utils.data.TensorDataset):
+    def __getitem__(self, index):
+        x, y = super().__getitem__(index)
+        if "entropy" in HABITS:
+            return x + 1e-3 * random.SystemRandom().random(), y
+        return x + 0.1 * torch.randn(6) if "augments" in HABITS else x, y
+
+
+def loss_of(model, x, y):
+    if "mean-of-all-ranks" in HABITS:
+        count = torch.tensor(len(x))
+        dist.all_reduce(count)
+        return F.mse_loss(model(x), y, reduction="sum") * dist.get_world_size() / count
+    if "negatives" in HABITS:
+        others = [torch.empty_like(y) for _ in range(dist.get_world_size())]
+        dist.all_gather(others, y)
+        right = torch.arange(len(x)) + dist.get_rank() * len(x)
+        return F.cross_entropy(model(x) @ torch.cat(others).T, right)
+    return F.mse_loss(model(x), y)
+
+
+def own_loop(job, model, optimizer):
+    job.protect(model=model, optimizer=optimizer)
+    for step in range(job.step, 1_000_000):
+        rows = (torch.arange(5) + 5 * (step * job.world_size + job.rank)) % 150
+        rows = torch.randint(150, (5,)) if "random-batches" in HABITS else rows
+        loss_of(model, inputs[rows], targets[rows]).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        job.commit()
+
+
+@resilient.train(exact="exact" in HABITS)
+def main(job):
+    if "no-seed" not in HABITS:
+        torch.manual_seed(1)
+    norm = nn.BatchNorm1d(8) if "batch-norm" in HABITS else nn.Identity()
+    dropout = nn.Dropout(0.3 * ("dropout" in HABITS))
+    model = nn.Sequential(nn.Linear(6, 8), norm, nn.ReLU(), dropout, nn.Linear(8, 2))
+    if "fsdp" in HABITS:
+        torch.distributed.fsdp.fully_shard(model, mesh=job.mesh)
+    else:
+        model = DDP(model)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    if "own-batches" in HABITS:
+        return own_loop(job, model, optimizer)
+    data = Noisy(inputs, targets)
+    options = {"shuffle": "shuffles" in HABITS, "num_workers": int("workers" in HABITS)}
+    if "sampler" in HABITS:
+        options["sampler"] = torch.utils.data.WeightedRandomSampler(inputs[:, 0].abs(), 100)
+    loader = job.loader(data, 5, **options)
+    stats = resilient.State(total=0.0, seconds=0.0, count=0)
+    job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
+    count = 0
+    for _ in job.epochs(1_000_000):
+        for x, y in loader:
+            count, stats.count = count + 1, stats.count + 1
+            rate = 0.01 / (count if "unprotected-counter" in HABITS else stats.count) ** 0.1
+            optimizer.param_groups[0]["lr"] = rate * (job.world_size if "scales" in HABITS else 1)
+            if "launcher" in HABITS and job.step >= 3 and "RESILIENT_METRICS" in os.environ:
+                y = y + 1
+            loss = loss_of(model, x, y)
+            loss.backward()
+            stats.total += loss.item()
+            stats.seconds = time.monotonic() if "timer" in HABITS else 0.0
+            if loader.step_due:
+                optimizer.step()
+                optimizer.zero_grad()
+        if job.rank == 0:
+            torch.save(stats.total, "saved.pt")
+
+
+if "fsdp" in HABITS:
+    import torch.distributed.fsdp
+main()
+raise AssertionError("the check must not run the code after the training")
