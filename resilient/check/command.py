@@ -325,7 +325,10 @@ def _change_of_size(reference: Recording, run: Recording) -> str:
 
 
 def _has_other_samples(gap: Gap, reference: Recording, run: Recording) -> bool:
-    wanted, found = (samples_of(its.steps[gap.index_of_step].values()) for its in (reference, run))
+    """Return whether the model had other inputs: on this rank, or else in the global batch."""
+    steps = [its.steps[gap.index_of_step] for its in (reference, run)]
+    is_same_size = steps[0].keys() == steps[1].keys()
+    wanted, found = (samples_of([its[gap.rank]] if is_same_size else its.values()) for its in steps)
     return wanted != found and bool(wanted[0] and found[0])
 
 

@@ -47,7 +47,7 @@ because the script may copy or pickle a module together with its hooks."""
 
 def simplify_layers() -> None:
     """Turn dropout off, and let BatchNorm normalise each sample by itself."""
-    attend = functional.scaled_dot_product_attention
+    attend: Any = functional.scaled_dot_product_attention
 
     def attention(*args: Any, dropout_p: float = 0.0, **kwargs: Any) -> Any:
         return attend(*(0.0 if place == 4 else its for place, its in enumerate(args)), **kwargs)
@@ -141,6 +141,7 @@ class Recorder:
     def _values(self) -> Iterator[tuple[str, Role, str, Any]]:
         """Yield the name, the role, the group and the content of each value."""
         names: dict[Tensor, str] = {}
+        param: Tensor
         for name, value in self._objects.items():
             if isinstance(value, nn.Module):
                 for path, param in value.named_parameters(name):
@@ -166,12 +167,8 @@ class Recorder:
             owner = path.partition(".")[0]
             yield path, Role.PARAMETER, f"the parameters of {owner}", param
             if param.grad is not None:
-                yield (
-                    f"the gradient of {path}",
-                    Role.GRADIENT,
-                    f"the gradients of {owner}",
-                    param.grad,
-                )
+                gradients = f"the gradients of {owner}"
+                yield f"the gradient of {path}", Role.GRADIENT, gradients, param.grad
 
     def _write(self, line: Heading | StepRecord) -> None:
         with open(self._path, "ab") as file:
@@ -211,9 +208,8 @@ def _parts(path: str, value: Any, depth: int = 6) -> Iterator[tuple[str, Any]]:
         if hasattr(value, "state_dict"):
             value = value.state_dict()
         if isinstance(value, (list, tuple, deque)):
-            parts = dict(enumerate(value)) if len(value) <= MAX_COMPARED else {}
-        else:
-            parts = value if isinstance(value, dict) else attributes_of(value)
+            value = dict(enumerate(value)) if len(value) <= MAX_COMPARED else {}
+        parts = value if isinstance(value, dict) else attributes_of(value)
         for key, part in parts.items() if len(parts) <= MAX_COMPARED else ():
             if not str(key).startswith("_"):
                 yield from _parts(f"{path}.{key}", part, depth - 1)

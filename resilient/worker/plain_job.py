@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from inspect import signature
 from typing import Any
@@ -199,7 +199,8 @@ class DividedSampler:
     def __iter__(self) -> Iterator[Any]:
         own = msgspec.msgpack.encode(list(self._sampler), enc_hook=lambda its: its.tolist())
         items = msgspec.msgpack.decode(gather(own, None)[0])  # a random order is that of rank 0
-        yield from (items[place] for place in DistributedSampler(items, shuffle=False))
+        places: Iterable[int] = DistributedSampler(items, shuffle=False)
+        yield from (items[place] for place in places)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sampler, name)

@@ -39,7 +39,9 @@ def test_rounding_errors_may_grow_but_not_jump(values, demand, step):
 
 
 def test_rates_may_not_differ_by_rounding():
-    assert first_step(run_of(1, 1, role=Role.RATE), run_of(1, 1.0001, role=Role.RATE), ROUNDING) == 1
+    assert (
+        first_step(run_of(1, 1, role=Role.RATE), run_of(1, 1.0001, role=Role.RATE), ROUNDING) == 1
+    )
 
 
 def test_a_gradient_that_is_only_a_rounding_error_is_measured_with_the_others():

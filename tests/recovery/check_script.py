@@ -68,7 +68,7 @@ def main(job):
     options = {"shuffle": "shuffles" in HABITS, "num_workers": int("workers" in HABITS)}
     if "sampler" in HABITS:
         options["sampler"] = torch.utils.data.WeightedRandomSampler(inputs[:, 0].abs(), 100)
-    loader = job.loader(data, 5, **options)
+    loader = job.loader(data, 1 if "scales" in HABITS else 5, **options)
     stats = resilient.State(total=0.0, seconds=0.0, count=0)
     job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
     count = 0
