@@ -40,7 +40,7 @@ ADVICE = {
     "the samples of the local batch, without the world size and without samples of other ranks. "
     "If it needs a collective, pass equal_batches=True to job.loader().",
     "fewer, rate": "The global batch keeps its size on fewer ranks. So compute rates and schedules "
-    "from job.first_world_size, and not from the current number of ranks.",
+    "from job.first_world_size, and not from the current number of ranks or batches.",
     "fewer, samples": "The global batch changes with the number of ranks. Let job.loader() divide "
     "the data, and do not let the data set or collate_fn depend on the rank or the batch size.",
 }

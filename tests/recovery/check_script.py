@@ -69,12 +69,11 @@ def main(job):
     if "sampler" in HABITS:
         options["sampler"] = torch.utils.data.WeightedRandomSampler(inputs[:, 0].abs(), 100)
     loader = job.loader(data, 1 if "scales" in HABITS else 5, **options)
-    stats = resilient.State(total=0.0, seconds=0.0, count=0)
+    stats = resilient.State(total=0.0, seconds=0.0, count=1)
     job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
-    count = 0
+    count = 1
     for _ in job.epochs(1_000_000):
         for x, y in loader:
-            count, stats.count = count + 1, stats.count + 1
             rate = 0.01 / (count if "unprotected-counter" in HABITS else stats.count) ** 0.1
             optimizer.param_groups[0]["lr"] = rate * (job.world_size if "scales" in HABITS else 1)
             if "launcher" in HABITS and job.step >= 3 and "RESILIENT_METRICS" in os.environ:
@@ -84,6 +83,7 @@ def main(job):
             stats.total += loss.item()
             stats.seconds = time.monotonic() if "timer" in HABITS else 0.0
             if loader.step_due:
+                count, stats.count = count + 1, stats.count + 1
                 optimizer.step()
                 optimizer.zero_grad()
         if job.rank == 0:
