@@ -41,6 +41,8 @@ ADVICE = {
     "If it needs a collective, pass equal_batches=True to job.loader().",
     "fewer, rate": "The global batch keeps its size on fewer ranks. So compute rates and schedules "
     "from job.first_world_size, and not from the current number of ranks or batches.",
+    "fewer, failure": "On fewer ranks, the local batches grow, and may differ in size. "
+    "max_batch_size= of job.loader() limits them, and equal_batches=True makes them equal.",
     "fewer, samples": "The global batch changes with the number of ranks. Let job.loader() divide "
     "the data, and do not let the data set or collate_fn depend on the rank or the batch size.",
 }
@@ -195,7 +197,9 @@ class Checkup:
                     "on fewer ranks. To compare the parameters there, too, check it without them."
                 )
         kill = f"--inject=kill:rank={self._num_ranks - 1},step={step}"
-        self._compare(title, "fewer", reference, demand, trial, kill, "--replace=no")
+        # If the state does not even survive a kill, this is the likely cause here, too.
+        kind = "kill" if ADVICE["kill"] in self._notes else "fewer"
+        self._compare(title, kind, reference, demand, trial, kill, "--replace=no")
 
     def _compare(
         self, title: str, kind: str, reference: Recording, demand: Demand, trial: Trial, *fault: str
@@ -210,7 +214,8 @@ class Checkup:
         try:
             run = self._launch(trial, *fault)
         except RunFailed as error:
-            self._refute(title, "FAILS", f"{title}:\n{error}", *otherwise)
+            advice = ADVICE.get(f"{kind}, failure", "")
+            self._refute(title, "FAILS", f"{title}:\n{error}", advice, *otherwise)
             return
         gap, distance = first_gap(reference, run, demand)
         has_parameters = Role.PARAMETER in demand.roles
@@ -228,14 +233,14 @@ class Checkup:
             _print_row(title, "equal rates and batch sizes")
         elif distance:
             within = "the noise" if self._demand.allows_rounding else "rounding"
-            _print_row(title, f"equal within {within} ({distance:.0e})")
+            _print_row(title, f"equal within {within} ({_size_of(distance)})")
         else:
             _print_row(title, "equal bits")
 
     def _refute(self, title: str, result: str, *advice: str) -> None:
         _print_row(title, result)
         self._is_safe = False
-        self._notes += advice
+        self._notes += filter(None, advice)
 
     def _launch(self, trial: Trial, *fault: str) -> Recording:
         """Run the script once, and return its records.
@@ -334,12 +339,16 @@ def _has_other_samples(gap: Gap, reference: Recording, run: Recording) -> bool:
 
 def _describe(gap: Gap, reference: Recording, run: Recording) -> str:
     step = min(record.step for record in reference.steps[gap.index_of_step].values())
-    what = f"{gap.name}, by {gap.distance:.0e}"
+    what = f"{gap.name}, by {_size_of(gap.distance)}"
     if len(gap.wanted) == len(gap.found) == 1:
         what = f"{gap.name} is {gap.found[0]:.9g} instead of {gap.wanted[0]:.9g}"
     if gap.role is not Role.RATE and _has_other_samples(gap, reference, run):
         what = f"the samples, and {what}"
     return f"at step {step}{f' on rank {gap.rank}' if gap.rank else ''}: {what}"
+
+
+def _size_of(distance: float) -> str:
+    return f"{distance:.0e}" if distance > sys.float_info.min else "a few bits"
 
 
 def _print_row(title: str, result: str) -> None:

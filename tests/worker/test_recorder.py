@@ -1,0 +1,44 @@
+"""The records of `resilient check` are small, and still show a change of one bit."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from types import SimpleNamespace
+
+import numpy
+import torch
+
+from resilient.check.compare import Demand, gaps
+from resilient.check.records import Trial, read_recording
+from resilient.training.recorder import Recorder
+
+
+def recorded(directory, change):
+    directory.mkdir()
+    torch.manual_seed(0)
+    model = torch.nn.Linear(300, 300)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    meter = SimpleNamespace(losses=[1.0, float("inf")], counts=numpy.zeros(3), name="a")
+    objects = {"model": model, "optimizer": optimizer, "meter": meter}
+    recorder = Recorder(Trial(1, directory=str(directory)), objects, "0-0", lambda: 0)
+    recorder.begin(0, 1, is_exact=False, has_mesh=False)
+    pickle.dumps(copy.deepcopy(model))  # scripts do this while the model has the hooks
+    model(torch.ones(4, 300)).sum().backward()
+    change(model, meter)
+    optimizer.step()
+    recorder.close()
+    return read_recording(directory)
+
+
+def test_each_change_is_found_under_its_name(tmp_path):
+    def change(model, meter):
+        model.weight.data.view(torch.int32)[7, 9] ^= 1 << 10
+        meter.losses[1], meter.counts[2], meter.name = float("nan"), 1, "b"
+
+    first = recorded(tmp_path / "first", lambda *_: None)
+    assert not list(gaps(first, recorded(tmp_path / "same", lambda *_: None), Demand()))
+    names = [gap.name for gap in gaps(first, recorded(tmp_path / "other", change), Demand())]
+    assert names == ["model.weight", "meter.losses.1", "meter.counts", "meter.name"]
+    assert first.steps[0][0].num_samples == 4
+    assert (tmp_path / "first" / "0-0.jsonl").stat().st_size < 5000
