@@ -264,6 +264,7 @@ class Checkup:
             directory, output = _mirror(Path.cwd(), scratch / "files"), scratch / "output"
             code = execute(module, arguments, environment, directory, output, options.timeout)
             lines = output.read_text(errors="replace").splitlines()
+            lines = [line for line in lines if f"{name}/logs" not in line]  # they are removed now
             recording = read_recording(scratch)
         problem = "" if code == 0 else f"The exit code was {code}."
         if code is None:

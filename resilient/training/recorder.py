@@ -88,8 +88,10 @@ class Recorder:
         for module in self._modules:
             _inputs[id(module)] = []
             self._hooks.append(module.register_forward_pre_hook(_note_input, with_kwargs=True))
-            layers = [its for its in module.modules() if isinstance(its, (nn.Linear, nn.Conv2d))]
-            self._hooks += [its.register_forward_hook(_note_precision) for its in layers[:1]]
+            # Only a few layers get a hook, because it cuts a compiled graph. Some never run.
+            layers = [its for its in module.modules() if hasattr(its, "weight")]
+            for layer in layers[:2] + layers[-1:]:
+                self._hooks.append(layer.register_forward_hook(_note_precision))
         for optimizer in self.optimizers:
             self._hooks.append(optimizer.register_step_post_hook(lambda *_: self._record(step())))
 
@@ -192,8 +194,10 @@ def _note_input(module: nn.Module, args: Any, kwargs: Any) -> None:
 @torch.compiler.disable
 def _note_precision(layer: nn.Module | None, args: Any, output: Any) -> None:
     if isinstance(output, Tensor) and output.is_floating_point():
-        is_tf32 = output.dtype is torch.float32 and not output.is_cpu
-        _epsilons.add(_TF32_EPSILON if is_tf32 else torch.finfo(output.dtype).eps)
+        device, dtype = output.device.type, output.dtype
+        dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else dtype
+        is_tf32 = dtype is torch.float32 and device != "cpu"
+        _epsilons.add(_TF32_EPSILON if is_tf32 else torch.finfo(dtype).eps)
 
 
 def _parts(path: str, value: Any, depth: int = 6) -> Iterator[tuple[str, Any]]:

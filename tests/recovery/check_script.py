@@ -78,7 +78,8 @@ def main(job):
             optimizer.param_groups[0]["lr"] = rate * (job.world_size if "scales" in HABITS else 1)
             if "launcher" in HABITS and job.step >= 3 and "RESILIENT_METRICS" in os.environ:
                 y = y + 1
-            loss = loss_of(model, x, y)
+            with torch.autocast("cpu", enabled="bfloat16" in HABITS):
+                loss = loss_of(model, x, y)
             loss.backward()
             stats.total += loss.item()
             stats.seconds = time.monotonic() if "timer" in HABITS else 0.0

@@ -50,6 +50,7 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
     ("habits", "results"),
     [
         ("timer", {"one rank": "equal within rounding"}),
+        ("bfloat16", {"one rank": "equal within rounding"}),
         ("fsdp", {"one rank": "equal within rounding"}),
         ("shuffles dropout batch-norm", {"one rank": "equal within rounding"}),
         ("sampler", {"plain torch": "equal"}),
