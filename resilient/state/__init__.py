@@ -4,7 +4,7 @@
   does the same in jobs with a mesh, and `rank_shards` if whole tensors differ between the ranks.
 * `registry` and `optimizers` read and write the objects that are equal on all replicas.
 * `rank_state` keeps the small state of each rank. It reads the other objects with `objects`,
-  `values` and `marks`, and the random number generators with `rng`.
+  `values` and `marks`, the buffers with `buffers`, and the generators with `rng`.
 * `rollback` and `snapshot` make it possible to return to a committed step.
 * `transfer` sends the whole state to other ranks. `reshard` moves parts of it to a new mesh, which
   `sharding` describes and `shard_checks` checks.

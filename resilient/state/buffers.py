@@ -22,8 +22,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from resilient.state.fingerprint import checksums_of
 from resilient.state.objects import MAX_SMALL_BYTES, Fields
-from resilient.state.snapshot import checksum
 from resilient.torch_private.tensors import is_dtensor, module_buffers, version_of
 
 PREFIX = "buffers of "
@@ -81,7 +81,11 @@ class ModuleBuffers(Fields):
 
     def checksums(self) -> dict[str, int]:
         """Return a checksum of each field, also of those that `read` leaves out."""
-        return {field: hash(tuple(map(checksum, self._buffers(field)))) for field in self._places}
+        found = {}
+        for field in self._places:
+            sums = checksums_of({str(i): buffer for i, buffer in enumerate(self._buffers(field))})
+            found[field] = hash(tuple(sums.values()))
+        return found
 
     def read(self) -> dict[str, Any]:
         """Return the bytes of each small field that may differ between the ranks."""

@@ -318,13 +318,6 @@ class Protected:
         """The number of this node in the current generation."""
         return int(os.environ.get("GROUP_RANK", "0"))
 
-    @property
-    def shard_name(self) -> str:
-        """A prefix that distinguishes the values of this shard from those of other shards. It is
-        empty if the state is not sharded."""
-        shard = self._shard
-        return f"shard {shard.index} of {shard.num_shards}: " if shard.num_shards > 1 else ""
-
     def release(self) -> None:
         """Release the user's objects at the end of a generation. The state of the last commit is
         kept."""
@@ -869,7 +862,7 @@ class Protected:
         live, rollback = self._tensor_state.live, self._tensor_state.rollback
         if (
             live is not None
-            and self._has_gradients()
+            and self.has_gradients()
             and live.step + 1 not in self.rank_state.by_step
         ):
             # A fault has interrupted the step after a backward pass, so others may have committed
@@ -890,7 +883,7 @@ class Protected:
         self.release()
         return tuple(found)
 
-    def _has_gradients(self) -> bool:
+    def has_gradients(self) -> bool:
         """Return whether a parameter of an optimizer has a gradient."""
         optimizers = self._registry.optimizers if self._registry is not None else ()
         return any(param.grad is not None for entry in optimizers for param in entry.params)

@@ -138,7 +138,7 @@ class BatchHooks:
                 "with the shortest protected loader, as in zip(loader_a, loader_b)"
             )
         if self in steps.pending:
-            steps.extend_step()
+            steps.extend_step(ends_epoch=self.loader.is_at_end)
             return True
         self._at_first_request()
         steps.go_on()

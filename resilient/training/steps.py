@@ -56,6 +56,7 @@ from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.gradients.averaging import Gradients
 from resilient.page import Activity
 from resilient.state.rank_shards import RankShards
+from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
 from resilient.training.context import ProcessContext
 from resilient.training.sections import AFTER_BATCHES, Section, Sections
@@ -165,6 +166,7 @@ class Steps:
         self._device, self._protected = device, context.protected
         self._is_protected = False
         self._num_uncommitted = 0  # see MAX_UNCOMMITTED
+        self._may_name_gradients = generation_context.rank == generation_context.generation == 0
         self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
         self._connections = ConnectionWatch()
@@ -471,7 +473,7 @@ class Steps:
                 self._commit()
         self.check()
 
-    def extend_step(self) -> None:
+    def extend_step(self, *, ends_epoch: bool) -> None:
         """Let the step go on with another batch, because no optimizer has stepped for the last one.
 
         The script has left this batch out, or accumulates its gradients by hand.
@@ -480,6 +482,12 @@ class Steps:
         self._context.page.progress()
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
+        if ends_epoch and self._may_name_gradients and self._protected.has_gradients():
+            self._may_name_gradients = False
+            say(
+                "an epoch ends with gradients that no optimizer has used. If the next step needs "
+                "them, a fault there loses them: call optimizer.step() after the last batch, too"
+            )
 
     def run_between_steps(self) -> None:
         """Do what all ranks do together between two steps, or after the batches of an epoch."""

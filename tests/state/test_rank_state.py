@@ -418,7 +418,7 @@ def test_a_record_has_the_buffers_that_may_differ_between_the_ranks(tmp_path):
 def note_of_large_buffers(rank: int) -> list[str]:
     model, notes = nn.Module(), []
     model.register_buffer("mask", torch.ones(1 << 19))
-    model.register_buffer("queue", torch.full((1 << 19,), float(rank)))
+    model.register_buffer("queue", torch.arange(1 << 19).roll(rank))
     attached({"model": model}, rank, notes=notes).compare(torch.distributed.group.WORLD)
     return notes
 

@@ -347,7 +347,7 @@ def test_max_steps_ends_a_loop_and_the_next_loop_continues_its_epoch(data):
     assert seen == [(0, [0, 1, 2]), (0, [3, 4, 5, 6, 7]), (1, [0, 1, 2]), (1, [3, 4, 5, 6, 7])]
 
 
-def test_batches_without_an_optimizer_step_belong_to_the_next_step():
+def test_batches_without_an_optimizer_step_belong_to_the_next_step(capfd):
     """The last batch of an epoch is left out, and so is the first one of the last step."""
     steps = []
 
@@ -364,10 +364,31 @@ def test_batches_without_an_optimizer_step_belong_to_the_next_step():
                 model(x).sum().backward()
                 if index != 2:  # its gradients are accumulated
                     optimizer.step()
+                    optimizer.zero_grad()
                     steps.append((epoch, index, job.step))
 
     main()
     assert steps == [(0, 1, 0), (0, 3, 1), (0, 5, 2), (0, 6, 3), (1, 1, 4)]
+    assert not capfd.readouterr().err
+
+
+def test_gradients_that_are_carried_into_the_next_epoch_are_named_once(capfd):
+    @resilient.train
+    def main(job):
+        model = DDP(nn.Linear(4, 2))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        loader = job.loader(DATA, 8)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for _ in job.epochs(2):
+            for index, (x, _) in enumerate(loader):
+                model(x).sum().backward()
+                if index % 3 == 2:
+                    optimizer.step()
+                    optimizer.zero_grad()
+
+    main()
+    (line,) = capfd.readouterr().err.splitlines()
+    assert "an epoch ends with gradients that no optimizer has used" in line
 
 
 def test_exact_refuses_a_communication_hook(capfd):
