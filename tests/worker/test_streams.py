@@ -468,7 +468,8 @@ def draws(shard: int, num_shards: int, epoch: int) -> Any:
 def test_what_is_drawn_depends_on_the_batch_and_the_training_is_left_alone():
     torch.manual_seed(3)
     random.seed(3)
-    iter(torch.utils.data.DataLoader([]))  # each iterator draws a seed
+    for _ in range(2):  # the iterator of each epoch draws a seed
+        iter(torch.utils.data.DataLoader([]))
     expected = torch.rand(2).tolist(), random.random()
     torch.manual_seed(3)
     random.seed(3)
