@@ -60,6 +60,7 @@ WRITE_TIMEOUT_S = 1200.0
 _POLL_S = 0.002  # while the ranks wait for a memory checkpoint
 
 _IS_SPLIT = ".is_split"  # key of a further value that a rank sends with the metadata
+_MUST_COMPARE = ".must_compare"  # the same; the record that is sent already has the new layout
 
 
 class _Metadata(NamedTuple):
@@ -280,7 +281,7 @@ class Protected:
                 restored = self._keep_own(registry, step)
         if restored is not None:
             own, layout = None, record_of(restored.tree[RANK][0]).layout
-            self.must_compare = layout == (1,) != self._layout  # one rank could not differ
+            self.must_compare |= layout == (1,) != self._layout  # one rank could not differ
             if resume_point.kind is ResumeKind.MEMORY:
                 own = self.rank_state.find(step, predecessor, num_sections_in(restored.tree))
             self.rank_state.restore(restored, own or self._record_on_disk(step))
@@ -296,6 +297,7 @@ class Protected:
             snapshot = self._snapshot(step)
             # The new process runs the same script.
             snapshot.tree = {**snapshot.tree, _IS_SPLIT: self._tensor_state.is_split}
+            snapshot.tree[_MUST_COMPARE] = self.must_compare
             transfer.send(snapshot, receivers, group, self._progress)
         self._settle(resume_point)
 
@@ -421,6 +423,7 @@ class Protected:
 
         snapshot = transfer.receive(source, memory, group, self._progress)
         self._tensor_state.is_split |= snapshot.tree.pop(_IS_SPLIT, False)
+        self.must_compare = snapshot.tree.pop(_MUST_COMPARE, False)
         registry.restore(snapshot)
         return snapshot
 
