@@ -135,16 +135,22 @@ class Shuffler:
             first = gather(b"" if dist.get_rank() else msgspec.msgpack.encode(used), None)[0]
             start = start._replace(generators=msgspec.msgpack.decode(first, type=Generators))
             drawn = drawn if start.generators == used else self.repeat(start)
-            if (
-                self.is_whole
-                and len({its for (its,) in gather_words([checksum_of(drawn)], None)}) > 1
-            ):
-                raise ConfigError(
-                    f"{self.name} gives other indices on each rank, but job.loader() divides them "
-                    "itself: pass all indices, or a sampler with the attributes rank and "
-                    "num_replicas"
-                )
+            self._check_ranks_agree(drawn if self.is_whole else start.attributes)
         return drawn, start
+
+    def _check_ranks_agree(self, value: Any) -> None:
+        """Raise ConfigError if the ranks differ in the whole data, or in the state of a sampler."""
+        if len({its for (its,) in gather_words([checksum_of(value)], None)}) == 1:
+            return
+        if self.is_whole:
+            raise ConfigError(
+                f"{self.name} gives other indices on each rank, but job.loader() divides them "
+                "itself: pass all indices, or a sampler with the attributes rank and num_replicas"
+            )
+        raise ConfigError(
+            f"{self.name} has another state on each rank, which a replacement would lack: create "
+            "its generator in __iter__, from a seed, the epoch and the rank"
+        )
 
     def repeat(self, start: DrawStart, place: tuple[int, int] | None = None) -> list[Any]:
         """Repeat a draw, and leave the sampler and the global generators as they are.

@@ -159,7 +159,7 @@ def test_a_task_saves_no_wrong_model_and_an_unverified_end_is_named(launch, tmp_
     script.write_text(SAVES_AND_ENDS_EARLY)
     unbroken = launch(script=script, num_ranks=2).wait()
     flip = "--inject=flip-bit:rank=0,step=4"
-    run = launch("--verify-every=4", flip, script=script, num_ranks=2).wait()
+    run = launch("--verify-every=4", "--min-world-size=1", flip, script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations > 1, run.text()
     assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines()) != set(), run.text()
     assert "last compared step 8, and the training ended at step 9" in run.stderr, run.text()

@@ -321,12 +321,24 @@ def test_a_collate_fn_for_one_sample_never_loses_the_others():
     assert joined(steps) == BUCKETS + BUCKETS[:1]
 
 
+class KeepsAGenerator(DistributedSampler):
+    def __init__(self, dataset, num_replicas, rank):
+        super().__init__(dataset, num_replicas, rank)
+        self.draws = random.Random(rank)
+
+    def __iter__(self):
+        return iter(self.draws.sample(list(super().__iter__()), len(self)))
+
+
 def with_seeds_of_their_own(rank: int) -> list[Any]:
     torch.manual_seed(rank)
     options = {"rank": rank, "world_size": 2, "collate_fn": list}
     samples = joined(make_loader(range(20), 4, sampler=RandomSampler(range(20)), **options))
     with pytest.raises(ConfigError, match="gives other indices on each rank"):
         next(iter(make_loader(range(20), 4, sampler=range(rank, 20, 2), **options)))
+    with pytest.raises(ConfigError, match="KeepsAGenerator has another state on each rank"):
+        sampler = KeepsAGenerator(range(20), 2, rank)
+        next(iter(make_loader(range(20), 4, sampler=sampler, **options)))
     return samples
 
 
