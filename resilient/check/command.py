@@ -197,9 +197,7 @@ class Checkup:
                     "on fewer ranks. To compare the parameters there, too, check it without them."
                 )
         kill = f"--inject=kill:rank={self._num_ranks - 1},step={step}"
-        # If the state does not even survive a kill, this is the likely cause here, too.
-        kind = "kill" if ADVICE["kill"] in self._notes else "fewer"
-        self._compare(title, kind, reference, demand, trial, kill, "--replace=no")
+        self._compare(title, "fewer", reference, demand, trial, kill, "--replace=no")
 
     def _compare(
         self, title: str, kind: str, reference: Recording, demand: Demand, trial: Trial, *fault: str
@@ -222,7 +220,9 @@ class Checkup:
         if gap is not None:
             cause = "rate" if gap.role is Role.RATE else ""
             cause = cause or ("samples" if _has_other_samples(gap, reference, run) else "")
-            advice = ADVICE.get(f"{kind}, {cause}", ADVICE[kind])
+            # If the state does not even survive a kill, this is the likely cause later, too.
+            usual = ADVICE["kill"] if ADVICE["kill"] in self._notes else ADVICE[kind]
+            advice = ADVICE.get(f"{kind}, {cause}", usual)
             self._refute(title, f"DIFFERS {_describe(gap, reference, run)}", advice, *otherwise)
         elif len(run.steps) != len(reference.steps):
             result = f"DIFFERS: {len(run.steps)} steps instead of {len(reference.steps)}"

@@ -82,8 +82,16 @@ def gaps(reference: Recording, run: Recording, demand: Demand) -> Iterator[Gap]:
 
 
 def _merged(ranks: Mapping[int, StepRecord]) -> dict[str, Digest]:
-    records = [ranks[rank] for rank in sorted(ranks, reverse=True)]
-    return {name: digest for record in records for name, digest in record.values.items()}
+    """Return the values of all ranks. If the owner of some optimizer state has changed, other ranks
+    may keep an old copy. So optimizer state on which the ranks disagree is left out."""
+    merged: dict[str, Digest] = {}
+    disputed = set()
+    for rank in sorted(ranks):
+        for name, digest in ranks[rank].values.items():
+            first = merged.setdefault(name, digest)
+            if first.bits != digest.bits and digest.role is Role.OPTIMIZER:
+                disputed.add(name)
+    return {name: digest for name, digest in merged.items() if name not in disputed}
 
 
 def _gaps_of(

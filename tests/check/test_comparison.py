@@ -65,6 +65,16 @@ def test_each_rank_is_compared_and_a_missing_value_differs():
     assert first_step(a, b, Demand(is_like=False)) is None
 
 
+def test_optimizer_state_may_move_to_another_rank_and_leave_an_old_copy():
+    def ranks(*values):
+        records = [record(0, Role.OPTIMIZER, momentum=its) for its in values]
+        return Recording([], [dict(enumerate(records))])
+
+    demand = Demand(is_like=False, by_rank=False)
+    assert first_step(ranks(2.0), ranks(1.0, 2.0), demand) is None
+    assert first_step(ranks(2.0), ranks(1.0, 1.0), demand) == 0
+
+
 def test_the_last_repetition_of_a_step_counts(tmp_path):
     files = {
         "2-0": [Heading(0), record(0, w=1.0), record(0, w=2.0), record(1, w=9.0), record(2, w=9.0)],
