@@ -22,6 +22,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, DistributedSampler
 
 from resilient.check.records import Trial
+from resilient.data.loader import arguments_of
+from resilient.data.sampling import Shuffler
 from resilient.devices import groups
 from resilient.frameworks import accelerate
 from resilient.state.gather import gather
@@ -29,8 +31,6 @@ from resilient.state.rng import RandomState, set_seed
 from resilient.torch_private import ddp
 from resilient.training.epochs import AlreadyReturned
 from resilient.training.recorder import Recorder, simplify_layers
-
-_LOADER_OPTIONS = "sampler", "drop_last", "collate_fn", "num_workers", "worker_init_fn", "generator"
 
 
 def divert(trial: Trial, function: Callable[[Any], object], init_process_group: bool) -> None:
@@ -86,8 +86,7 @@ class PlainJob:
         **options: Any,
     ) -> DataLoader:
         if isinstance(dataset, DataLoader):
-            options = {name: getattr(dataset, name) for name in _LOADER_OPTIONS}
-            dataset, batch_size = dataset.dataset, dataset.batch_size
+            dataset, batch_size, options = arguments_of(dataset)
         known = signature(DataLoader.__init__).parameters
         options = {name: its for name, its in options.items() if name in known}
         state = sys.modules.get("accelerate.state")
@@ -97,7 +96,7 @@ class PlainJob:
         elif (sampler := options.get(name)) is None:
             options[name] = DistributedSampler(dataset, shuffle=shuffle, seed=seed)
             self._samplers.append(options[name])
-        elif not any(hasattr(its, "rank") for its in (sampler, getattr(sampler, "sampler", None))):
+        elif Shuffler(sampler, None, dataset).is_whole:
             options[name] = DividedSampler(sampler)
         loader: Any = PlainLoader(dataset, batch_size, **options)
         loader.accumulate, loader.first_world_size = accumulate, self.world_size
