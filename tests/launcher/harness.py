@@ -62,6 +62,14 @@ def is_alive(pid: int) -> bool:
     return stat.rpartition(")")[2].split()[0] not in ("Z", "X")
 
 
+def start_of(pid: int) -> str | None:
+    """Return when a process was started. This tells it from a later process with the same pid."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
+    except OSError:
+        return None
+
+
 def children_of(pid: int) -> list[int]:
     text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
     return [int(child) for child in text.split()]
@@ -157,6 +165,7 @@ class Launcher:
         self.base = base
         self.runs: list[Run] = []
         self._seen: dict[int, str] = {}
+        self._starts: dict[int, str | None] = {}
 
     def script(self, text: str, name: str = "script.py") -> Path:
         path = self.base / name
@@ -182,12 +191,15 @@ class Launcher:
     def _pump(self) -> None:
         for run in self.runs:
             if run.status is None:
-                self._seen.update(descendants_of(run.pid))
+                found = descendants_of(run.pid)
+                self._seen |= found
+                self._starts |= {pid: start_of(pid) for pid in found}
                 run.status = self._warm.status_of(run.pid)
 
     def left(self) -> dict[int, str]:
         """Return the names of the known descendants of all runs that are still alive, by pid."""
-        return {pid: name for pid, name in self._seen.items() if is_alive(pid)}
+        own = (pid for pid, start in self._starts.items() if start_of(pid) == start)
+        return {pid: self._seen[pid] for pid in own if is_alive(pid)}
 
     @property
     def pids(self) -> list[int]:
