@@ -83,7 +83,7 @@ def test_the_trainer_continues_from_its_checkpoint_with_more_steps(launch, num_s
     def arguments(max_steps: int) -> tuple[str, ...]:
         same = {"lr_scheduler_type": "constant", "load_best_model_at_end": False}
         # An evaluation draws random numbers, and the trainer adds one after its last step.
-        return "--files=2", options(max_steps=max_steps, eval_strategy="no", **same)
+        return "--files=2", options(max_steps=max_steps, eval_steps=num_steps, **same)
 
     unbroken = finish(launch, "trainer", *arguments(40))
     first = finish(launch, "trainer", *arguments(num_steps))
