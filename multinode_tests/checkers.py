@@ -97,8 +97,10 @@ def same_state(out: Path, unbroken: Path, *, exact: bool, tolerance: float = TOL
     """
     paths = sorted(out.glob("final-*.pt"))
     assert paths, "no rank has written its final state"
-    expected = _flatten(torch.load(unbroken / "final-0.pt", weights_only=True))
     for path in paths:
+        # Each rank has buffers of its own. Only jobs without buffers run on other numbers of ranks.
+        same_rank = path.name if (unbroken / path.name).exists() else "final-0.pt"
+        expected = _flatten(torch.load(unbroken / same_rank, weights_only=True))
         got = _flatten(torch.load(path, weights_only=True))
         assert got.keys() == expected.keys()
         for name, value in expected.items():

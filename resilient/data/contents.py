@@ -14,7 +14,7 @@ from torch import Tensor
 from resilient.state.marks import ATOMS
 
 _MAX_ELEMENTS = 4096
-"""A checksum covers at most this number of evenly spaced elements of a tensor, so it is cheap."""
+"""A checksum covers at most this number of evenly spaced elements of an array, so it is cheap."""
 
 
 def leaves_of(data: Any) -> Iterator[Any]:
@@ -41,7 +41,8 @@ def checksum_of(data: Any) -> int:
             flat = flat.cpu().clone(memory_format=torch.contiguous_format)
             total = zlib.crc32(flat.view(torch.uint8).numpy().data, total)
         elif hasattr(leaf, "tobytes") and getattr(leaf, "dtype", None) != "O":  # numpy or PIL
-            total = zlib.crc32(leaf.tobytes(), total)
+            some = leaf.flat[:: 1 + leaf.size // _MAX_ELEMENTS] if hasattr(leaf, "flat") else leaf
+            total = zlib.crc32(some.tobytes(), total)
         elif type(leaf) in ATOMS or type(leaf) is list:
             total = zlib.crc32(repr(leaf).encode(), total)
         elif dataclasses.is_dataclass(leaf):
