@@ -85,9 +85,10 @@ class Gradients:
         """Whether the newest backward pass of a DDP module has run in `no_sync()`."""
         return any(isinstance(its, DdpWatch) and its.is_local for its in self._reducers)
 
-    def is_covered(self, param: torch.Tensor) -> bool:
-        """Return whether DDP averages the gradients of this parameter."""
-        return id(param) in self._wrapped
+    @property
+    def has_ddp(self) -> bool:
+        """Whether the script has created a DDP module."""
+        return bool(self._wrapped)
 
     # ------------------------------------------------------------ before the loop
 

@@ -24,6 +24,11 @@ from resilient.errors import ConfigError
 from resilient.state.encoding import Node, pack, unpack
 from resilient.state.snapshot import Tensors
 
+OTHER_ORDER = (
+    "has its parameters in another order than on another rank or before the fault: pass them to "
+    "the optimizer in the order of the model, and not as a set"
+)
+
 _ONLY_DICTS = frozenset({dict})
 _values_of = methodcaller("values")
 _IMMUTABLE = (type(None), bool, int, float, str, bytes)
@@ -152,16 +157,9 @@ class OptimizerEntry:
                 f"{self.name} has parameter groups of {sizes} parameters, the state to be restored "
                 f"{saved}: make the same groups, of parameters of the protected modules"
             )
-        self.check_order(_order_of(chain.from_iterable(names_of(node))))
-
-    def check_order(self, order: int) -> None:
-        """Raise ConfigError if the parameters are in another order. Otherwise, a parameter would
-        get the state of another one."""
-        if order != self.order:
-            raise ConfigError(
-                f"{self.name} has its parameters in another order than on another rank or before "
-                "the fault: pass them to the optimizer in the order of the model, and not as a set"
-            )
+        if _order_of(chain.from_iterable(names_of(node))) != self.order:
+            # Otherwise, a parameter would get the state of another one.
+            raise ConfigError(f"{self.name} {OTHER_ORDER}")
 
     def place(
         self, key: str, tensor: Tensor | None, dtype: torch.dtype, shape: Any, kind: str

@@ -38,6 +38,7 @@ from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import Node
 from resilient.state.gather import gather_words, group_of
 from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness
+from resilient.state.optimizers import OTHER_ORDER
 from resilient.state.rank_state import EpochStart, RankState, num_sections_in, record_of
 from resilient.state.registry import ProtectedObjects
 from resilient.state.rollback import STEPS_WITH_ROLLBACK, RollbackState, TensorState
@@ -99,12 +100,14 @@ class _RankConfig(NamedTuple):
     """The values that each rank sends to all other ranks when a generation begins.
 
     Attributes:
+        order: a checksum of the order of the parameters in the optimizers.
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         rebalances, verify_every: the options with which the process was started.
     """
 
     shard: int
     num_optimizers: int
+    order: int
     node: int
     checkpoint_every: int
     copy_every: int
@@ -268,7 +271,9 @@ class Protected:
         checkpoint: StateSnapshot | None = None
         restored: StateSnapshot | None = None
         if resume_point.kind is ResumeKind.INITIAL:
-            self._begin(registry, group)
+            # Nothing is sent: DDP has made the modules equal that the script wants to be equal.
+            self._tensor_state.drop()
+            self.rank_state.begin()
         elif resume_point.kind is ResumeKind.DISK:
             restored = self._load(registry, step)
         else:
@@ -307,6 +312,7 @@ class Protected:
         own = _RankConfig(
             self._shard.index,
             len(registry.hooked),
+            sum(entry.order for entry in registry.optimizers),
             self._node,
             0 if checkpoints is None else checkpoints.every,
             0 if checkpoints is None else copy_every,
@@ -330,27 +336,6 @@ class Protected:
         self._group = _no_group
         self._tensor_cache = None
         self._tensor_state.stop_borrowing()
-
-    def _begin(self, registry: ProtectedObjects, group: Any) -> None:
-        """Begin at step 0. All ranks take the parameters and buffers of rank 0, because each may
-        have initialised them with another seed."""
-        self._tensor_state.drop()
-        # Keep the small state before anything is sent. If the generation ends during the transfer,
-        # some ranks have the state of step 0. This rank then gets their state, but no other rank
-        # has its small state.
-        self.rank_state.begin()
-        if self._world_size == 1:
-            return
-        if self._rank == 0:
-            buffers = registry.read_buffers()
-            orders: dict[str, Node] = {entry.name: entry.order for entry in registry.optimizers}
-            snapshot = StateSnapshot(0, orders, registry.parameters, buffers)
-            transfer.send(snapshot, range(1, self._world_size), group, self._progress)
-        else:
-            snapshot = transfer.receive(0, registry.memory_for, group, self._progress)
-            registry.restore(snapshot, modules_only=True)
-            for entry in registry.optimizers:
-                entry.check_order(snapshot.tree.get(entry.name, entry.order))
 
     def _load(self, registry: ProtectedObjects, step: int) -> StateSnapshot:
         """Restore the objects from a checkpoint on disk, and return its snapshot."""
@@ -1172,7 +1157,7 @@ class Protected:
 
 
 def _check_optimizers(configs: Sequence[_RankConfig]) -> None:
-    """Raise ConfigError if the ranks protect different numbers of optimizers."""
+    """Raise ConfigError if the optimizers of the ranks differ in their number or their order."""
     num_optimizers = configs[0].num_optimizers
     for rank, its in enumerate(configs):
         if its.num_optimizers != num_optimizers:
@@ -1180,6 +1165,8 @@ def _check_optimizers(configs: Sequence[_RankConfig]) -> None:
                 f"the number of protected optimizers is {num_optimizers} on rank 0 and "
                 f"{its.num_optimizers} on rank {rank}: protect the same objects on every rank"
             )
+        if its.order != configs[0].order:
+            raise ConfigError(f"an optimizer {OTHER_ORDER}")
 
 
 def _common_interval(intervals: Sequence[int]) -> int:

@@ -2,7 +2,7 @@
 
 **If these tensors differ between the ranks, the state of each rank is a shard.** Examples are ZeRO,
 optimizers that keep the momentum of each parameter on one rank, and local SGD. The ranks find this
-out by comparing checksums, for the first time before they commit the first step. From then on,
+out by comparing checksums, first at the start and before they commit the first step. From then on,
 `ShardedState` keeps and copies the shards. Their sharding metadata has no tables, because no tensor
 is cut. A new process learns from the resume point that the state has such shards.
 
@@ -14,7 +14,7 @@ ranks get it, and a rank drops it when the parameter has changed and this state 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -94,11 +94,11 @@ class RankShards(ShardedState):
             ]
 
     @classmethod
-    def split(cls, state: Protected, is_averaged: Callable[[Tensor], bool]) -> None:
+    def split(cls, state: Protected, *, has_ddp: bool) -> None:
         """Compare the tensors of all ranks, and make them shards if they differ. Collective.
 
         Args:
-            is_averaged: returns whether a parameter is in a DDP module.
+            has_ddp: the script has a DDP module. So it has left parameters out on purpose.
 
         Raises:
             ConfigError: the script has forgotten DDP, or the job verifies its replicas.
@@ -119,12 +119,11 @@ class RankShards(ShardedState):
         survey = _survey({group.rank(): _summarize_live(registry, is_sample=not is_first)}, group)
         conflicts = _conflicts(survey)
         trained = {id(p) for its in registry.hooked for g in its.param_groups for p in g["params"]}
-        for name in registry.parameters if is_first else ():
-            param = registry.parameters[name]
-            if name in conflicts and id(param) in trained and not is_averaged(param):
+        for name, param in registry.parameters.items() if is_first and not has_ddp else ():
+            if name in conflicts and id(param) in trained:
                 raise ConfigError(
-                    f"{name} differs between the ranks after a step: wrap every trained "
-                    "module in DistributedDataParallel. For local steps, use its no_sync()"
+                    f"{name} differs between the ranks: wrap the model in DistributedDataParallel. "
+                    "For local steps, use its no_sync()"
                 )
         shards = cls.convert(state)
         shards._unused, shards._was_resized = unused, bool(unused)

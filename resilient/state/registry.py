@@ -312,7 +312,7 @@ class ProtectedObjects:
         for scaler in self.scalers:
             init_scale(scaler)
 
-    def check(self, snapshot: StateSnapshot, modules_only: bool = False) -> None:
+    def check(self, snapshot: StateSnapshot) -> None:
         """Raise a ConfigError that names the differences, if the snapshot does not fit the
         objects."""
         for key, tensor in snapshot.parameters.items():
@@ -322,8 +322,6 @@ class ProtectedObjects:
                 raise ConfigError(
                     f"{key} is not in the state to be restored: build the same model at each entry"
                 )
-        if modules_only:
-            return
         self.check_names(snapshot.tree)
         self.fit_groups(snapshot.tree)
         for entry in self.optimizers:
@@ -391,13 +389,13 @@ class ProtectedObjects:
                     return entry.place(key, None, dtype, shape, kind)
         return torch.empty(shape, dtype=dtype)
 
-    def restore(self, snapshot: StateSnapshot, modules_only: bool = False) -> None:
+    def restore(self, snapshot: StateSnapshot) -> None:
         """Load the snapshot into the objects. Tensors that are already in place are not copied.
 
         Raises:
             ConfigError: the snapshot belongs to other objects. Nothing was written.
         """
-        self.check(snapshot, modules_only)
+        self.check(snapshot)
         slots = self._slots_for(snapshot.buffers)
         with torch.no_grad():
             for key, param in self.parameters.items():
@@ -406,8 +404,6 @@ class ProtectedObjects:
                     param.copy_(saved)
             for key, slot in slots.items():
                 _write_buffer(slot, snapshot.buffers[key])
-        if modules_only:
-            return
         for name, path, owner in self._extra:
             owner.set_extra_state(self._unpack(snapshot, f"{name}.{path}._extra_state"))
         for entry in self.optimizers:

@@ -60,8 +60,6 @@ def begin_generation(
             _init(*bound.args, **bound.kwargs)
         if self._use_python_reducer:
             _refuse('torch._dynamo.config.optimize_ddp = "python_reducer"')
-        if any(name in self.parameters_to_ignore for name, _ in self.module.named_parameters()):
-            _refuse("a list of parameters to ignore")
         self.reducer._push_all_rebuilt_params()
         self._has_rebuilt_buckets = self.reducer._rebuild_buckets()
         add(self)
@@ -106,6 +104,8 @@ def end_generation() -> None:
 
 def bypass_reducer(module: DistributedDataParallel) -> None:
     """Make a DDP module only call the module in it, because `exact=True` has its own reducer."""
+    if any(name in module.parameters_to_ignore for name, _ in module.module.named_parameters()):
+        raise ConfigError("exact=True averages all gradients: let DDP ignore no parameter")
     _remove_reducer(module, "exact=True does not support register_comm_hook() and join() of DDP")
     module._use_python_reducer = True
 

@@ -232,6 +232,8 @@ class TrainCall:
             RankShards.choose(context.protected, self.generation_context.resume_point)
         step = self._restore_and_compare(objects)
         RankShards.watch(context.protected)
+        if self.generation_context.resume_point.kind is ResumeKind.INITIAL:
+            RankShards.split(context.protected, has_ddp=steps.gradients.has_ddp)
         if self.epochs.are_restored:
             # The code between `protect` and `job.epochs` runs again, and may draw a fixed random
             # tensor. `job.epochs` then sets the generators to those of the restored step.

@@ -512,7 +512,7 @@ class Steps:
 
     def compare_ranks(self) -> None:
         """Find out which small values and which tensors differ between the ranks. Collective."""
-        RankShards.split(self._protected, self.gradients.is_covered)
+        RankShards.split(self._protected, has_ddp=self.gradients.has_ddp)
         self._protected.compare_ranks()
 
     def _close_step(self) -> None:

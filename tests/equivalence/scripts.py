@@ -121,6 +121,37 @@ def local_steps_after_a_warm_up(job):
     return fit_with_local_steps(job, first_epoch=1)
 
 
+OWN_PARAMETERS = "each rank has parameters of its own"
+
+
+@row("rank=1,step=0", differs_on_fewer=OWN_PARAMETERS)
+def frozen_module_outside_ddp(job):
+    """Nothing makes this module equal on all ranks. The kill comes before the first commit."""
+    torch.manual_seed(100 + job.rank)
+    model, teacher = DDP(net()), net().requires_grad_(False)
+
+    def loss(model, batch):
+        return loss_of(lambda inputs: model(inputs) + teacher(inputs), batch)
+
+    return fit(job, model, loss=loss, teacher=teacher) | {"teacher": teacher}
+
+
+@row("rank=0,step=14", differs_on_fewer=OWN_PARAMETERS)
+def trained_module_outside_ddp(job):
+    torch.manual_seed(100 + job.rank)
+    both = nn.Sequential(DDP(net()), nn.Linear(3, 3).double())
+    return fit(job, both)
+
+
+@row("rank=1,step=14", differs_on_fewer=OWN_PARAMETERS)
+def parameters_that_ddp_ignores(job):
+    """A mixture of experts keeps its experts out of DDP in this way."""
+    torch.manual_seed(100 + job.rank)
+    model = net()
+    DDP._set_params_and_buffers_to_ignore_for_model(model, ["2.weight", "2.bias"])
+    return fit(job, DDP(model))
+
+
 class Centred(nn.Module):
     """Subtracts the mean of all inputs so far, so its buffers change the gradients."""
 

@@ -169,6 +169,9 @@ def _enter(
     protected: Protected, resume_point: ResumePoint, rank: int, world_size: int, predecessor=None
 ) -> dict:
     objects = _build()
+    if resume_point.kind is ResumeKind.INITIAL:
+        for param in objects["model"].parameters():  # as the constructor of DDP does
+            dist.broadcast(param.detach(), 0)
     step = protected.protect(
         objects,
         resume_point=resume_point,
@@ -179,19 +182,6 @@ def _enter(
     )
     assert step == resume_point.step
     return objects
-
-
-def replicas_begin_equal(rank: int, world_size: int, directory: Path) -> None:
-    torch.manual_seed(rank)
-    protected = Protected()
-    draws = torch.get_rng_state()
-    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
-    _assert_equal_on_all_ranks(objects)
-    # the generators stay each rank's own
-    assert not torch.equal(torch.get_rng_state(), draws) and protected.state_copies()
-    everyones: list = [None] * world_size
-    dist.all_gather_object(everyones, bytes(torch.get_rng_state().numpy()))
-    assert len(set(everyones)) == world_size
 
 
 def joiners_become_twins(rank: int, world_size: int, directory: Path) -> None:
@@ -398,6 +388,20 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
             raise AssertionError("half a state was taken for a whole one")
         assert protected.state_copies() == ()
     del protected
+
+
+def other_orders_of_parameters(rank: int, world_size: int, directory: Path) -> None:
+    """This is refused at the start, and not only when a rank receives the state of another one."""
+    model = Net()
+    params = [*model.parameters()][:: -1 if rank else 1]
+    with pytest.raises(ConfigError, match="has its parameters in another order"):
+        Protected().protect(
+            {"model": model, "optimizer": torch.optim.SGD(params)},
+            resume_point=ResumePoint(ResumeKind.INITIAL, 0),
+            rank=rank,
+            world_size=world_size,
+            group=dist.group.WORLD,
+        )
 
 
 def other_numbers_of_optimizers(rank: int, world_size: int, directory: Path) -> None:

@@ -16,7 +16,6 @@ from tests.worker.ranks import run_ranks
     [
         ("every_kind_of_tensor", 7),
         slow("memory_is_bounded", 3),
-        ("replicas_begin_equal", 3),
         ("joiners_become_twins", 4),
         ("behind_by_one", 3),
         ("other_model_at_a_joiner", 2),
@@ -24,6 +23,7 @@ from tests.worker.ranks import run_ranks
         ("a_source_dies_in_the_middle", 2),
         ("generators_come_late", 3),
         ("other_numbers_of_optimizers", 2),
+        ("other_orders_of_parameters", 2),
     ],
 )
 def test_on_ranks(check, world_size, tmp_path):

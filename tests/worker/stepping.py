@@ -108,7 +108,10 @@ class Stepper:
         group = dist.group.WORLD
         for module in modules:
             if exact:
-                self.gradients.add(Mock(module=module, process_group=Mock(size=lambda: world_size)))
+                ranks = Mock(size=lambda: world_size)
+                self.gradients.add(
+                    Mock(module=module, process_group=ranks, parameters_to_ignore=())
+                )
             else:
                 self.gradients.add_protected({"model": module}, Mock(get_group=lambda: group))
         self.is_first = self.is_padding = False

@@ -151,13 +151,6 @@ class ExitsItself(Script):
         sys.exit(0)
 
 
-class IgnoresAParameter(Script):
-    def model(self, job):
-        module = nn.Linear(4, 2)
-        DDP._set_params_and_buffers_to_ignore_for_model(module, ["bias"])
-        return DDP(module)
-
-
 class BuildsTheWrapper(Script):
     def model(self, job):
         return job.build(lambda: DDP(nn.Linear(4, 2)))
@@ -178,7 +171,6 @@ MISTAKES: dict[Callable[[], Script], str] = {
     ForgetsTheNames: "write job.protect(model=model, optimizer=optimizer, loader=loader)",
     CountsInText: "the number of epochs or steps must be a whole number",
     ExitsItself: "Use `return` to end the function",
-    IgnoresAParameter: "does not support a list of parameters to ignore",
     BuildsTheWrapper: "write DDP(job.build(make))",
 }
 

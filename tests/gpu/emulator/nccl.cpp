@@ -4,8 +4,7 @@
 // * A collective waits for ever for a dead rank, and so does the creation of a communicator.
 // * After an abort, a collective stops waiting, and ends without an error.
 // * It still passes its buffer on to the next rank. So a rank that was never aborted can get wrong
-//   values. NCCL's kernels do so because the abort flag only ends their wait (prims_simple.h and
-//   prims_ll.h).
+//   values. In NCCL's kernels, the abort flag only ends the wait (prims_simple.h, prims_ll.h).
 #include <c10/util/BFloat16.h>
 #include <c10/util/Half.h>
 #include <nccl.h>
