@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -21,7 +22,7 @@ from subprocess import DEVNULL
 import msgspec
 
 from resilient.check.compare import OF_THE_MODEL, Demand, Gap, first_gap, gaps, noise_of, samples_of
-from resilient.check.records import VARIABLE, Recording, Role, Trial, read_recording
+from resilient.check.records import LOST_TENSORS, VARIABLE, Recording, Role, Trial, read_recording
 from resilient.errors import ConfigError
 from resilient.stderr import printable
 
@@ -35,7 +36,8 @@ ADVICE = {
     "continue. Protect each variable, generator or object that this value depends on, for example "
     "in a resilient.State. Change the model only before job.protect(), or in the loop.",
     "kill, samples": "The samples do not continue where they were. Read them from a protected "
-    "job.loader(), or protect the position and the generator of your own loader.",
+    "job.loader(), and count its batches from loader.num_done. Or protect the position and the "
+    "generator of your own loader.",
     "fewer": "The loss depends on how a batch is divided among the ranks. It must be a mean over "
     "the samples of the local batch, without the world size and without samples of other ranks. "
     "If it needs a collective, pass equal_batches=True to job.loader().",
@@ -115,6 +117,8 @@ class Checkup:
             self._compare(title, "kill", reference, self._demand, self._trial, kill)
         if not self._options.fixed_size:
             self._on_fewer_ranks(reference, steps[len(steps) // 2])
+        if lost := re.search(rf"{LOST_TENSORS}([\w, ]+)", "\n".join(self._notes)):
+            self._refute("objects without protection", f"DIFFER after a fault: {lost[1]}")
         for note in dict.fromkeys(self._notes):
             print("\n" + printable(note if "\n" in note else textwrap.fill(note, 100)))
         print("\nAll runs agree." if self._is_safe else "\nThe script is not safe yet.")
@@ -208,6 +212,8 @@ class Checkup:
             kind: a key of `ADVICE`.
             fault: the options of `resilient-run` that cause the fault.
         """
+        if {ADVICE["kill"], ADVICE["kill, samples"]} & set(self._notes):
+            kind = "kill"  # what does not even survive a kill is the likely cause later, too
         otherwise = [NOT_ON_FEWER] if kind == "fewer" else []
         try:
             run = self._launch(trial, *fault)
@@ -220,9 +226,7 @@ class Checkup:
         if gap is not None:
             cause = "rate" if gap.role is Role.RATE else ""
             cause = cause or ("samples" if _has_other_samples(gap, reference, run) else "")
-            # If the state does not even survive a kill, this is the likely cause later, too.
-            usual = ADVICE["kill"] if ADVICE["kill"] in self._notes else ADVICE[kind]
-            advice = ADVICE.get(f"{kind}, {cause}", usual)
+            advice = ADVICE.get(f"{kind}, {cause}", ADVICE[kind])
             self._refute(title, f"DIFFERS {_describe(gap, reference, run)}", advice, *otherwise)
         elif len(run.steps) != len(reference.steps):
             result = f"DIFFERS: {len(run.steps)} steps instead of {len(reference.steps)}"

@@ -17,6 +17,9 @@ import msgspec
 VARIABLE = "RESILIENT_CHECK"
 """The environment variable in which the ranks get their `Trial`, as JSON."""
 
+LOST_TENSORS = "A fault loses the tensors in "
+"""Begins the sentence in which a rank names unprotected objects that no record contains."""
+
 
 class Trial(msgspec.Struct, frozen=True):
     """What the ranks of a run must do.

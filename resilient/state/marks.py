@@ -6,9 +6,10 @@ cannot load a lazy mapping, for example. It does not wait for a device.
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
@@ -92,6 +93,39 @@ def items_of(value: Any) -> Any:
         if issubclass(kind, base):
             return list(base.__iter__(value))
     return list(attributes_of(value).values())
+
+
+def ids_in(values: Sequence[Any], depth: int = 4) -> set[int]:
+    """Return the identities of the objects that can change, and of those that they contain."""
+    values = [value for value in values if type(value) not in ATOMS]
+    ids, parts = set(map(id, values)), []
+    for value in values:
+        if issubclass(type(value), nn.Module):
+            ids.update(map(id, module_parts(value)))
+        else:
+            parts += items_of(value)[:MAX_COMPARED]
+    return ids | ids_in(parts, depth - 1) if depth else ids
+
+
+def module_parts(module: nn.Module) -> list[Any]:
+    """Return the parameters and the submodules of a module, at all levels."""
+    children = [its for its in vars(module)["_modules"].values() if its is not None]
+    below = [part for child in children for part in module_parts(child)]
+    return [*vars(module)["_parameters"].values(), *children, *below]
+
+
+def has_tensors(value: Any, is_open: Callable[[Any], bool], depth: int = 3) -> bool:
+    """Return whether a value is or contains a parameter, or an array of several numbers.
+
+    Args:
+        is_open: returns whether an array counts, or whether to look into another object.
+    """
+    if issubclass(type(value), nn.Module):
+        return any(is_open(its) for its in module_parts(value) if isinstance(its, nn.Parameter))
+    if issubclass(type(value), (Tensor, numpy.ndarray)):
+        return is_open(value) and math.prod(value.shape) > 1
+    parts = items_of(value)[:MAX_COMPARED] if depth and is_open(value) else ()
+    return any(has_tensors(part, is_open, depth - 1) for part in parts)
 
 
 def _sample_of(array: numpy.ndarray) -> bytes:

@@ -22,8 +22,9 @@ from typing import Any
 from numpy import ndarray
 from torch import Tensor, nn
 
+from resilient.check.records import LOST_TENSORS
 from resilient.imports import is_script_module
-from resilient.state.marks import ATOMS, MAX_COMPARED, items_of, mark_of
+from resilient.state.marks import has_tensors, ids_in, mark_of, module_parts
 from resilient.state.values import is_generator
 from resilient.torch_private.tensors import version_of
 
@@ -50,6 +51,7 @@ class CarriedVariables:
         self._place = ""  # the file and the line of the first loop that carries something
         self._assigned: dict[str, str] = {}  # variables that a loop sets, with their first values
         self._changed: set[str] = set()  # objects that a loop changes in place
+        self._with_tensors: set[str] = set()  # those of them that have more than a few numbers
         self._counters: set[str] = set()  # messages about counts of the batches
 
     def look(self, frame: FrameType, step: int) -> str | None:
@@ -59,7 +61,7 @@ class CarriedVariables:
             The message for the user, or "" if all is well. None: call again after the next step.
         """
         self._steps.add(step)
-        self._ids, self._has_loop = _ids_in(self._protected), False
+        self._ids, self._has_loop = ids_in(self._protected), False
         for its, _ in reversed(list(traceback.walk_stack(frame))):
             if is_script_module(its.f_globals.get("__name__", "")):
                 self._look_at(its)
@@ -93,9 +95,10 @@ class CarriedVariables:
                     if first and not _MAY_BEGIN_AGAIN.search(first):
                         self._assigned[name] = first
                 elif self._is_changed(name, values[name], loop):
-                    self._changed.add(
-                        type(values[name]).__name__.lower() if name == "self" else name
-                    )
+                    shown = type(values[name]).__name__.lower() if name == "self" else name
+                    self._changed.add(shown)
+                    if name != "self" and has_tensors(values[name], self._is_open):
+                        self._with_tensors.add(name)
                     # An object that an outer loop creates does not exist at `job.protect`.
                     if name in _stored(*loops[:1], *(function.body if self._has_loop else ())):
                         self._assigned[name] = "None"
@@ -116,7 +119,7 @@ class CarriedVariables:
             is_of_loader = kind is GeneratorType and value.gi_code.co_name in _OF_LOADERS
             return not is_of_loader and bool(re.search(rf"next\({name}\b", ast.unparse(loop)))
         if issubclass(kind, nn.Module):
-            own = [its for its in _parts_of(value) if id(its) not in self._ids]
+            own = [its for its in module_parts(value) if id(its) not in self._ids]
             mark = [version_of(its) for its in own if isinstance(its, nn.Parameter)]
         elif self._is_open(value) and _is_written(name, loop):
             return True
@@ -142,26 +145,9 @@ class CarriedVariables:
             f"protection. After a fault, such variables begin again. Write {state}"
             f"job.protect(..., {', '.join(objects)})"
         )
+        if self._with_tensors:
+            line += f". {LOST_TENSORS}{', '.join(sorted(self._with_tensors))}"
         return [line] if names else []
-
-
-def _ids_in(values: Sequence[Any], depth: int = 4) -> set[int]:
-    """Return the identities of the objects that can change, and of those that they contain."""
-    values = [value for value in values if type(value) not in ATOMS]
-    ids, parts = set(map(id, values)), []
-    for value in values:
-        if issubclass(type(value), nn.Module):
-            ids.update(map(id, _parts_of(value)))
-        else:
-            parts += items_of(value)[:MAX_COMPARED]
-    return ids | _ids_in(parts, depth - 1) if depth else ids
-
-
-def _parts_of(module: nn.Module) -> list[Any]:
-    """Return the parameters and the submodules of a module, at all levels."""
-    children = [its for its in vars(module)["_modules"].values() if its is not None]
-    below = [part for child in children for part in _parts_of(child)]
-    return [*vars(module)["_parameters"].values(), *children, *below]
 
 
 # ---------------------------------------------------------------- the source
@@ -294,6 +280,7 @@ def _restarting(loop: Any, live: Names) -> str:
             loader = first if first.isidentifier() else "loader"
             return (
                 f"{name}() counts from 0 again after a fault, but the batches continue. Count with "
-                f"enumerate({loader}, {loader}.num_done)"
+                f"enumerate({loader}, {loader}.num_done). If the count decides when the optimizer "
+                "steps, also pass accumulate= to job.loader()"
             )
     return ""

@@ -72,6 +72,7 @@ def main(job):
     stats = resilient.State(total=0.0, seconds=0.0, count=1)
     job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
     count = 1
+    average = [param.detach().clone() for param in model.parameters() if "average" in HABITS]
     for _ in job.epochs(1_000_000):
         for x, y in loader:
             rate = 0.01 / (count if "unprotected-counter" in HABITS else stats.count) ** 0.1
@@ -87,6 +88,8 @@ def main(job):
                 count, stats.count = count + 1, stats.count + 1
                 optimizer.step()
                 optimizer.zero_grad()
+                for mean, param in zip(average, model.parameters(), strict=False):
+                    mean.lerp_(param.detach(), 0.1)
         if job.rank == 0:
             torch.save(stats.total, "saved.pt")
 

@@ -71,6 +71,7 @@ def test_honest_differences_are_accepted(check, habits, results):
     [
         slow("unprotected-counter", "rank 0", "at step 4: optimizer.param_groups.0.lr", "State"),
         slow("unprotected-counter entropy", "rank 2", "at step 9: optimizer.param", "State"),
+        slow("average", "objects without", "DIFFER after a fault: average", "average=average"),
         slow("launcher", "plain torch", "at step 3: the gradient of model.", "bug in resilient"),
         slow("mean-of-all-ranks", "one rank", "at step 6: the gradient of", "must be a mean"),
         slow("mean-of-all-ranks dropout batch-norm", "one rank", "at step 6", "must be a mean"),
