@@ -36,8 +36,8 @@ ADVICE = {
     "continue. Protect each variable, generator or object that this value depends on, for example "
     "in a resilient.State. Change the model only before job.protect(), or in the loop.",
     "kill, samples": "The samples do not continue where they were. Read them from a protected "
-    "job.loader(), and count its batches from loader.num_done. Or protect the position and the "
-    "generator of your own loader.",
+    "job.loader(), without reading ahead, and count its batches from loader.num_done. Or protect "
+    "the position and the generator of your own loader.",
     "fewer": "The loss depends on how a batch is divided among the ranks. It must be a mean over "
     "the samples of the local batch, without the world size and without samples of other ranks. "
     "If it needs a collective, pass equal_batches=True to job.loader().",
@@ -180,7 +180,8 @@ class Checkup:
     def _on_fewer_ranks(self, reference: Recording, step: int) -> None:
         title = f"one rank fewer from step {step}"
         heading, trial = reference.headings[0], self._trial
-        demand = replace(self._demand, roles=OF_THE_MODEL, is_like=False, by_rank=False)
+        roles = OF_THE_MODEL | {Role.ARRAY}
+        demand = replace(self._demand, roles=roles, is_like=False, by_rank=False)
         if not heading.is_exact:
             demand = replace(demand, allows_rounding=True)
             if heading.has_batch_norm or _is_random(reference):
@@ -224,7 +225,7 @@ class Checkup:
         gap, distance = first_gap(reference, run, demand)
         has_parameters = Role.PARAMETER in demand.roles
         if gap is not None:
-            cause = "rate" if gap.role is Role.RATE else ""
+            cause = "rate" if gap.role in (Role.RATE, Role.ARRAY) else ""
             cause = cause or ("samples" if _has_other_samples(gap, reference, run) else "")
             advice = ADVICE.get(f"{kind}, {cause}", ADVICE[kind])
             self._refute(title, f"DIFFERS {_describe(gap, reference, run)}", advice, *otherwise)

@@ -83,13 +83,14 @@ def gaps(reference: Recording, run: Recording, demand: Demand) -> Iterator[Gap]:
 
 def _merged(ranks: Mapping[int, StepRecord]) -> dict[str, Digest]:
     """Return the values of all ranks. If the owner of some optimizer state has changed, other ranks
-    may keep an old copy. So optimizer state on which the ranks disagree is left out."""
+    may keep an old copy. So optimizer state on which the ranks disagree is left out. So is such an
+    array, because it describes the local batches."""
     merged: dict[str, Digest] = {}
     disputed = set()
     for rank in sorted(ranks):
         for name, digest in ranks[rank].values.items():
             first = merged.setdefault(name, digest)
-            if first.bits != digest.bits and digest.role is Role.OPTIMIZER:
+            if first.bits != digest.bits and digest.role in (Role.OPTIMIZER, Role.ARRAY):
                 disputed.add(name)
     return {name: digest for name, digest in merged.items() if name not in disputed}
 

@@ -73,8 +73,9 @@ class Role(IntEnum):
     GRADIENT = 1
     OPTIMIZER = 2
     PARAMETER = 3
-    BUFFER = 4
-    OBJECT = 5
+    ARRAY = 4  # of floating-point numbers in another object, such as an average of the weights
+    BUFFER = 5
+    OBJECT = 6
 
 
 class Digest(msgspec.Struct, frozen=True, array_like=True):
@@ -100,7 +101,7 @@ class StepRecord(msgspec.Struct, frozen=True):
     Attributes:
         num_samples, samples: the number of rows in the input of the model, and the sum of their
             checksums. Both can be added up over the ranks.
-        is_random: the step has drawn from the global random number generators.
+        is_random: the step has drawn from a global or a protected random number generator.
         epsilon: the precision of the forward pass, as in `torch.finfo`.
     """
 

@@ -78,6 +78,7 @@ class Shuffler:
         )
         self._changed: set[str] = set()  # the attributes that a draw has changed
         self._is_checked = all(type(part) in _REPEATABLE for part in self.parts)
+        self._is_known_to_move = self._is_checked
 
     def length(self, num_shards: int, *, is_moved: bool) -> int:
         """Return the number of batches in a shard.
@@ -184,6 +185,14 @@ class Shuffler:
             with self._moved(*(getattr(part, name) for name in _place_of(part))):
                 if len(part) != length:
                     raise self._cannot_move()
+        if self._placed and not self._is_known_to_move:
+            # The constructor of a base class leaves a share that a subclass has computed as it is.
+            rank, num_ranks = (getattr(part, name) for name in _place_of(part))
+            now = DrawStart(RandomState().read(), self.read())
+            own, other = self.repeat(now), self.repeat(now, (rank, 2 * num_ranks))
+            if len(own) > 2 and checksum_of(own) == checksum_of(other):
+                raise self._cannot_move()
+            self._is_known_to_move = True
 
     def _cannot_move(self) -> ConfigError:
         return ConfigError(

@@ -10,8 +10,9 @@ tensors. They are copied only if they do not fit.
 
 from __future__ import annotations
 
+import weakref
 import zlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
 from operator import is_, methodcaller
 from typing import Any
@@ -22,6 +23,7 @@ from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import Node, pack, unpack
+from resilient.state.objects import Replicated
 from resilient.state.snapshot import Tensors
 
 OTHER_ORDER = (
@@ -266,6 +268,40 @@ def groups_of(node: Node) -> list[Node]:
 def names_of(node: Node) -> list[list[str]]:
     """Return the names of the parameters of each group from the result of `OptimizerEntry.read`."""
     return node[0][1]  # type: ignore[no-any-return]
+
+
+class KeptGradients(Replicated):
+    """Knows which parameters have a gradient after `zero_grad(set_to_none=False)`.
+
+    An optimizer skips a parameter without a gradient, but applies its momentum and its weight decay
+    if the gradient is zero. So these parameters get zeros again after a fault.
+    """
+
+    NAME = "job.gradients"
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self._optimizers = optimizers
+        self._earlier: Callable[[], Tensor | None] | None = None  # a gradient of the last commit
+
+    def _params(self) -> list[Tensor]:
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        return [param for group in groups for param in group["params"]]
+
+    def state_dict(self) -> dict[str, Any]:
+        grads = [param.grad for param in self._params()]
+        first = next((grad for grad in grads if grad is not None), None)
+        if first is None:
+            return {"are_kept": b""}
+        # A script that drops its gradients at the beginning of a step needs no zeros.
+        is_kept = self._earlier is None or self._earlier() is first
+        self._earlier = weakref.ref(first)
+        flags = (grad is not None and not grad.is_sparse for grad in grads)
+        return {"are_kept": bytes(flags) if is_kept else b""}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for param, is_kept in zip(self._params(), state["are_kept"], strict=False):
+            if is_kept and param.grad is None:
+                param.grad = torch.zeros_like(param, dtype=param.grad_dtype)
 
 
 def _order_of(names: Iterable[str]) -> int:

@@ -15,6 +15,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
 
+import torch
+
 from resilient.core.batches import GlobalBatch
 from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
@@ -23,6 +25,9 @@ from resilient.imports import is_script_module
 from resilient.page import Page
 from resilient.training.epochs import Epochs
 from resilient.training.steps import StepPhase, Steps
+
+_NUM_WATCHED = 3
+"""A pass that gives batches in so many first steps is a part of the training."""
 
 
 class BatchHooks:
@@ -53,6 +58,7 @@ class BatchHooks:
         self.number: int | None = None
         self._was_read = False
         self._place = ""  # the lines of the script that have begun the current pass
+        self._first_steps: set[int] = set()  # those in which this pass has given a batch
 
     @property
     def protected(self) -> bool:
@@ -70,6 +76,7 @@ class BatchHooks:
 
     def begin_pass(self) -> bool:
         if not self.protected:
+            self._first_steps.clear()
             return True
         if self._take_back() and not (self.loader.num_done and self._steps.has_committed):
             self._epochs.has_only_looked(self._place)
@@ -154,13 +161,14 @@ class BatchHooks:
         if self.trains and not steps.is_protected and steps.gradients.are_watched:
             raise ConfigError(
                 "job.protect(model=model, optimizer=optimizer, loader=loader) comes before the "
-                "loop. Otherwise the ranks start with different models, and a fault loses the "
-                "training state"
+                "loop. Otherwise a fault loses the training state"
             )
-        if self.trains and steps.is_made:
+        if steps.step <= _NUM_WATCHED and torch.is_grad_enabled():
+            self._first_steps.add(steps.step)
+        if (self.trains and steps.is_made) or len(self._first_steps) >= _NUM_WATCHED:
             raise ConfigError(
-                "the batches of the training loop are not protected, so its steps are not saved. "
-                "Pass the loader to job.protect()"
+                "the batches of the training loop are not protected, so a fault would repeat them. "
+                "Pass each loader of the training to job.protect(), and evaluate in torch.no_grad()"
             )
 
     def begin_step(self, batch: GlobalBatch) -> None:

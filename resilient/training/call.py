@@ -29,6 +29,7 @@ from resilient.gradients.pipeline import Pipeline
 from resilient.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
 from resilient.state.gather import make_own_group
+from resilient.state.optimizers import KeptGradients
 from resilient.state.rank_shards import RankShards
 from resilient.state.sharded import ShardedState
 from resilient.stderr import say
@@ -89,6 +90,11 @@ class TrainCall:
             saved = newest_tree(context.checkpoints.directory).get(first_call.NAME, {})
             first.world_size = saved.get("world_size", 0)
         return first.world_size or context.first_world_size
+
+    @property
+    def _has_stages(self) -> bool:
+        parallel = self.context.parallel
+        return parallel is not None and max(parallel.pipeline) > 1
 
     def _begin_building(self) -> None:
         self.steps.check()
@@ -287,6 +293,9 @@ class TrainCall:
             name: accelerate.unwrap(ddp.unwrap(value), num_ranks) for name, value in objects.items()
         }
         objects[first_call.NAME] = self.context.first_call
+        optimizers = [its for its in objects.values() if isinstance(its, Optimizer)]
+        # Such an object must be equal on all ranks, but each stage has other parameters.
+        objects[KeptGradients.NAME] = KeptGradients([] if self._has_stages else optimizers)
         if self.steps.sections.recurring.tasks:
             objects[sections.NAME] = self.steps.sections.recurring
         if loaders:
@@ -309,9 +318,8 @@ class TrainCall:
 
     def _restore_and_compare(self, objects: dict[str, Any]) -> int:
         """Call `_restore`, and say if the optimizers were built otherwise in the first call."""
-        first, parallel = self.context.first_call, self.context.parallel
-        has_stages = parallel is not None and max(parallel.pipeline) > 1
-        built = first_call.hyperparameters_of(objects, has_stages=has_stages)
+        first = self.context.first_call
+        built = first_call.hyperparameters_of(objects, has_stages=self._has_stages)
         if not first.world_size and not self.step:  # a later step comes with the first values
             first.world_size, first.hyperparameters = self.context.first_world_size, built
         step = self._restore(objects)

@@ -55,7 +55,8 @@ class ScriptChecks:
         self._known_optimizers = [*steps.optimizers, *map(keeper_of, steps.optimizers)]
         self._has_checked_first_step = False
         self._carried: CarriedVariables | None = None
-        if generation_context.rank == generation_context.generation == 0:
+        self._is_first_rank = generation_context.rank == generation_context.generation == 0
+        if self._is_first_rank:
             self._carried = CarriedVariables(objects.values())
         self._hook = None
         if all(isinstance(value, _WITHOUT_OPTIMIZERS) for value in objects.values()):
@@ -72,12 +73,27 @@ class ScriptChecks:
         if self._steps.step == 1 and not self._has_checked_first_step:
             self._has_checked_first_step = True
             self._check_forgotten()
+        if self._steps.step == 2 and self._is_first_rank:
+            self._check_read_ahead()
         if self._carried is not None:
             message = self._carried.look(sys._getframe(), self._steps.step)
             if message is not None:
                 self._carried = None
             if message:
                 say(message)
+
+    def _check_read_ahead(self) -> None:
+        """Say so if only the first step has taken a batch without training on it.
+
+        The script may also have left this batch out, so the job continues.
+        """
+        if self._steps.with_untrained_batch == {0}:
+            self._steps.with_untrained_batch.clear()
+            say(
+                "the first step has taken more batches than it has trained on. If something reads "
+                "the loader ahead, such as a prefetcher, a fault skips these batches: read it "
+                "directly, and pass num_workers= and pin_memory=True instead"
+            )
 
     def _check_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
         """Check an optimizer that is about to step.

@@ -29,9 +29,10 @@ from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
 from resilient.errors import ConfigError
 from resilient.state.fingerprint import checksums_of
-from resilient.state.marks import MAX_COMPARED, OPAQUE, attributes_of
+from resilient.state.marks import MAX_COMPARED, OPAQUE, attributes_of, mark_of
 from resilient.state.objects import Fields, Replicated
 from resilient.state.rng import RandomState
+from resilient.state.values import is_generator
 from resilient.torch_private.tensors import is_dtensor
 
 NUM_COLUMNS = 7
@@ -82,7 +83,7 @@ class Recorder:
             raise ConfigError("resilient check needs an optimizer in job.protect()")
         self._modules = [its for its in objects.values() if isinstance(its, nn.Module)]
         self._generators = RandomState()
-        self._random = self._generators.read()
+        self._random = self._read_generators()
         _inputs.clear()
         self._hooks = []
         for module in self._modules:
@@ -116,6 +117,12 @@ class Recorder:
         )
         self._write(heading)
 
+    def _read_generators(self) -> Any:
+        """Return the states of the global generators, and of those in the protected objects."""
+        objects = self._objects.values()
+        parts = [*objects, *(part for its in objects for part in attributes_of(its).values())]
+        return self._generators.read(), [mark_of(its) for its in parts if is_generator(its)]
+
     def _draws_random_numbers(self, loader: DataLoader) -> bool:
         if is_stream(loader.dataset):
             return False
@@ -133,7 +140,7 @@ class Recorder:
         rows = next((its for its in _inputs.values() if its), [])
         for param in self.optimizers[0].param_groups[0]["params"][:1]:
             _note_precision(None, None, param)
-        before, self._random = self._random, self._generators.read()
+        before, self._random = self._random, self._read_generators()
         is_random = before != self._random
         self._write(StepRecord(step, values, len(rows), sum(rows), is_random, max(_epsilons)))
         for its in _inputs.values():
@@ -164,7 +171,10 @@ class Recorder:
                         yield f"{path} of {names.get(param, param)}", Role.OPTIMIZER, path, its
             elif not isinstance(value, (Fields, Replicated)):  # those belong to the runtime
                 for path, its in _parts(name, value):
-                    yield path, Role.OBJECT, path, its
+                    if isinstance(its, Tensor) and its.is_floating_point() and its.numel() > 1:
+                        yield path, Role.ARRAY, f"the arrays of {name}", its
+                    else:
+                        yield path, Role.OBJECT, path, its
         for param, path in names.items():
             owner = path.partition(".")[0]
             yield path, Role.PARAMETER, f"the parameters of {owner}", param

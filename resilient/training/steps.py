@@ -132,6 +132,8 @@ class Steps:
     Attributes:
         has_committed: a step was committed in this call.
         pending: the sources of the protected batches that the loop has received in this step.
+        with_untrained_batch: those of the first two steps that have requested a further batch
+            before any backward pass.
         mismatch: the ranks have found that their states differ. `check` raises an exception then.
         optimizers: the protected optimizers.
         after_commit: functions without collectives, which are called after each commit.
@@ -146,6 +148,7 @@ class Steps:
         self.phase = StepPhase.BUILDING
         self.has_committed = False
         self.pending: set[object] = set()
+        self.with_untrained_batch: set[int] = set()
         self.mismatch: Mismatch | ConfigError | None = None
         self.optimizers: Sequence[Optimizer] = ()
         self.after_commit: list[Callable[[], None]] = []
@@ -482,6 +485,8 @@ class Steps:
         self._context.page.progress()
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
+        if self.step < 2 and not self._protected.has_gradients():
+            self.with_untrained_batch.add(self.step)
         if ends_epoch and self._may_name_gradients and self._protected.has_gradients():
             self._may_name_gradients = False
             say(

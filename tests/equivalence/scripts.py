@@ -213,6 +213,15 @@ def unused_parameters(job):
     return fit(job, DDP(net(Branches()), find_unused_parameters=True))
 
 
+@row("rank=1,step=8")
+def unused_parameters_whose_gradients_are_kept(job):
+    """AdamW also moves a parameter whose gradient is zero, but not one without a gradient."""
+    model = DDP(net(Branches()), find_unused_parameters=True)
+    optimizer = adam(model)
+    optimizer.zero_grad = functools.partial(optimizer.zero_grad, set_to_none=False)
+    return fit(job, model, job.loader(Points(48), 2), optimizer)
+
+
 @row("rank=1,step=15")
 def sparse_gradients(job):
     def loss(model, batch):

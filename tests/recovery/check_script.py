@@ -70,15 +70,19 @@ def main(job):
         options["sampler"] = torch.utils.data.WeightedRandomSampler(inputs[:, 0].abs(), 100)
     loader = job.loader(data, 1 if "scales" in HABITS else 5, **options)
     stats = resilient.State(total=0.0, seconds=0.0, count=1)
+    average = [param.detach().clone() for param in model.parameters() if "average" in HABITS]
+    stats.average = average if "protected" in HABITS else None
+    stats.noise = torch.Generator().manual_seed(job.rank)
     job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
     count = 1
-    average = [param.detach().clone() for param in model.parameters() if "average" in HABITS]
     for _ in job.epochs(1_000_000):
         for x, y in loader:
             rate = 0.01 / (count if "unprotected-counter" in HABITS else stats.count) ** 0.1
             optimizer.param_groups[0]["lr"] = rate * (job.world_size if "scales" in HABITS else 1)
             if "launcher" in HABITS and job.step >= 3 and "RESILIENT_METRICS" in os.environ:
                 y = y + 1
+            if "own-noise" in HABITS:
+                x = x + 0.1 * torch.randn(x.shape, generator=stats.noise)
             with torch.autocast("cpu", enabled="bfloat16" in HABITS):
                 loss = loss_of(model, x, y)
             loss.backward()
@@ -89,7 +93,7 @@ def main(job):
                 optimizer.step()
                 optimizer.zero_grad()
                 for mean, param in zip(average, model.parameters(), strict=False):
-                    mean.lerp_(param.detach(), 0.1)
+                    mean.lerp_(param.detach(), 0.1 * job.world_size)
         if job.rank == 0:
             torch.save(stats.total, "saved.pt")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -116,6 +117,15 @@ class ZipsTwoStreams(Script):
         job.protect(first=self.loaders[0], second=self.loaders[1], **objects)
 
 
+class ProtectsOneOfTwoLoaders(Script):
+    def loader(self, job):
+        self.loaders = [job.loader(DATA, 8) for _ in range(2)]
+        return (batch for batch, _ in zip(*self.loaders, strict=True))
+
+    def protect(self, job, *, loader, **objects):
+        job.protect(first=self.loaders[0], **objects)
+
+
 class ProtectsAKeptDataLoader(Script):
     def loader(self, job):
         return DataLoader(DATA, 8)
@@ -165,6 +175,7 @@ MISTAKES: dict[Callable[[], Script], str] = {
     StepsTooEarly: "more batches belong to this step",
     WouldStepTooEarlyLater: "write `if loader.step_due:` before optimizer.step()",
     ZipsTwoStreams: "cannot use iterable data together with another protected loader",
+    ProtectsOneOfTwoLoaders: "Pass each loader of the training to job.protect()",
     ProtectsAKeptDataLoader: "replace DataLoader(...) by job.loader(...)",
     ForgetsTheScheduler: "a fault would reset the StepLR, because it is not protected",
     ForgetsTheAverage: "a fault would reset the AveragedModel, because it is not protected",
@@ -362,6 +373,30 @@ def test_batches_without_an_optimizer_step_belong_to_the_next_step(capfd):
     main()
     assert steps == [(0, 1, 0), (0, 3, 1), (0, 5, 2), (0, 6, 3), (1, 1, 4)]
     assert "gradients" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("reads_ahead", [False, True])
+def test_a_wrapper_that_reads_ahead_is_named(capfd, reads_ahead):
+    def in_pairs(loader):
+        batches = iter(loader)
+        if reads_ahead:
+            return itertools.pairwise(batches)
+        return zip(batches, batches, strict=True)
+
+    @resilient.train
+    def main(job):
+        model = DDP(nn.Linear(4, 2))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        loader = job.loader(DATA, 8)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for _ in job.epochs(1):
+            for (x, _), _ in in_pairs(loader):
+                model(x).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    main()
+    assert capfd.readouterr().err.count("reads the loader ahead") == reads_ahead
 
 
 def test_gradients_that_are_carried_into_the_next_epoch_are_named_once(capfd):

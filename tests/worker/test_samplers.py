@@ -304,6 +304,20 @@ def test_a_sampler_that_cannot_repeat_its_order_is_refused_in_the_first_step():
         next(iter(make_loader(DATA, 4, sampler=Unseeded(DATA))))
 
 
+class KeepsItsShare(DistributedSampler):
+    def __init__(self, dataset):
+        super().__init__(dataset, num_replicas=2, rank=0)
+        self.share = range(0, len(dataset), 2)
+
+    def __iter__(self):
+        return iter(self.share)
+
+
+def test_a_share_that_the_base_class_does_not_know_is_never_used_for_other_shards(capfd):
+    next(iter(make_loader(DATA, 4, world_size=2, sampler=KeepsItsShare(DATA))))
+    assert "cannot continue on another number of ranks with KeepsItsShare" in capfd.readouterr().err
+
+
 def test_a_sampler_that_cannot_give_other_shards_is_named_in_the_first_step(capfd):
     sampler = Twice(29, 2, 0)
     del sampler.size
