@@ -164,26 +164,13 @@ class Gradients:
                 self._weights.add(module)
 
     def check_covers(self, objects: Mapping[str, Any]) -> None:
-        """Check that all parameters of the protected optimizers are in modules that were added.
+        """With `exact`, raise ConfigError if DDP lacks a parameter that an optimizer trains.
 
         Args:
             objects: the protected objects, by name.
-
-        Raises:
-            ConfigError: a parameter is missing, and `exact` is set. Otherwise there is a warning.
         """
-        generation_context = self._generation_context
-        if not (self._reducers or self._exact):
+        if not self._exact:
             return
-        uncovered = self._find_uncovered(objects)
-        if uncovered and self._exact:
-            raise ConfigError(uncovered)
-        is_first = generation_context.rank == generation_context.generation == 0
-        if uncovered and is_first and generation_context.world_size > 1:
-            say(uncovered)
-
-    def _find_uncovered(self, objects: Mapping[str, Any]) -> str:
-        """Return a message if an optimizer trains a parameter whose gradient is not averaged."""
         names = {
             id(param): f"{name}.{path}"
             for name, value in objects.items()
@@ -195,11 +182,10 @@ class Gradients:
             for param in (param for group in groups for param in group["params"]):
                 if param.requires_grad and id(param) not in self._wrapped:
                     what = names.get(id(param), f"a parameter of shape {tuple(param.shape)}")
-                    return (
+                    raise ConfigError(
                         f"{name} trains {what}, which is in no DistributedDataParallel module: "
                         "each rank has another gradient. Wrap that module in one"
                     )
-        return ""
 
     # ------------------------------------------------------------ in a step
 

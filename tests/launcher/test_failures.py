@@ -174,7 +174,7 @@ MISTAKES = {
     "mixed precision": (WRAPPED, f"{WRAPPED}, mixed_precision=object()", 2, "mixed_precision="),
     "process group": (
         WRAPPED, f"{WRAPPED}, process_group=torch.distributed.new_subgroups(1)[0]", 2,
-        "process_group= that does not contain all ranks",
+        "must average over all 2 replicas: remove process_group=",
     ),
     "never called": ("\nmain()", "", 0, "main() is never called"),
 }  # fmt: skip

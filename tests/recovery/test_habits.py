@@ -228,23 +228,22 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(
-    ("habit", "exact", "num_workers", "is_refused"),
+    ("habit", "exact", "num_workers"),
     [
-        slow("forgets-everything", False, 0, True),
-        slow("forgets-loader", False, 0, True),
-        ("forgets-optimizer", False, 0, True),
-        slow("two-tasks", False, 0, True),
-        slow("cleared-early", False, 0, True),
-        ("initialised-late", False, 0, True),
-        slow("trained-loss", True, 0, True),
-        slow("trained-loss", False, 0, False),
-        slow("own-generator", True, 0, True),
-        slow("own-generator", True, 2, True),
+        slow("forgets-everything", False, 0),
+        slow("forgets-loader", False, 0),
+        ("forgets-optimizer", False, 0),
+        slow("two-tasks", False, 0),
+        slow("cleared-early", False, 0),
+        ("initialised-late", False, 0),
+        slow("trained-loss", True, 0),
+        slow("own-generator", True, 0),
+        slow("own-generator", True, 2),
     ],
 )
-def test_it_is_refused_or_told_at_the_start(launch, habit, exact, num_workers, is_refused):
+def test_it_is_refused_at_the_start(launch, habit, exact, num_workers):
     arguments = ("--habit", habit, f"--num-workers={num_workers}", *(["--exact"] if exact else []))
     run = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()
-    assert run.code == (2 if is_refused else 0), run.text()
+    assert run.code == 2, run.text()
     assert run.generations == 1, run.text()
     assert REFUSED[habit] in run.stderr, run.text()

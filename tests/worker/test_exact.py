@@ -287,7 +287,11 @@ def scaled(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10, growth_interval=2)
     run = Scenario(rank, world_size, schedule, model)
-    optimizer.register_step_pre_hook(lambda *_: run.gradients.flush(optimizer))
+
+    def flush(*_):
+        run.gradients.flush(optimizer)
+
+    optimizer.register_step_pre_hook(flush)
     for step in range(schedule.steps_per_epoch):
         for x, y in run.batches(step):
             with torch.autocast("cpu", dtype=torch.bfloat16):

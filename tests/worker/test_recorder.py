@@ -39,6 +39,6 @@ def test_each_change_is_found_under_its_name(tmp_path):
     first = recorded(tmp_path / "first", lambda *_: None)
     assert not list(gaps(first, recorded(tmp_path / "same", lambda *_: None), Demand()))
     names = [gap.name for gap in gaps(first, recorded(tmp_path / "other", change), Demand())]
-    assert names == ["model.weight", "meter.losses.1", "meter.counts", "meter.name"]
+    assert names == ["model.weight", "meter.counts", "meter.losses.1", "meter.name"]
     assert first.steps[0][0].num_samples == 4
     assert (tmp_path / "first" / "0-0.jsonl").stat().st_size < 5000
