@@ -140,6 +140,7 @@ def breaks(job, model, optimizer, loader):
 def changes_in_place(job, model, optimizer, loader):
     """Writes through `.data` do not change the version of a tensor."""
     target = nn.Linear(4, 4).requires_grad_(False)
+    target.load_state_dict(model.module.layers[0].state_dict())  # each rank has its own seed
     stats, sums = resilient.State(total=None, average=torch.zeros(600, 600)), torch.zeros(4)
     job.protect(
         model=model, optimizer=optimizer, loader=loader, target=target, stats=stats, sums=sums
