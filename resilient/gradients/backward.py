@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from resilient.core.batches import GlobalBatch
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
+from resilient.torch_private.ddp import check_exchanged
 from resilient.torch_private.tensors import call_after_backward, current_backward, running_node
 
 
@@ -137,6 +138,12 @@ class DdpWatch(BackwardHooks):
         super().__init__(ddp.module, before_sending)
         self._ddp, self._clock = ddp, clock
         self.is_local = False  # the newest backward pass has run in `no_sync()`
+
+    def flush(self, optimizer: torch.optim.Optimizer) -> None:
+        # Torch reports unused parameters only in the next step. A recovery would hide this error
+        # each time, and the job would go on with gradients that are not averaged.
+        super().flush(optimizer)
+        check_exchanged(self._ddp)
 
     def _enter_backward(self) -> None:
         self.is_local = not self._counts()

@@ -264,19 +264,20 @@ class Protected:
     ) -> None:
         """Restore the state: from this rank's own memory, from another rank or from the disk."""
         rank, step, group = self._rank, resume_point.step, self._group()
+        if resume_point.kind is ResumeKind.INITIAL:
+            # No tensor is sent: DDP has made the modules equal that the script wants to be equal.
+            # The small state is kept at once, because others have step 0 after the next collective.
+            self._tensor_state.drop()
+            self.rank_state.begin()
         configs = self._gather_configs(registry)
         _check_optimizers(configs)
         self._agree_on_options(configs, step, generation, predecessor)
         senders: dict[int, int] = {}
         checkpoint: StateSnapshot | None = None
         restored: StateSnapshot | None = None
-        if resume_point.kind is ResumeKind.INITIAL:
-            # Nothing is sent: DDP has made the modules equal that the script wants to be equal.
-            self._tensor_state.drop()
-            self.rank_state.begin()
-        elif resume_point.kind is ResumeKind.DISK:
+        if resume_point.kind is ResumeKind.DISK:
             restored = self._load(registry, step)
-        else:
+        elif resume_point.kind is ResumeKind.MEMORY:
             senders = sources(resume_point, self._world_size)
             if rank in senders:
                 restored = self._receive(registry, senders[rank], group)

@@ -118,6 +118,11 @@ def _remove_reducer(module: Any, message: str) -> None:
     module.forward_sync_buffers = module.find_unused_parameters = module.static_graph = False
 
 
+def check_exchanged(module: DistributedDataParallel) -> None:
+    """Raise torch's RuntimeError if the reducer still waits for the gradient of a parameter."""
+    module._check_reducer_finalized()
+
+
 def unwrap(value: Any) -> Any:
     """Return the module in a DDP module, and everything else as it is."""
     return value.module if isinstance(value, DistributedDataParallel) else value

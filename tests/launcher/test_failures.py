@@ -192,6 +192,15 @@ def test_a_mistake_on_several_ranks_is_named_once(launch: Launcher, name: str) -
     assert re.search(r"script\.py:\d+", line), line
 
 
+def test_a_parameter_without_a_gradient_ends_the_job_as_under_torchrun(launch: Launcher) -> None:
+    """A new DDP module accepts one such step, so each recovery would make one wrong step."""
+    text = MANAGED.replace("and job.rank == 1: STEP", ": model.module.bias.requires_grad_(False)")
+    launch.script(text.replace("AFTER", "pass"))
+    run = launch("--nproc-per-node", 2, "script.py")
+    assert run.wait() == 1 and "FAILED at step 3" in run.stderr, run.stderr
+    assert "find_unused_parameters=True" in run.stderr
+
+
 def test_the_traceback_of_an_error_that_the_job_survives(launch: Launcher) -> None:
     """It comes after the optimizer step, so this code does not run again."""
     launch.script(MANAGED.replace("STEP", "pass").replace("AFTER", "raise ValueError('no log')"))

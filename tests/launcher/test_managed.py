@@ -441,8 +441,8 @@ main()
         ),
         (
             7,
-            "rank 0 has been in __getitem__ (script.py:10) for N s; "
-            "ranks 1 and 2 wait for it in backward (script.py:25)",
+            "rank 1 has been in __getitem__ (script.py:10) for N s; "
+            "ranks 0 and 2 wait for it in all_reduce (script.py:25)",
         ),
     ],
     ids=["different collectives", "process of the data loader"],

@@ -206,7 +206,7 @@ def main(job: resilient.Job) -> None:
     torch.set_num_threads(1)
     variant = ARGS.variant
     net = job.build(build_net)
-    model = DDP(net)
+    model = DDP(net, find_unused_parameters=ARGS.variant == "freeze")
     optimizer = make_optimizer(net)
     max_batch_size = 4 if variant == "accumulated" else None
     loader = job.loader(SAMPLES, 4, shuffle=True, num_replicas=6, max_batch_size=max_batch_size)

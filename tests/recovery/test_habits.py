@@ -220,7 +220,7 @@ REFUSED = {
     "forgets-loader": "the batches of the training loop are not protected",
     "forgets-optimizer": "AdamW trains protected parameters",
     "two-tasks": "body.weight is already in a module that DistributedDataParallel has wrapped",
-    "cleared-early": "gradients were cleared or changed between the batches of one step",
+    "cleared-early": "gradients were cleared between the batches of one step",
     "trained-loss": "optimizer trains loss.temperature, which is in no DistributedDataParallel",
     "own-generator": "the data set Data returns other values for the same index",
     "initialised-late": "parameters were changed between job.protect() and the first batch",

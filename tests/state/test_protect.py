@@ -958,17 +958,13 @@ def test_strides_are_those_of_the_parameter():
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_rank_interrupted_in_the_first_broadcast_keeps_its_generators(monkeypatch, rank):
+def test_a_rank_interrupted_in_the_first_collective_keeps_its_generators(monkeypatch, rank):
     """Others may hold step 0 by then; this rank receives it, and nobody has its random numbers."""
 
     def interrupt(*_):
         raise RuntimeError("severed")
 
-    monkeypatch.setattr("resilient.state.transfer.send", interrupt)
-    monkeypatch.setattr("resilient.state.transfer.receive", interrupt)
-    monkeypatch.setattr(
-        "resilient.state.protect._all_gather", lambda words, _, size: [words] * size
-    )
+    monkeypatch.setattr("resilient.state.protect._all_gather", interrupt)
     page = Page.create()
     protected, model = Protected(page), Net()
     torch.manual_seed(5)
@@ -979,6 +975,9 @@ def test_a_rank_interrupted_in_the_first_broadcast_keeps_its_generators(monkeypa
         protected.protect({"model": model}, **begin)
     assert protected.state_copies() == ()
 
+    monkeypatch.setattr(
+        "resilient.state.protect._all_gather", lambda words, _, size: [words] * size
+    )
     torch.manual_seed(99)
     twin = Protected()
     twin.protect(
