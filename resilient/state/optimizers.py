@@ -10,9 +10,8 @@ tensors. They are copied only if they do not fit.
 
 from __future__ import annotations
 
-import weakref
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain, islice
 from operator import is_, methodcaller
 from typing import Any
@@ -281,7 +280,7 @@ class KeptGradients(Replicated):
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self._optimizers = optimizers
-        self._earlier: Callable[[], Tensor | None] | None = None  # a gradient of the last commit
+        self._has_marked = False
 
     def _params(self) -> list[Tensor]:
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
@@ -292,9 +291,10 @@ class KeptGradients(Replicated):
         first = next((grad for grad in grads if grad is not None), None)
         if first is None:
             return {"are_kept": b""}
-        # A script that drops its gradients at the beginning of a step needs no zeros.
-        is_kept = self._earlier is None or self._earlier() is first
-        self._earlier = weakref.ref(first)
+        # A script that drops its gradients at the beginning of a step needs no zeros. A mark shows
+        # this, because `Module.to` cannot swap a gradient to which a weak reference exists.
+        is_kept = not self._has_marked or "_was_committed" in vars(first)
+        self._has_marked = vars(first)["_was_committed"] = True
         flags = (grad is not None and not grad.is_sparse for grad in grads)
         return {"are_kept": bytes(flags) if is_kept else b""}
 

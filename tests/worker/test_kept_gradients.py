@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from resilient.core.batches import Microbatch
+from resilient.state.optimizers import KeptGradients
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 from tests.worker.stepping import BatchSchedule, Span, Stepper, in_microbatches
@@ -169,3 +170,20 @@ class Reversed(BatchSchedule):
 def test_the_first_rank_may_have_only_padding(tmp_path):
     """This happens with a stream, some of whose shards have ended."""
     compare(run_ranks(tmp_path, 3, run_all, 3, Reversed(19, 12, fixed_size=3), False))
+
+
+@pytest.mark.parametrize("set_to_none", [False, True])
+def test_only_gradients_that_outlive_a_step_return_as_zeros(monkeypatch, set_to_none):
+    """`Module.to` swaps the gradients of a sharded module, so a commit must not refer to them."""
+    layer = nn.Linear(8, 1)
+    optimizer = torch.optim.SGD(layer.parameters())
+    kept = KeptGradients([optimizer])
+    for _ in range(2):
+        optimizer.zero_grad(set_to_none)
+        layer(X).sum().backward()
+        state = kept.state_dict()
+    monkeypatch.setattr(torch.__future__, "get_swap_module_params_on_conversion", lambda: True)
+    layer.to("cpu")
+    optimizer.zero_grad()
+    kept.load_state_dict(state)
+    assert (layer.weight.grad is None) == set_to_none
