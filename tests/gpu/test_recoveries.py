@@ -129,7 +129,8 @@ def test_recoveries_take_no_more_memory_and_compile_nothing(launch, unbroken, ar
 
 @only_emulated
 @pytest.mark.slow
-def test_a_healthy_step_waits_once_for_the_device_and_copies_nothing(launch, emulated_gpus):
+@pytest.mark.parametrize("has_batch_norm", [False, True])
+def test_a_healthy_step_waits_once_and_copies_only_buffers(launch, emulated_gpus, has_batch_norm):
     """The difference between a long and a short run is what the further steps have cost.
 
     Both runs end in the third epoch, because the first and the last step of an epoch cost more.
@@ -137,7 +138,7 @@ def test_a_healthy_step_waits_once_for_the_device_and_copies_nothing(launch, emu
     seen: set[int] = set()
     totals = []
     for num_steps in (22, 29):
-        arguments = ("--steps", str(num_steps))
+        arguments = ("--steps", str(num_steps), *["--no-batch-norm"] * (not has_batch_norm))
         job = launch("--memory-checkpoint-every=0", arguments=arguments, num_ranks=2)
         assert job.wait().code == 0
         new = {pid: usage for pid, usage in emulator.usages(emulated_gpus) if pid not in seen}
@@ -145,7 +146,8 @@ def test_a_healthy_step_waits_once_for_the_device_and_copies_nothing(launch, emu
         totals.append([sum(getattr(its, name) for its in new.values()) for name in COUNTED])
     per_step = [(long - short) / (2 * 7) for short, long in zip(*totals, strict=True)]
     num_copies = 2  # the script copies the inputs and the targets
-    assert per_step == [num_copies + 1, 0]
+    num_reads = 4 * has_batch_norm  # of 48 means or variances, before the vote and at the commit
+    assert per_step == [num_copies + 1 + num_reads, num_reads * 48 * 4]
 
 
 # ---------------------------------------------------------------- threads and graphs of a script

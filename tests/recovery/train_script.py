@@ -102,12 +102,13 @@ def main(job: resilient.Job) -> None:
     net = job.build(build_net)
     if ARGS.no_batch_norm and isinstance(net[1], nn.BatchNorm1d):
         net[1] = nn.Identity()
-    model = call = DDP(net)
+    call = net
     if ARGS.compile:
         call = torch.compile(net, backend="inductor" if has_triton() else "eager")
     if ARGS.graph:  # the wrapper is changed in place, and the net must stay as it was built
         sample = torch.zeros(48 // job.world_size, NUM_FEATURES, device=job.device)
         call = torch.cuda.make_graphed_callables(nn.Sequential(net), (sample,))
+    model = DDP(call)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=7, gamma=0.9)
     loader = job.loader(
@@ -133,7 +134,7 @@ def main(job: resilient.Job) -> None:
             used.write(f"{step} {job.generation} {job.rank} {numbers}\n")
             while step == ARGS.gate and not (ARGS.out / "go").exists():
                 time.sleep(0.01)
-            loss = functional.cross_entropy(call(inputs.to(job.device)), targets.to(job.device))
+            loss = functional.cross_entropy(model(inputs.to(job.device)), targets.to(job.device))
             loss.backward()
             if ARGS.talks:
                 print(step, "." * 200_000, flush=True)
