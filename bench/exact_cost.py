@@ -143,7 +143,8 @@ def order_free_sum(grad: torch.Tensor, num_microbatches: int, total: torch.Tenso
 
 def exchange_alone(rank: int, world_size: int, width: int, num_rounds: int) -> dict[str, float]:
     net = Net(width)
-    exact = DeterministicReducer(net, group=dist.group.WORLD, rank=rank, world_size=world_size)
+    clock = StepClock(Page.create("bench"), torch.device("cpu"), world_size)
+    exact = DeterministicReducer(net, lambda: None, (rank, world_size), clock)
     optimizer = torch.optim.SGD(net.parameters())
     sizes = [sum(p.numel() for p in bucket.params) for bucket in exact._buckets]
     flats = [torch.randn(size) * 1e-3 for size in sizes]
