@@ -19,7 +19,6 @@ from tests.recovery.harness import (
     assert_same_samples,
     assert_same_state,
     at_gate,
-    final_state,
     kill_at_once,
     open_gate,
 )
@@ -109,21 +108,20 @@ def test_sections_commit_before_their_collectives(launch, unbroken):
 
 
 def test_a_slow_rank_is_named_and_gets_a_new_process(launch, unbroken):
-    """The job runs until then, because its first steps may not show which rank is slow.
+    """All ranks wait in step 37, until the agent has compared the steps before it.
 
-    A third of them are long on all ranks, because they compare their state or begin an epoch.
+    The rank becomes slow late, because a third of the first steps are long on all ranks. In those
+    steps, the ranks compare their state or begin an epoch.
     """
-    options = ("--slow-ranks=replace", "--inject=slow:rank=2,step=1,seconds=0.07")
-    job = launch(*options, arguments=("--steps", "0"))
-    replaced = "generation 1, after rank 2 was slow: 4 ranks continue"
-    job.wait_until(lambda: replaced in job.output(), "the slow rank has a new process")
-    (job.out / "hurry").touch()
-    run = job.wait()
+    options = ("--slow-ranks=replace", "--inject=slow:rank=2,step=21,seconds=0.07")
+    job = launch(*options, arguments=("--steps", "40", "--gate", "37"))
+    job.wait_until(lambda: "rank 2 gets a new process" in job.output(), "the slow rank is named")
+    run = open_gate(job)
     assert run.code == 0 and run.generations == 2, run.text()
-    line = r"step \d+: rank 2 on \S+ is slow: \d+ ms of work in a step, .* \(mostly computing\)\n"
-    assert re.search(line, run.stderr) and "rank 2 gets a new process" in run.stderr, run.text()
-    num_steps = int(final_state(run.out)["optimizer"]["state"][0]["step"])
-    assert_same_state(run, unbroken("--steps", str(num_steps)))
+    line = r"step 3\d: rank 2 on \S+ is slow: \d+ ms of work in a step, .* \(mostly computing\)\n"
+    assert re.search(line, run.stderr), run.text()
+    assert "generation 1, after rank 2 was slow: 4 ranks continue" in run.stderr, run.text()
+    assert_same_state(run, unbroken("--steps", "40"))
 
 
 @pytest.mark.parametrize("ranks", [slow((1, 2)), (0, 1, 3)], ids=["as spares", "more than spares"])
