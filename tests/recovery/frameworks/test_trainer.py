@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import signal
 from pathlib import Path
 
@@ -86,7 +85,7 @@ def test_a_slow_rank_gets_fewer_samples(launch):
     arguments += ("--slow-rank", "1")
     run = launch("--slow-ranks=rebalance", script=SCRIPT, arguments=arguments, num_ranks=3).wait()
     assert run.code == 0, run.text()
-    assert re.search(r"gets [56], and rank 1 gets [123]\n", run.stderr), run.text()
+    assert "gets 5, and rank 1 gets 2\n" in run.stderr, run.text()
     got, expected = final_state(run.out), final_state(unbroken.out)
     for name, value in expected["model"].items():
         torch.testing.assert_close(got["model"][name], value, rtol=1e-4, atol=1e-5)
