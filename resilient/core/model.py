@@ -363,9 +363,9 @@ class Plan:
         self.__dict__["_by_node"] = index  # cached_property looks here first
 
 
-INTERRUPTED = "interrupted"
-"""The source of a copy that is used only if there is no other one. The optimizer has made the step,
-but a fault interrupted the code of the script that follows it."""
+BEGINNING = "beginning"
+"""The source of step 0, which the script can build again. A worker offers it only until the first
+memory checkpoint is complete, and it is used only if there is no other copy."""
 
 
 @dataclass(frozen=True)
@@ -374,9 +374,8 @@ class StateCopy:
 
     Attributes:
         step: number of committed steps in the copy.
-        source: "live" (the parameters as they are now), "rollback" (the rollback copy from before a
-            step), "copy" (a shard that a donor has sent), "memory" (a checkpoint in the memory of
-            the node) or INTERRUPTED.
+        source: "live" (the parameters as they are now), "copy" (a shard that a donor has sent),
+            "memory" (a checkpoint in the memory of the node) or BEGINNING.
         generation: the generation that restored or committed this state. A copy is useless if a
             later generation continued from an older step. -1 means the generation of the report
             that contains this copy.

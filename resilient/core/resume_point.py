@@ -5,8 +5,7 @@ that some ranks are one step ahead of others: a collective that was aborted may 
 one rank and not on another. So the step is computed from the reported copies, and never assumed.
 
 If the state is sharded, a step can be used only if it is *whole*: every shard of it exists, and all
-shards belong to the same sharding metadata. A rank that is one step ahead provides its shard from
-its rollback copy.
+shards belong to the same sharding metadata.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import cycle
 from typing import NamedTuple
 
-from resilient.core.model import INTERRUPTED, Group, ResumeKind, ResumePoint, StateCopy
+from resilient.core.model import BEGINNING, Group, ResumeKind, ResumePoint, StateCopy
 from resilient.core.ranks import Ranks, bit, iterate, union
 
 
@@ -62,23 +61,20 @@ def newest_resume_point(
     if persisted_step is not None:
         lost, num_shards = lost_shards(held)
         return ResumePoint(ResumeKind.DISK, persisted_step, lost=lost, num_shards=num_shards)
-    if committed_step == 0:
+    is_young = any(its.source == BEGINNING for _, state_copies in held for its in state_copies)
+    if committed_step == 0 or is_young:
         return ResumePoint(ResumeKind.INITIAL, 0)
     return None
 
 
 def newest_whole(held: Iterable[Group]) -> Whole | None:
-    """Return the newest step of which every shard is available.
-
-    Copies of interrupted steps are used only if there is no other whole step.
-    """
-    held = list(held)
-    for interrupted in (False, True):
-        there = _by_step(held, interrupted=interrupted)
-        if whole := [key for key, shards in there.items() if len(shards) == key.num_shards]:
-            key = max(whole, key=_age)
-            return Whole(key.step, there[key], key.num_shards, key.sharding_id)
-    return None
+    """Return the newest step of which every shard is available."""
+    there = _by_step(held)
+    whole = [key for key, shards in there.items() if len(shards) == key.num_shards]
+    if not whole:
+        return None
+    key = max(whole, key=_age)
+    return Whole(key.step, there[key], key.num_shards, key.sharding_id)
 
 
 def is_newer_with(held: list[Group], in_memory: Iterable[tuple[StateCopy, ...]]) -> bool:
@@ -144,18 +140,14 @@ def _age(key: _StepKey) -> tuple[int, int, int]:
 _ByStep = dict[_StepKey, dict[int, Ranks]]
 
 
-def _by_step(held: Iterable[Group], *, interrupted: bool = False) -> _ByStep:
-    """Return the ranks that have each shard of each step.
-
-    Args:
-        interrupted: use only the copies of interrupted steps, instead of all others.
-    """
+def _by_step(held: Iterable[Group]) -> _ByStep:
+    """Return the ranks that have each shard of each step."""
     there: _ByStep = {}
     for ranks, state_copies in held:
         for state_copy in state_copies:
             if not 0 <= state_copy.shard < state_copy.num_shards:
                 continue
-            if (state_copy.source == INTERRUPTED) != interrupted:
+            if state_copy.source == BEGINNING:
                 continue
             key = _StepKey(state_copy.sharding_id, state_copy.num_shards, state_copy.step)
             shards = there.setdefault(key, {})

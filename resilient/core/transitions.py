@@ -582,8 +582,8 @@ def _try_plan(draft: DecisionDraft) -> None:
             Outcome.UNRECOVERABLE,
             _what_is_lost(held, last)
             or f"no copy of step {state.committed_step} is left, in memory or on disk: every rank "
-            "died or was changing its state (a collective between optimizer.step() and the next "
-            "batch belongs in job.section); --checkpoint-dir would have kept one",
+            "died or was changing its state; a memory checkpoint or --checkpoint-dir would have "
+            "kept one",
         )
         return
     for slot in chosen.to_start:

@@ -308,7 +308,7 @@ class HuggingFaceAdapter(TrainerCallback):
         if control.should_log or control.should_evaluate or control.should_save:
             section = job.begin_section(
                 "logging, evaluation and saving",
-                copies_state=control.should_evaluate or control.should_save,
+                may_write=control.should_evaluate or control.should_save,
             )
             try:
                 self._log_save_evaluate(tr_loss, grad_norm, *arguments, learning_rate=learning_rate)

@@ -70,8 +70,8 @@ class Loop(Protocol):
     def verify(self) -> None:
         """Compare the ranks if the user has asked for that, because the model may be saved next."""
 
-    def begin_section(self, name: str, *, copies_state: bool = True) -> OpenSection:
-        """Begin work between two steps. Without `copies_state`, it must not change parameters."""
+    def begin_section(self, name: str, *, may_write: bool = True) -> OpenSection:
+        """Begin work between two steps. Without `may_write`, it must not change parameters."""
 
     def wait_for_all(self) -> None:
         """Wait until every rank has come here with right results of its collectives."""

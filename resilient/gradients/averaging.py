@@ -207,6 +207,11 @@ class Gradients:
         for reducer, was_armed in held:
             reducer.release(was_armed)
 
+    def check_each(self, check: Callable[[], None]) -> None:
+        """Call `check` at each further gradient of this generation. Any thread may call this."""
+        for reducer in self._reducers:
+            reducer.check = check
+
     def flush(self, optimizer: torch.optim.Optimizer) -> bool:
         """Complete the gradients, because this optimizer is about to step.
 

@@ -26,6 +26,7 @@ class BackwardHooks:
     Attributes:
         ids: identities of the parameters that are trained.
         has_exchanged: this rank has received the gradients of all ranks in the current step.
+        check: is called at each gradient, and can end the backward pass with an exception.
 
     Args:
         before_sending: is called before this rank sends its last gradients of a step. From then on,
@@ -35,6 +36,7 @@ class BackwardHooks:
     def __init__(self, module: nn.Module, before_sending: Callable[[], None]) -> None:
         self.module, self._before_sending = module, before_sending
         self.has_exchanged = False
+        self.check: Callable[[], None] | None = None
         # The last parameter comes first. This is roughly the order in which the gradients arrive.
         trained = [its for its in module.named_parameters() if its[1].requires_grad][::-1]
         self._names = [name for name, _ in trained]
@@ -67,6 +69,7 @@ class BackwardHooks:
         for handle in self._handles:
             handle.remove()
         self._handles, self._is_open, self._before_sending = [], False, lambda: None
+        self.check = None
 
     def has_any_of(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether the optimizer trains a parameter of this module."""
@@ -94,6 +97,8 @@ class BackwardHooks:
         raise NotImplementedError
 
     def _hook(self, index: int, _: torch.Tensor) -> None:
+        if self.check is not None:
+            self.check()
         backward = current_backward()
         if backward != self._backward:
             self._backward = backward

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from resilient.state.snapshot import AlternatingCopies
+from resilient.state.snapshot import BufferCopies
 from resilient.torch_private.tensors import module_buffers, num_storage_uses
 
 FIRST_BUCKET_BYTES = 1 << 20  # small, so that the exchange begins early in the backward pass
@@ -235,7 +235,7 @@ def _write(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
     changed = [
         (buffer, value)
         for buffer, value in pairs
-        if buffer.nbytes <= AlternatingCopies.SMALL_BYTES or not torch.equal(buffer, value)
+        if buffer.nbytes <= BufferCopies.SMALL_BYTES or not torch.equal(buffer, value)
     ]
     if changed:
         with torch.no_grad():
@@ -250,5 +250,5 @@ def _writable(buffer: torch.Tensor) -> torch.Tensor:
     does not increase the counter. But for large buffers, the counter decides whether a commit
     copies them again, so it must increase. Small buffers are copied at each commit.
     """
-    is_small = buffer.nbytes <= AlternatingCopies.SMALL_BYTES
+    is_small = buffer.nbytes <= BufferCopies.SMALL_BYTES
     return buffer.data if is_small else buffer.detach()

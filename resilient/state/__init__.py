@@ -5,7 +5,7 @@
 * `registry` and `optimizers` read and write the objects that are equal on all replicas.
 * `rank_state` keeps the small state of each rank. It reads the other objects with `objects`,
   `values` and `marks`, the buffers with `buffers`, and the generators with `rng`.
-* `rollback` and `snapshot` make it possible to return to a committed step.
+* `committed` and `snapshot` hold the last committed step, and notice when it is overwritten.
 * `transfer` sends the whole state to other ranks. `reshard` moves parts of it to a new mesh, which
   `sharding` describes and `shard_checks` checks.
 * `memory_checkpoint` and `peer_checkpoint` keep copies in host memory. `checkpoint_writer` and

@@ -40,6 +40,11 @@ def checksums_of(tensors: Tensors) -> dict[str, int]:
     return found
 
 
+def checksum(tensor: Tensor) -> int:
+    """Return the checksum of one tensor; see `checksums_of`."""
+    return checksums_of({"": tensor})[""]
+
+
 def digest_of(data: bytes) -> int:
     """Return a hash of the bytes that fits into a signed 64-bit integer."""
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little", signed=True)

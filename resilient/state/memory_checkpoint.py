@@ -244,7 +244,6 @@ class MemoryCheckpoints:
         self._agreed = (0, 0.0)  # step and time when the last checkpoint was due
         self._generation = -1
         self._first_step = 0  # of the generation
-        self._borrowed_slots: set[int] = set()  # see `can_borrow`
         self._pending: tuple[int, int] | None = None  # the version that is not known to be whole
         self._whole: tuple[int, int] | None = None  # kept until `_pending` is whole
         self._is_strict = False  # the training waits if a checkpoint cannot begin in time
@@ -290,8 +289,6 @@ class MemoryCheckpoints:
         self._sending_s, self._num_bytes_refused = 0.0, 0
         self._next = step if self._role.is_needed else step + self._interval
         self._due = self._next if every else sys.maxsize
-        may_borrow = self.is_on and not role.is_sharded
-        self._borrowed_slots = {its.slot for its in self.find(step)} if may_borrow else set()
 
     def keep_best(
         self, gather: Callable[[bytes], list[bytes]], needed: tuple[int, int] | None
@@ -325,12 +322,6 @@ class MemoryCheckpoints:
     def is_on(self) -> bool:
         """Whether this generation makes memory checkpoints. It is the same on all ranks."""
         return self._due != sys.maxsize
-
-    @property
-    def can_borrow(self) -> bool:
-        """Whether the checkpoint of the resume point stays unchanged until all ranks have committed
-        a step. A rank may then use this checkpoint as its rollback copy."""
-        return bool(self._borrowed_slots)
 
     def is_due(self, step: int) -> bool:
         """Return whether all ranks have to call `agree` at this step."""
@@ -370,26 +361,26 @@ class MemoryCheckpoints:
         self._sending_s = cost_s or 0.0
         return _NOT_SENT if cost_s is None else _DONE
 
-    def agree(self, step: int, reports: Sequence[Readiness]) -> bool:
+    def agree(self, step: int, reports: Sequence[Readiness], *, is_extra: bool = False) -> bool:
         """Agree with the other ranks on whether to write a checkpoint now, and on the next one.
 
         If the training has to wait, `is_due` stays True for this step.
 
         Args:
             reports: the results of `report` on all ranks, in the order of the ranks.
+            is_extra: write one if possible, even if it is not time. The next one does not move.
         """
-        if step > self._first_step:
-            self._borrowed_slots = set()  # every rank has committed a step
         if self._role.pair is not None:
             self._prepare()
         else:
             self._status = _READY
         statuses = {its.status for its in reports}
         self._conclude(step, min(its.progress for its in reports))
-        begins = step >= self._next and statuses == {_READY} and self._pending is None
+        is_time = step >= self._next
+        begins = (is_time or is_extra) and statuses == {_READY} and self._pending is None
         if begins:
             self._pending = self._generation, step
-        if begins or (step >= self._next and not self._role.is_needed):
+        if is_time and (begins or not self._role.is_needed):
             self._schedule(step, reports)
         is_late, soon = step >= self._next, step + max(self._interval // 4, 1)
         if _IMPOSSIBLE in statuses:
@@ -487,10 +478,8 @@ class MemoryCheckpoints:
         """Reserve one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
         if self._status == _READY and not self._role.is_sharded:
             self._status = _NOT_READY
-        slot = min(self._role.disk, key=lambda slot: slot in self._borrowed_slots)
-        problem = self._reserve(
-            range(slot, slot + 1), num_bytes, MAX_SHARE_FOR_DISK, _current_device()
-        )
+        first = self._role.disk[:1]
+        problem = self._reserve(first, num_bytes, MAX_SHARE_FOR_DISK, _current_device())
         if problem and not self._has_warned:
             self._has_warned = True
             self._note(
@@ -571,7 +560,7 @@ class MemoryCheckpoints:
         encoded = encode([step, snapshot.tree, specs, extra, request, time.monotonic_ns()])
         tail = encoded + len(encoded).to_bytes(_LENGTH_BYTES, "little")
         num_bytes = end + len(tail)
-        if request is not None and not self._fitting(slots, num_bytes) - self._borrowed_slots:
+        if request is not None and not self._fitting(slots, num_bytes):
             self._reserve_for_disk(num_bytes)
         if not self._fitting(slots, num_bytes):
             self._num_bytes_refused = num_bytes
@@ -579,9 +568,7 @@ class MemoryCheckpoints:
         # An empty slot is used first, then one with this step, then the oldest one. So a section
         # that writes its step again leaves an older step for `erase_unsharded`.
         order = {its.slot: (its.step != step, its.number) for its in self._memory.checkpoints()}
-        free = (
-            self._fitting(slots, num_bytes) - self._memory.submitted().keys() - self._borrowed_slots
-        )
+        free = self._fitting(slots, num_bytes) - self._memory.submitted().keys()
         if self._role.is_sharded and request is None:
             free -= order.keys()  # see `_conclude`
         if not free:
@@ -663,6 +650,15 @@ class MemoryCheckpoints:
                 self._memory.erase(checkpoint.slot)
 
     # ------------------------------------------------------------ reading
+
+    def newest_whole(self) -> MemoryCheckpoint | None:
+        """Return the newest checkpoint of a state without shards, when this rank's copy has ended.
+
+        Call this only while this rank does not train.
+        """
+        self._wait_copied()
+        found = self._memory.checkpoints()
+        return next((its for its in found if (its.num_shards, its.sharding_id) == (1, 0)), None)
 
     def steps(self) -> list[int]:
         """Return the steps of the complete checkpoints."""

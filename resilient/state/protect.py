@@ -8,10 +8,10 @@ Every rank has the whole state, and a rank that lacks it receives it from anothe
 a mesh, each rank has only one *shard* of the state. The subclass in sharded.py restores such a
 state, and uses this class to keep it and to copy it.
 
-The tensor state (parameters and optimizer state) is kept by reference, with a rollback copy if one
-may be needed; see rollback.py. The metadata, such as buffers, schedulers and the position in the
-data, is copied at each commit. The copies of the last two steps are kept. The small state that may
-differ between the ranks is kept for each rank; see rank_state.py.
+The tensor state (parameters and optimizer state) is kept by reference; see committed.py. Its only
+copy is the memory checkpoint. The metadata, such as buffers, schedulers and the position in the
+data, is copied at each commit. The small state that may differ between the ranks is kept for each
+rank; see rank_state.py.
 """
 
 from __future__ import annotations
@@ -28,30 +28,36 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.multiprocessing.reductions import StorageWeakRef
 
-from resilient.core.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
 from resilient.core.resume_point import sources
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.page import Activity, Page
 from resilient.state import transfer
 from resilient.state.checkpoint_files import DiskRequest
+from resilient.state.committed import EVERYTHING, NOTHING, PARAMETERS, CommittedState, KnownWrites
 from resilient.state.encoding import Node
-from resilient.state.gather import gather_words, group_of
+from resilient.state.gather import gather_words
 from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness
 from resilient.state.optimizers import OTHER_ORDER
-from resilient.state.rank_state import EpochStart, RankState, num_sections_in, record_of
+from resilient.state.rank_state import (
+    EpochStart,
+    RankState,
+    is_comparison_due,
+    num_sections_in,
+    record_of,
+)
 from resilient.state.registry import ProtectedObjects
-from resilient.state.rollback import STEPS_WITH_ROLLBACK, RollbackState, TensorState
 from resilient.state.snapshot import (
     NAMES,
     PLACEMENT_KEY,
     RANK,
-    AlternatingCopies,
+    BufferCopies,
     StateSnapshot,
     Tensors,
-    versions_of,
+    local_of,
 )
-from resilient.torch_private.process_groups import backend_of, num_collectives
 from resilient.torch_private.tensors import local_tensor, scale_of, version_of
 from resilient.wire import WriteCheckpoint
 
@@ -60,22 +66,13 @@ WRITE_TIMEOUT_S = 1200.0
 
 _POLL_S = 0.002  # while the ranks wait for a memory checkpoint
 
-_IS_SPLIT = ".is_split"  # key of a further value that a rank sends with the metadata
-_MUST_COMPARE = ".must_compare"  # the same; the record that is sent already has the new layout
+FIRST_STEPS = 2
+"""For this number of steps, the runtime looks closely at what a script does. Optimizers and lazy
+modules create their tensors in these steps."""
 
-
-class _Metadata(NamedTuple):
-    """A copy of the metadata at a commit.
-
-    Attributes:
-        tree: the encoded state of each protected object, by name, without its tensors.
-        buffers: the buffers of modules.
-        others: tensors of objects that are neither modules nor optimizers.
-    """
-
-    tree: dict[str, Node]
-    buffers: Tensors
-    others: Tensors
+# Key of a further value that a rank sends with the metadata. The record that is sent already has
+# the new layout, so the receiver cannot find this value out itself.
+_MUST_COMPARE = ".must_compare"
 
 
 @dataclass(frozen=True)
@@ -165,29 +162,31 @@ class Protected:
         self._rank = 0
         self._world_size = 1
         self._hooks: list[Any] = []
-        self._backends: list[Any] = []  # of gloo, for the script and for the runtime
         # The state, which is kept between two generations.
-        self._tensor_state = RollbackState()  # the tensor state
-        self._metadata: dict[int, _Metadata] = {}  # the metadata, by step
+        self._live: CommittedState | None = None
+        # The step before its sections, and whether these have changed the tensor state.
+        self._before_sections: tuple[StateSnapshot, bool] | None = None
+        self._known_writes = KnownWrites()
+        self._is_young = False  # the job has begun at step 0, and has no memory checkpoint yet
         self._generation = -1  # the generation that has restored the state
         self._shard = Shard()  # the shard of this state
         self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
         # The current generation.
+        self._resume_point = ResumePoint(ResumeKind.INITIAL, 0)
+        self._num_commits = 0
+        self._saved: tuple[int, Tensors] = NOTHING, {}  # see `expect_repetition`
         self._num_stepped = 0  # optimizer steps since the last commit
         self._scalers_seen: list[Any] = []
         self.must_compare = False
         # For each parameter whose optimizer state this rank may not need: the optimizer, the
         # parameter, and the checksums of the parameter and of the state. See rank_shards.py.
         self._unused: list[Any] = []
-        self._sequence: int | None = None  # `_collectives()` after the first of these steps
         self._writes = False  # this rank writes its shard of each checkpoint
         self._publishes = False  # this rank publishes the complete checkpoints
-        self._tensor_cache: tuple[Tensors, Tensors, list[Tensor]] | None = None
-        self._tensor_sources: list[Tensors] = []
-        self._buffer_copies = AlternatingCopies()
-        self._field_copies = AlternatingCopies()
-        self._before_sections: dict[int, _Metadata] = {}  # by step
-        self._section_copies = AlternatingCopies(), AlternatingCopies()  # of buffers and fields
+        self._states: Tensors = {}  # of all optimizers
+        self._state_sources: list[Tensors] = []  # of each optimizer
+        self._commit_copies = BufferCopies(), BufferCopies()  # of buffers and of large fields
+        self._section_copies = BufferCopies(), BufferCopies()
         # The final state, if the script has changed the model after the last step.
         self._final: StateSnapshot | None = None
 
@@ -222,11 +221,13 @@ class Protected:
             CheckpointMissing, CheckpointCorrupt: the state of the resume point is missing or
                 damaged.
         """
-        registry = ProtectedObjects(objects, sharded=self.HAS_MESH)
+        own = {KnownWrites.NAME: self._known_writes}
+        registry = ProtectedObjects({**objects, **own}, sharded=self.HAS_MESH)
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.stop()  # the tensors are about to be overwritten
         self.release()
-        self._final = None
+        self._final, self._resume_point = None, resume_point
+        self._is_young |= resume_point.kind is ResumeKind.INITIAL
         self._rank, self._world_size = rank, world_size
         self._group = _no_group if group is None else weakref.ref(group)
         for param in registry.parameters.values():
@@ -243,7 +244,7 @@ class Protected:
         if resume_point.kind is ResumeKind.INITIAL:
             self.rank_state.rewind_buffers()  # DDP has made them equal if the script wants that
         else:
-            tree = self._metadata[resume_point.step].tree
+            tree = self._snapshot(resume_point.step).tree
             tree[RANK] = [self.rank_state.settle(self._peers()), tree[RANK][1]]
 
     @property
@@ -267,13 +268,12 @@ class Protected:
         if resume_point.kind is ResumeKind.INITIAL:
             # No tensor is sent: DDP has made the modules equal that the script wants to be equal.
             # The small state is kept at once, because others have step 0 after the next collective.
-            self._tensor_state.drop()
+            self._live = None
             self.rank_state.begin()
         configs = self._gather_configs(registry)
         _check_optimizers(configs)
         self._agree_on_options(configs, step, generation, predecessor)
         senders: dict[int, int] = {}
-        checkpoint: StateSnapshot | None = None
         restored: StateSnapshot | None = None
         if resume_point.kind is ResumeKind.DISK:
             restored = self._load(registry, step)
@@ -282,8 +282,6 @@ class Protected:
             if rank in senders:
                 restored = self._receive(registry, senders[rank], group)
             else:
-                if not self.has_step(step):
-                    checkpoint = self._read_memory_checkpoint(registry, step)
                 restored = self._keep_own(registry, step)
         if restored is not None:
             own, layout = None, record_of(restored.tree[RANK][0]).layout
@@ -292,18 +290,10 @@ class Protected:
                 own = self.rank_state.find(step, predecessor, num_sections_in(restored.tree))
             self.rank_state.restore(restored, own or self._record_on_disk(step))
         self._generation = generation
-        # With `verify_every`, the ranks write the checkpoint of this step again, so it cannot be
-        # borrowed.
-        checkpoints = self._memory_checkpoints
-        can_borrow = checkpoints is not None and checkpoints.can_borrow and not self.verify_every
-        self._adopt(
-            registry, resume_point, [0] * self._world_size, checkpoint if can_borrow else None
-        )
+        self._adopt(registry, resume_point, [0] * self._world_size)
         if receivers := [other for other, sender in senders.items() if sender == rank]:
             snapshot = self._snapshot(step)
-            # The new process runs the same script.
-            snapshot.tree = {**snapshot.tree, _IS_SPLIT: self._tensor_state.is_split}
-            snapshot.tree[_MUST_COMPARE] = self.must_compare
+            snapshot = replace(snapshot, tree={**snapshot.tree, _MUST_COMPARE: self.must_compare})
             transfer.send(snapshot, receivers, group, self._progress)
         self._settle(resume_point)
 
@@ -332,17 +322,18 @@ class Protected:
         kept."""
         for hook in self._hooks:
             hook.remove()
-        self._hooks, self._backends, self._unused, self.must_compare = [], [], [], False
+        if self._live is not None:
+            self._undo_writes(self._live)
+        self._hooks, self._unused, self.must_compare = [], [], False
         self._registry = None
         self._group = _no_group
-        self._tensor_cache = None
-        self._tensor_state.stop_borrowing()
+        self._states, self._state_sources, self._saved = {}, [], (NOTHING, {})
 
     def _load(self, registry: ProtectedObjects, step: int) -> StateSnapshot:
         """Restore the objects from a checkpoint on disk, and return its snapshot."""
         if self.checkpoint_directory is None:
             raise CheckpointMissing("resuming from disk needs a checkpoint directory", step=step)
-        self._tensor_state.drop()
+        self._live = None
         snapshot: StateSnapshot = disk_module().load(self.checkpoint_directory, step)
         if PLACEMENT_KEY in snapshot.tree:
             raise ConfigError(
@@ -382,9 +373,18 @@ class Protected:
             disk_module().clear_pending(directory)
 
     def _keep_own(self, registry: ProtectedObjects, step: int) -> StateSnapshot:
-        """Restore the objects from the copy that this process has, and return its snapshot."""
-        tensor_state = self._held(step)
-        if tensor_state is None:
+        """Restore the objects from this process or from its node, and return the snapshot."""
+        if self.has_step(step):
+            snapshot = self._snapshot(step)
+        elif (checkpoint := self._read_memory_checkpoint(step)) is not None:
+            self._live = None  # this frees the old optimizer state
+            # The optimizers would keep the tensors of the checkpoint, so they get others.
+            states = {
+                key: registry.memory_for("states", key, its.dtype, its.shape, "cpu").copy_(its)
+                for key, its in checkpoint.states.items()
+            }
+            snapshot = replace(checkpoint, states=states)
+        else:
             raise CheckpointMissing(
                 f"this process had the state of step {step}, but the train function has changed it "
                 "before job.protect(): create modules with job.build(), and initialise them in its "
@@ -392,11 +392,7 @@ class Protected:
                 rank=self._rank,
                 step=step,
             )
-        snapshot = self._snapshot(step)
         registry.restore(snapshot)
-        if tensor_state is self._tensor_state.rollback:
-            # The optimizers use its tensors now, so it is no copy any more.
-            self._tensor_state.drop_rollback()
         return snapshot
 
     def _receive(self, registry: ProtectedObjects, source: int, group: Any) -> StateSnapshot:
@@ -404,11 +400,10 @@ class Protected:
 
         def memory(section: str, key: str, dtype: torch.dtype, shape: Any, kind: str) -> Tensor:
             # Forget the old state before the first byte arrives, because it may be overwritten.
-            self._tensor_state.live = None
+            self._live = None
             return registry.memory_for(section, key, dtype, shape, kind)
 
         snapshot = transfer.receive(source, memory, group, self._progress)
-        self._tensor_state.is_split |= snapshot.tree.pop(_IS_SPLIT, False)
         self.must_compare = snapshot.tree.pop(_MUST_COMPARE, False)
         registry.restore(snapshot)
         return snapshot
@@ -416,48 +411,22 @@ class Protected:
     # ------------------------------------------------------------ continuing in a new process
 
     def take_out(self, resume_point: ResumePoint) -> tuple[Node, Tensors]:
-        """Return the state of the resume point, for `put_in` in another process. If this process
-        does not have this step, return the newest state that it has."""
-        step = resume_point.step
-        held = [
-            tensor_state.step
-            for tensor_state in (self._tensor_state.live, self._tensor_state.rollback)
-            if tensor_state and self._held(tensor_state.step)
-        ]
-        if not held:
+        """Return the state that this process has, for `put_in` in another process."""
+        live = self._live
+        if live is None or not live.is_intact():
             return None, {}
-        snapshot = self._snapshot(step if step in held else held[0])
-        record = self.rank_state.by_step.get(snapshot.step)
-        node = [snapshot.step, snapshot.tree, self._extra(), record]
-        return node, {key: tensor.detach().cpu() for key, tensor in snapshot.flatten().items()}
+        node = [live.step, live.snapshot.tree, live.generation]
+        tensors = {key: tensor.detach().cpu() for key, tensor in live.snapshot.flatten().items()}
+        return [*node, self.rank_state.by_step.get(live.step)], tensors
 
     def put_in(self, node: Node, tensors: Tensors) -> None:
         """Keep the state that `take_out` has returned in another process."""
         if not node:
             return
-        step, tree, extra, record = node
-        self._hold(StateSnapshot.unflatten(step, tree, tensors), extra)
+        step, tree, generation, record = node
+        self._live = CommittedState(StateSnapshot.unflatten(step, tree, tensors), generation)
         if record is not None:
             self.rank_state.by_step[step] = record
-
-    def _extra(self) -> Node:
-        """Return what another process needs besides a snapshot, to continue from this state."""
-        state = self._tensor_state
-        return [self._generation, state.is_split, state.is_moved_early, state.is_static_moved]
-
-    def _hold(self, snapshot: StateSnapshot, extra: Node) -> None:
-        """Keep the state of another process as that of this one."""
-        self._generation, is_split, is_moved_early, is_static_moved = extra
-        step, parameters, states = snapshot.step, snapshot.parameters, snapshot.states
-        tensor_state = [*parameters.values(), *states.values()]
-        held = TensorState(
-            step, self._generation, parameters, states, tensor_state, versions_of(tensor_state)
-        )
-        self._tensor_state.live, self._tensor_state.is_dirty = held, False
-        self._tensor_state.rollback = held if is_moved_early else None
-        self._tensor_state.is_split, self._tensor_state.is_moved_early = is_split, is_moved_early
-        self._tensor_state.is_static_moved = is_static_moved
-        self._metadata[step] = _Metadata(snapshot.tree, snapshot.buffers, snapshot.others)
 
     # ------------------------------------------------------------ code that runs again
 
@@ -468,30 +437,78 @@ class Protected:
         After a fault, the train function may draw random numbers again before its loop. A run
         without a fault would not do this, so it must not change the training.
         """
-        if self._tensor_state.live is not None and self._tensor_state.num_commits == 0:
+        if self._live is not None and self._num_commits == 0:
             self.rank_state.rewind_generators()
 
     def rewind_small_state(self) -> None:
         """Restore the generators, schedulers, hyperparameters and other small objects to the
         committed step. Parameters, buffers and the state of optimizers stay as they are."""
         self.rewind_rng()
-        live, registry = self._tensor_state.live, self._registry
-        if live is not None and registry is not None and self._tensor_state.num_commits == 0:
-            snapshot = self._snapshot(live.step)
-            registry.restore_others(snapshot)
-            self.rank_state.rewind_values(snapshot)
+        live, registry = self._live, self._registry
+        if live is not None and registry is not None and self._num_commits == 0:
+            registry.restore_others(live.snapshot)
+            self.rank_state.rewind_values(live.snapshot)
             self._scalers_seen = _scaler_marks(registry)  # this was no step of the scalers
+
+    def watch_writes(self) -> None:
+        """Find out whether the following code writes to the tensor state, until `begin_batches`."""
+        self.wait_for_copies()
+        if self._live is not None and not self._live.has_marks:
+            self._live.mark()
+
+    def expect_repetition(self, *, is_unknown: bool) -> None:
+        """Prepare for `rewind_modules`, because code runs again that the restored step includes.
+
+        Usually this code is known not to write to the tensor state. Otherwise the tensors to which
+        it writes are copied to the host.
+
+        Args:
+            is_unknown: the code was not watched the first time, so it may change parameters.
+        """
+        assert self._live is not None
+        extent = max(self._known_writes.before_batches, PARAMETERS if is_unknown else NOTHING)
+        tensors = self._live.tensors(extent).items()
+        self._saved = extent, {key: local_of(its).to("cpu", copy=True) for key, its in tensors}
 
     def rewind_modules(self) -> None:
         """Restore the modules and the state of the optimizers to the committed step.
 
-        This needs the rollback copy, so call `begin_section` before the code that changes them.
+        Raises:
+            CheckpointMissing: the code has written to tensors, although it did not the first time.
+                The next generation gets them from elsewhere, and expects these writes.
         """
-        self._tensor_state.discard_changes()
-        live, registry = self._tensor_state.live, self._registry
-        if live is not None and registry is not None:
-            snapshot = self._snapshot(live.step)
-            registry.restore(replace(snapshot, parameters=live.parameters, states=live.states))
+        live, registry = self._live, self._registry
+        if live is None or registry is None:
+            return
+        if not self._undo_writes(live):
+            raise CheckpointMissing(
+                "the code between job.protect() and the batches has written to parameters or "
+                "optimizer state, which it did not before the fault: load weights before "
+                "job.protect()",
+                rank=self._rank,
+                step=live.step,
+            )
+        registry.restore(live.snapshot)
+        live.mark()
+
+    def begin_batches(self) -> None:
+        """End the watch of `watch_writes`. Changes that were not undone belong to the next step."""
+        self._saved = NOTHING, {}
+        if self._live is not None:
+            self._undo_writes(self._live)
+
+    def _undo_writes(self, live: CommittedState) -> bool:
+        """Take the marks, and write back what was saved. Return whether the state is as before."""
+        written, (extent, saved) = live.take_marks(), self._saved
+        self._known_writes.learn(before_batches=written)
+        if written > extent:
+            live.is_dirty = True
+        elif written:
+            tensors = live.tensors()
+            for key, copy in saved.items():
+                local_of(tensors[key]).copy_(copy)
+            live.accept()
+        return written <= extent
 
     def drop_added_groups(self) -> None:
         """Remove the parameter groups that the script has added after `protect`, because the code
@@ -510,50 +527,24 @@ class Protected:
         self._registry.write_schedules(self.rank_state.repeat_epoch(start))
 
     def _adopt(
-        self,
-        registry: ProtectedObjects,
-        resume_point: ResumePoint,
-        shards: list[int],
-        checkpoint: StateSnapshot | None = None,
+        self, registry: ProtectedObjects, resume_point: ResumePoint, shards: list[int]
     ) -> None:
         """Begin to watch the objects, which now have the state of the resume point.
 
         Args:
             shards: the shard of each rank.
-            checkpoint: see `RollbackState.record`.
         """
-        step = resume_point.step
         self._prepare_disk(resume_point, shards)
-        self._tensor_state.is_sharded = self._shard.num_shards > 1
         self._registry = registry
-        if (group := self._group()) is not None:
-            self._backends = [backend_of(each, "cpu") for each in {group, group_of(group)}]
         self._keep_names()
         registry.begin_scales()
         for optimizer in registry.hooked:
             self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
             self._hooks.append(optimizer.register_step_post_hook(self._after_step))
-        if len(registry.hooked) > 1 and not self._tensor_state.is_copied_each_step:
-            self._tensor_state.is_split = True
-            if self._rank == 0:  # the other ranks run the same script
-                self._note(
-                    "several optimizers are protected, so the state is copied before each step "
-                    f"({self._num_tensor_bytes(registry) / 2**20:.1f} MiB)"
-                )
-        for old in [other for other in self._metadata if not step - 1 <= other <= step]:
-            del self._metadata[old]
-        if registry.parameters and not registry.hooked and not self._tensor_state.is_moved_early:
-            self._move_early("no torch optimizer is protected")
-        self._tensor_state.num_commits = 0
-        self._record(step, self.rank_state.read_restored(), checkpoint)
-
-    @staticmethod
-    def _num_tensor_bytes(registry: ProtectedObjects) -> int:
-        """Return the size of the tensor state."""
-        for entry in registry.optimizers:
-            entry.read()
-        states = [t for entry in registry.optimizers for t in entry.tensors]
-        return sum(t.nbytes for t in [*registry.parameters.values(), *states])
+        if registry.parameters and not registry.hooked:
+            self._known_writes.learn(early=PARAMETERS)  # no hook shows the steps
+        self._num_commits = 0
+        self._record(resume_point.step, self.rank_state.read_restored())
 
     # ------------------------------------------------------------ stepping
 
@@ -568,69 +559,47 @@ class Protected:
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.wait_for_copies()
 
-    def is_untouched(self) -> bool:
-        """Return whether the trained parameters and the optimizer state still have the committed
-        values. A write that has not changed a value does not count, if there is a copy to compare
-        with."""
-        return self._tensor_state.is_untouched()
-
     @property
-    def may_write_early(self) -> bool:
-        """Whether the script may change parameters before an optimizer steps."""
-        return self._tensor_state.may_be_moved_early
+    def needs_votes(self) -> bool:
+        """Whether the ranks have different parts of a mesh, which are of use only at the same step.
+        They must not begin their optimizer steps before all of them can."""
+        return False
 
-    def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        """Make the rollback copy before the first optimizer step since the commit, if it is
-        needed."""
+    def is_untouched(self) -> bool:
+        """Return whether the parameters and the optimizer state still have the restored values."""
+        live = self._live
+        if live is None or not live.has_checksums:
+            return live is None or live.is_intact()
+        has_changed = live.look()
+        live.take_checksums(PARAMETERS)
+        return not has_changed
+
+    def _before_step(self, *_: Any) -> None:
+        """Note that the tensor state is about to change."""
         self.wait_for_copies()
-        assert self._registry is not None  # `release` also removes this hook
-        if self._tensor_state.is_dirty:
+        live = self._live
+        if live is None or live.is_dirty:
             return
-        has_closure = any(arg is not None for arg in args[1:]) or bool(kwargs.get("closure"))
-        self._sequence = None if has_closure else self._collectives()  # the step may have some
-        may_wait = has_closure or self.must_compare
-        if not self._tensor_state.before_step(self._registry, may_wait=may_wait):
-            self._move_early("parameters are changed before optimizer.step()")
+        if self._known_writes.early:
+            live.drop_checksums()
+        elif live.look() and not live.has_marks:
+            self._known_writes.learn(early=PARAMETERS)
+            if self._rank == 0:  # the other ranks run the same script
+                self._note(
+                    "parameters are changed before optimizer.step(), so a fault after this change "
+                    "repeats the steps since the newest memory checkpoint"
+                )
+        live.is_dirty = True
 
-    def _after_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        if self._num_stepped == 0:  # a collective may follow any step, also the first of several
-            if self._sequence not in (None, self._collectives()):
-                self._tensor_state.is_split = True  # a fault can interrupt the optimizer itself
-            self._sequence = self._collectives()
+    def _after_step(self, *_: Any) -> None:
         self._num_stepped += 1
-
-    def _move_early(self, why: str) -> None:
-        """Copy the state at each commit from now on, because a copy before the optimizer step is
-        too late.
-
-        Args:
-            why: the reason, for the user.
-        """
-        self._tensor_state.is_moved_early = True
-        assert self._registry is not None
-        self._note(
-            f"{why}, so the state is copied at each commit "
-            f"({self._num_tensor_bytes(self._registry) / 2**20:.1f} MiB)"
-        )
-
-    def _collectives(self) -> int | None:
-        """Return how many collectives this rank has started over gloo, or None without a group."""
-        return sum(map(num_collectives, self._backends)) if self._backends else None
-
-    def end_step(self) -> None:
-        """Look at what the script has done since the optimizer step. Call this before the runtime
-        starts a collective of its own in this step, or else `commit` calls it."""
-        if self._sequence is not None and self._collectives() != self._sequence:
-            self.copy_each_step("a collective")
-        self._sequence = None
 
     def hold_step(self) -> None:
         """Let the step in progress go on with code that may change anything, until `commit`.
 
         The state counts as changed, even if no optimizer has stepped.
         """
-        self._before_step(None, (), {})
-        self._sequence = None
+        self._before_step()
 
     def commit(self, step: int, *, is_wary: bool = False) -> None:
         """Record the current state as that of `step` committed steps.
@@ -644,43 +613,27 @@ class Protected:
         """
         if self._registry is None:
             raise ConfigError("nothing is protected: call job.protect() before the first step")
-        # If a GradScaler skips the optimizer step, `_before_step` is not called.
-        self.wait_for_copies()
-        self.end_step()
-        if self._tensor_state.is_early or any(
+        self._before_step()  # a gradient scaler may have skipped the optimizer step
+        self.begin_batches()  # an epoch may have no batches
+        if self._num_commits < FIRST_STEPS or any(
             entry.has_new_groups() for entry in self._registry.optimizers
         ):
             self._look_again()
-        self._tensor_state.watch_static(self._registry.static)
-        self._tensor_state.num_commits += 1
+        self._num_commits += 1
         self._record(step, self.rank_state.commit(step), is_wary=is_wary)
 
     def compare_ranks(self) -> None:
-        """Find out which small values differ between the ranks. Collective."""
+        """Compare the small values of all ranks, and share their known writes. Collective."""
         self.rank_state.compare(self._peers())
-
-    def copy_each_step(self, cause: str) -> None:
-        """Copy the state before each step from now on.
-
-        This is needed if a rank can be interrupted between its optimizer step and the commit.
-
-        Args:
-            cause: the operation that was found there, for the user.
-        """
-        if self._tensor_state.is_copied_each_step or self._registry is None:
-            return
-        self._tensor_state.is_split = True
-        if self._rank == 0:  # the other ranks run the same script
-            self._note(
-                f"{cause} ran between optimizer.step() and the next batch. From now on, the state "
-                f"is copied before each step ({self._num_tensor_bytes(self._registry) / 2**20:.1f} "
-                "MiB), so that a fault there can repeat the step. To avoid these copies, put the "
-                'code into a section: `with job.section("validation"):`'
-            )
+        known = self._known_writes
+        for words in _all_gather(
+            [known.early, known.before_batches], self._group(), self._world_size
+        ):
+            known.learn(*words)
 
     def has_step(self, step: int) -> bool:
         """Return whether this process has the state of a step."""
-        return self._held(step) is not None
+        return self._live is not None and self._live.step == step and self._live.is_intact()
 
     def _look_again(self) -> None:
         """Also protect parameters and buffers that were created after `protect()`."""
@@ -693,7 +646,6 @@ class Protected:
             or fresh.read_buffers().keys() != old.read_buffers().keys()
         ):
             self._registry = fresh
-            self._tensor_cache = None
             self._keep_names()
 
     def _keep_names(self) -> None:
@@ -705,9 +657,9 @@ class Protected:
         self,
         step: int,
         of_rank: tuple[Node, Tensors],
-        checkpoint: StateSnapshot | None = None,
         *,
         is_wary: bool = False,
+        ends_section: bool = False,
     ) -> None:
         """Record the current state as that of a step.
 
@@ -717,107 +669,120 @@ class Protected:
         registry = self._registry
         assert registry is not None
         tree, others = registry.read_metadata()
-        parameters, states, tensors = self._read_tensor_state(registry, tree)
-        buffers = registry.read_buffers()
-        compare = is_wary or self._tensor_state.num_commits <= STEPS_WITH_ROLLBACK
-        copies = self._buffer_copies.take(step, buffers, registry.always, compare=compare)
+        states = self._read_states(registry, tree)
+        of_buffers, of_fields = self._section_copies if ends_section else self._commit_copies
+        compare = is_wary or ends_section or self._num_commits <= FIRST_STEPS
+        buffers = of_buffers.take(step, registry.read_buffers(), registry.always, compare=compare)
         tree[RANK], fields = of_rank
-        others |= self._field_copies.take(step, fields, set(), compare=compare)
-        self._metadata[step] = _Metadata(tree, copies, others)
-        self._metadata.pop(step - 2, None)
-        sections = self._before_sections.items()
-        self._before_sections = {old: before for old, before in sections if old == step - 1}
-        versions = versions_of(tensors)
-        live = TensorState(step, self._generation, parameters, states, tensors, versions)
-        self._tensor_state.record(live, registry, checkpoint)
-        self._num_stepped = 0
-        self._sequence = None
-        self._scalers_seen = _scaler_marks(registry)
+        others |= of_fields.take(step, fields, set(), compare=compare)
+        snapshot = StateSnapshot(step, tree, registry.parameters, buffers, states, others)
+        self._live = CommittedState(snapshot, self._generation)
+        if self._is_watched(step):
+            self._live.take_checksums(PARAMETERS)
+        if not ends_section:
+            self._before_sections, self._num_stepped = None, 0
+            self._scalers_seen = _scaler_marks(registry)
+
+    def _is_watched(self, step: int) -> bool:
+        """Return whether checksums must show if the next step changes parameters early.
+
+        Unless the script is known to do so, they watch the first steps of a job, and then fewer and
+        fewer steps. A recovery from memory needs none.
+        """
+        resumed = self._resume_point
+        first_step = 0 if resumed.kind is ResumeKind.MEMORY else resumed.step
+        is_sample = step > resumed.step and is_comparison_due(step)
+        return bool(self._known_writes.early) or step - first_step < FIRST_STEPS or is_sample
 
     # ------------------------------------------------------------ sections
 
     def begin_section(self) -> None:
         """Prepare for code after a commit that may change the state, such as an evaluation."""
         self.wait_for_copies()
-        if self._registry is not None:
-            self._tensor_state.begin_section(self._registry)
+        live = self._live
+        if live is not None and not live.has_marks:  # else these watch the section, too
+            live.look()
+            if live.is_intact():
+                live.take_checksums(EVERYTHING)
+            else:
+                live.is_dirty = True
 
     def end_section(self) -> None:
         """Add the changes of the section, such as a new learning rate, to the newest step.
         `drop_sections` removes them again, if another rank has not ended the section."""
-        live, registry = self._tensor_state.live, self._registry
-        if live is None or registry is None or self._tensor_state.is_dirty:
+        live = self._live
+        if live is None or self._registry is None or live.is_dirty:
             return
-        self._tensor_state.end_section(registry)
-        step = live.step
-        self._before_sections.setdefault(step, self._metadata[step])
-        tree, others = registry.read_metadata()
-        for entry in registry.optimizers:
-            tree[entry.name] = entry.read()
-        of_buffers, of_fields = self._section_copies
-        copies = of_buffers.take(step, registry.read_buffers(), registry.always, compare=True)
-        tree[RANK], fields = self.rank_state.commit(step, ends_section=True)
-        others |= of_fields.take(step, fields, set(), compare=True)
-        self._metadata[step] = _Metadata(tree, copies, others)
-        self._copy_section_to_memory(step)
+        self.begin_batches()  # an epoch may have no batches
+        live.look()
+        before, has_written = self._before_sections or (live.snapshot, False)
+        self._before_sections = before, has_written or not live.is_intact()
+        of_rank = self.rank_state.commit(live.step, ends_section=True)
+        self._record(live.step, of_rank, ends_section=True)
+        self._copy_section_to_memory(live.step)
 
     def num_sections(self, step: int) -> int:
         """Return how many sections have ended after this step, or -1 if this process lacks it."""
-        return num_sections_in(self._metadata[step].tree) if step in self._metadata else -1
+        live = self._live
+        return num_sections_in(live.snapshot.tree) if live and self.has_step(step) else -1
 
     def drop_sections(self, step: int) -> None:
         """Remove the changes of the sections that this generation has made after this step, because
-        some rank has not ended them."""
-        self._tensor_state.drop_sections()
-        if (before := self._before_sections.pop(step, None)) is not None:
-            self._metadata[step] = before
-            self.rank_state.by_step[step] = before.tree[RANK][0]
+        some rank has not ended them.
+
+        Raises:
+            CheckpointMissing: they have changed the tensor state. This process gives up the step.
+        """
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.erase_unsharded(step)  # see `_copy_section_to_memory`
+        live, before_sections, self._before_sections = self._live, self._before_sections, None
+        if live is None or live.step != step or before_sections is None:
+            return
+        before, has_written = before_sections
+        self.rank_state.by_step[step] = before.tree[RANK][0]
+        was_intact, self._live = live.is_intact(), None
+        if was_intact and has_written:
+            raise CheckpointMissing(
+                "a section has changed the parameters of this rank, but other ranks have not ended "
+                "it, so the state must come from elsewhere",
+                rank=self._rank,
+                step=step,
+            )
+        if was_intact:
+            self._live = CommittedState(before, live.generation)
 
     def end_function(self) -> None:
-        """Handle the end of the train function.
+        """Add the changes that the train function has made after the last step to this step.
 
-        The function may have changed the model after the last step, for example loaded the best
-        weights. Such changes go into the final checkpoint, but not into a further generation.
+        The function may have loaded the best weights, for example. The final checkpoint has them.
         """
         self.wait_for_copies()
-        live, registry = self._tensor_state.live, self._registry
-        if live is None or registry is None or self._tensor_state.is_dirty:
+        live, registry = self._live, self._registry
+        if live is None or registry is None or live.is_dirty:
             return
-        if live.is_unchanged() and not self._tensor_state.is_amended:
+        live.take_marks()  # there are some if no epoch was left
+        live.look()
+        if live.is_intact() and not (self._before_sections and self._before_sections[1]):
             return
-        if self._held(live.step) is None:  # there is no rollback copy
-            self._tensor_state.accept_changes(registry)
+        live.accept()
         buffers = {key: tensor.clone() for key, tensor in registry.read_buffers().items()}
-        self._final = replace(
-            self._snapshot(live.step), parameters=live.parameters, buffers=buffers
-        )
+        self._final = replace(live.snapshot, buffers=buffers)
         if self._publishes and self.page is not None:
             # The newest checkpoint may already be of this step, but with the parameters from before
             # the change. Report that there is none, so that the agent requests another one.
             self.page.set_persisted(-1)
 
-    def _read_tensor_state(
-        self, registry: ProtectedObjects, tree: dict[str, Node]
-    ) -> tuple[Tensors, Tensors, list[Tensor]]:
-        """Read the tensor state, and add the metadata of the optimizers to the tree.
-
-        Returns:
-            The parameters, the optimizer state, and a list of both. These are the same objects as
-            in the last call, if no tensor was replaced.
-        """
+    def _read_states(self, registry: ProtectedObjects, tree: dict[str, Node]) -> Tensors:
+        """Return the optimizer state, and add the metadata of the optimizers to the tree."""
         for entry in registry.optimizers:
             tree[entry.name] = entry.read()
         # `read` replaces the dictionary `states` if it has changed. Compare with the dictionaries
         # of the last call, because other callers may have used `read` in between.
         sources = [entry.states for entry in registry.optimizers]
-        if self._tensor_cache is None or not all(map(is_, sources, self._tensor_sources)):
-            states = {key: t for source in sources for key, t in source.items()}
-            tensors = [*registry.parameters.values(), *states.values()]
-            self._tensor_cache = (registry.parameters, states, tensors)
-            self._tensor_sources = sources
-        return self._tensor_cache
+        if not self._state_sources or not all(map(is_, sources, self._state_sources)):
+            self._states = {key: t for source in sources for key, t in source.items()}
+            self._state_sources = sources
+        return self._states
 
     def _scalers_moved(self) -> bool:
         """Return whether a gradient scaler was updated since the last commit."""
@@ -832,14 +797,14 @@ class Protected:
 
     # ------------------------------------------------------------ copies of the state
 
-    def _held(self, step: int) -> TensorState | None:
-        """Return the tensor state of a step, if this process has the complete state of this
-        step."""
-        return self._tensor_state.held(step) if step in self._metadata else None
-
-    def distrust(self, storages: Set[Any]) -> None:
-        """See `RollbackState.distrust`."""
-        self._tensor_state.distrust(storages)
+    def distrust(self, storages: Set[StorageWeakRef]) -> None:
+        """Give up the state if it has one of these storages, which an aborted collective may have
+        written."""
+        if self._live is not None and storages:
+            tensors = map(local_of, self._live.tensors().values())
+            self._live.is_dirty |= any(
+                StorageWeakRef(t.untyped_storage()) in storages for t in tensors
+            )
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, newest first, and leave the generation.
@@ -847,28 +812,27 @@ class Protected:
         It also releases the user's objects, which may keep the process groups of the generation
         open.
         """
-        found = []
-        live, rollback = self._tensor_state.live, self._tensor_state.rollback
-        if (
-            live is not None
-            and self.has_gradients()
-            and live.step + 1 not in self.rank_state.by_step
-        ):
-            # A fault has interrupted the step after a backward pass, so others may have committed
-            # it.
-            with suppress(ConfigError):  # a value that cannot be kept may have ended the function
-                self.rank_state.keep(live.step + 1)
-        if live is not None and self._held(live.step) is live:
-            found.append(self._state_copy(live, "live"))
-        steps = [state_copy.step for state_copy in found]
-        if (
-            rollback is not None
-            and rollback.step not in steps
-            and self._held(rollback.step) is rollback
-        ):
-            found.append(self._state_copy(rollback, "rollback"))
-        if self.checkpoint_directory is not None and found:
-            self.rank_state.leave(disk_module(), self.checkpoint_directory)
+        found, live, checkpoints = [], self._live, self._memory_checkpoints
+        if live is not None:
+            if self.has_gradients() and live.step + 1 not in self.rank_state.by_step:
+                # A fault has interrupted the step after a backward pass, so others may have
+                # committed it.
+                with suppress(ConfigError):  # a value that cannot be kept may have ended the call
+                    self.rank_state.keep(live.step + 1)
+            self._undo_writes(live)
+            if not live.is_dirty:
+                live.look()
+            if live.is_intact():
+                found.append(self._shard.state_copy(live.step, "live", live.generation))
+        in_memory: list[int] = []
+        if checkpoints is not None and (not found or self._shard.num_shards > 1):
+            # The leader knows the shards in the memory of each node, and chooses their readers.
+            if not self._shard.sharding_id and (whole := checkpoints.newest_whole()):
+                found.append(StateCopy(whole.step, "memory", whole.generation))
+            if not (in_memory := checkpoints.steps()) and self._is_young and checkpoints.is_on:
+                found.append(StateCopy(0, BEGINNING))
+        if self.checkpoint_directory is not None and (found or in_memory):
+            self.rank_state.leave(disk_module(), self.checkpoint_directory, in_memory)
         self.release()
         return tuple(found)
 
@@ -877,21 +841,9 @@ class Protected:
         optimizers = self._registry.optimizers if self._registry is not None else ()
         return any(param.grad is not None for entry in optimizers for param in entry.params)
 
-    def _state_copy(self, tensor_state: TensorState, source: str) -> StateCopy:
-        return self._shard.state_copy(tensor_state.step, source, tensor_state.generation)
-
-    def snapshot(self) -> StateSnapshot | None:
-        """Return the state of the last committed step by reference, or None if it was changed
-        since."""
-        live = self._tensor_state.live
-        if live is None or self._held(live.step) is None:
-            return None
-        return self._snapshot(live.step)
-
     def live_tensors(self) -> Tensors:
         """Return the parameters and the optimizer state with which the script trains."""
-        live = self._tensor_state.live
-        return {} if live is None else {**live.parameters, **live.states}
+        return {} if self._live is None else self._live.tensors()
 
     def _snapshot(self, step: int) -> StateSnapshot:
         """Return the state of a step by reference.
@@ -899,20 +851,11 @@ class Protected:
         Raises:
             CheckpointMissing: this process does not have it.
         """
-        tensor_state = self._held(step)
-        if tensor_state is None:
+        if self._live is None or not self.has_step(step):
             raise CheckpointMissing(
                 f"rank {self._rank} does not have the state of step {step}", step=step
             )
-        metadata = self._metadata[step]
-        return StateSnapshot(
-            step,
-            metadata.tree,
-            tensor_state.parameters,
-            metadata.buffers,
-            tensor_state.states,
-            metadata.others,
-        )
+        return self._live.snapshot
 
     # ------------------------------------------------------------ the memory of the node
 
@@ -950,27 +893,46 @@ class Protected:
 
     def checkpoint_in_memory(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""
-        checkpoints, live = self._memory_checkpoints, self._tensor_state.live
+        checkpoints, live = self._memory_checkpoints, self._live
         while checkpoints is not None and live is not None and checkpoints.is_due(live.step):
-            began_s = time.thread_time()
-            words = checkpoints.report(live.step, self._num_bytes_to_copy(live))
-            reports = _all_gather(list(words), self._group(), self._world_size)
-            is_sharded = self._shard.num_shards > 1
-            begins = checkpoints.agree(live.step, [Readiness(*report) for report in reports])
-            # After a mismatch, the job returns to a step that is divisible by `verify_every`. A
-            # copy of another step could displace the copy of that step.
-            if begins and live.step % (self.verify_every or 1) == 0:
-                self._copy_to_memory(live.step)
-            elif checkpoints.is_due(live.step):
+            if not self._agree_on_checkpoint(checkpoints, live) and checkpoints.is_due(live.step):
                 self._progress()
                 time.sleep(_POLL_S)
-            if begins or not is_sharded:
-                checkpoints.training_thread_s = time.thread_time() - began_s
 
-    def _num_bytes_to_copy(self, live: TensorState) -> int:
-        metadata = self._metadata[live.step]
-        tensors = [*live.tensors, *metadata.buffers.values(), *metadata.others.values()]
-        return sum(local_tensor(tensor).nbytes for tensor in tensors)
+    def checkpoint_before_last_step(self) -> None:
+        """Write the committed step to the memory of the node, if this is possible now. Collective.
+
+        The next step includes the code after the batches of an epoch, which can take long. A fault
+        there then repeats only this step.
+        """
+        checkpoints, live = self._memory_checkpoints, self._live
+        if checkpoints is None or live is None or self.verify_every:
+            return
+        for _ in range(2):  # the first agreement in a generation only finds the memory
+            if checkpoints.is_on and self._pinned_step != live.step:
+                self._agree_on_checkpoint(checkpoints, live, is_extra=True)
+
+    def _agree_on_checkpoint(
+        self, checkpoints: MemoryCheckpoints, live: CommittedState, *, is_extra: bool = False
+    ) -> bool:
+        """Begin a memory checkpoint if all ranks are ready, and return whether they are."""
+        began_s = time.thread_time()
+        words = checkpoints.report(live.step, self._num_bytes_to_copy(live.snapshot))
+        reports = [
+            Readiness(*its) for its in _all_gather([*words], self._group(), self._world_size)
+        ]
+        begins = checkpoints.agree(live.step, reports, is_extra=is_extra)
+        self._is_young = self._is_young and not checkpoints.steps()
+        # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of
+        # another step could displace the copy of that step.
+        if begins and live.step % (self.verify_every or 1) == 0:
+            self._copy_to_memory(live.step)
+        if begins or self._shard.num_shards == 1:
+            checkpoints.training_thread_s = time.thread_time() - began_s
+        return begins
+
+    def _num_bytes_to_copy(self, snapshot: StateSnapshot) -> int:
+        return sum(local_tensor(tensor).nbytes for tensor in snapshot.flatten().values())
 
     def _copy_to_memory(self, step: int, request: DiskRequest | None = None) -> bool:
         """Write a step to the memory of the node. All ranks call this at the same step.
@@ -983,20 +945,25 @@ class Protected:
         Returns:
             Whether this rank has begun a copy.
         """
-        checkpoints, tensor_state = self._memory_checkpoints, self._held(step)
+        checkpoints, live = self._memory_checkpoints, self._live
         if checkpoints is None:
             return False
         is_new = self._pinned_step != step or self._shard.num_shards > 1  # see `ShardSlots.disk`
         if is_new:
             self._pinned_step = step
             self.rank_state.pin(step, checkpoints.steps())
-        if tensor_state is None or not (request or (is_new and checkpoints.can_write)):
+        is_wanted = request or (is_new and checkpoints.can_write)
+        if live is None or not is_wanted or not self.has_step(step):
             return False
-        label = self._state_copy(tensor_state, "memory")
+        label = self._shard.state_copy(step, "memory", live.generation)
         has_begun = checkpoints.begin(label, self._snapshot_to_write(step), self._extra(), request)
-        if self.may_write_early:
-            self.wait_for_copies()
+        if self._known_writes.early or self._resume_point.step + FIRST_STEPS > step:
+            self.wait_for_copies()  # the script may change parameters before its optimizer step
         return has_begun
+
+    def _extra(self) -> Node:
+        """Return what a process needs besides the snapshot of a memory checkpoint."""
+        return None
 
     def _copy_section_to_memory(self, step: int) -> None:
         """Write the step again, if a section has changed it and it is in a memory checkpoint.
@@ -1008,32 +975,14 @@ class Protected:
             self._pinned_step = -1
             self._copy_to_memory(step)
 
-    def _read_memory_checkpoint(
-        self, registry: ProtectedObjects, step: int
-    ) -> StateSnapshot | None:
-        """Load the memory checkpoint of this step.
-
-        Returns:
-            The checkpoint, whose tensors are in the memory of the node. None: there is none.
-        """
+    def _read_memory_checkpoint(self, step: int) -> StateSnapshot | None:
+        """Return the memory checkpoint of a step, or None. Its tensors are not copied."""
         checkpoints = self._memory_checkpoints
         if checkpoints is None or not (found := checkpoints.find(step)):
             return None
-        checkpoint, extra, *_ = checkpoints.read(found[0])
-        checkpoint.tree.pop(NAMES)
-        # The memory will be overwritten, so copy the tensors. Parameters need no copy, because
-        # restoring them copies them into the modules. The optimizer state goes directly to its
-        # device. Otherwise each rank of the node would need host memory for all of it.
-        states = {
-            key: registry.memory_for("states", key, saved.dtype, saved.shape, "cpu").copy_(saved)
-            for key, saved in checkpoint.states.items()
-        }
-        buffers, others = (
-            {key: tensor.clone() for key, tensor in section.items()}
-            for section in (checkpoint.buffers, checkpoint.others)
-        )
-        self._hold(replace(checkpoint, states=states, buffers=buffers, others=others), extra)
-        return checkpoint
+        snapshot = checkpoints.read(found[0]).snapshot
+        self._names = snapshot.tree.pop(NAMES)
+        return snapshot
 
     # ------------------------------------------------------------ the disk
 
@@ -1142,7 +1091,8 @@ class Protected:
 
     def _snapshot_to_write(self, step: int) -> StateSnapshot:
         """Return the snapshot that the first rank of a shard writes."""
-        snapshot = self._final if self._final is not None else self._snapshot(step)
+        in_memory = None if self.has_step(step) else self._read_memory_checkpoint(step)
+        snapshot = self._final or in_memory or self._snapshot(step)
         return replace(snapshot, tree={**snapshot.tree, NAMES: self._names})
 
     def _last_shards(

@@ -27,7 +27,7 @@ from resilient.errors import CheckpointMissing, ConfigError
 from resilient.page import Page
 from resilient.state import transfer
 from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode, pack, unpack
-from resilient.state.fingerprint import checksums_of, digest_of
+from resilient.state.fingerprint import checksum, checksums_of, digest_of
 from resilient.state.gather import gather, gather_words
 from resilient.state.optimizers import OptimizerEntry
 from resilient.state.protect import Protected, Shard, disk_module
@@ -35,7 +35,7 @@ from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import Held, reshard
 from resilient.state.sharded import HeldPart, ShardedState
 from resilient.state.sharding import MIN_NAME_OF_TABLES, Layouts, Part, StateTensor
-from resilient.state.snapshot import NAMES, RANK, StateSnapshot, Tensors, checksum
+from resilient.state.snapshot import NAMES, RANK, StateSnapshot, Tensors
 
 NUM_SAMPLES = 1024
 """About this many elements of each tensor are compared after the first step."""
@@ -78,7 +78,7 @@ class RankShards(ShardedState):
         if has_shards:
             cls.convert(state)
         elif isinstance(state, ShardedState):  # the job returns to a step before the shards
-            state._tensor_state.drop()
+            state._live = None
             state.__class__, state._shard = Protected, Shard()  # type: ignore[assignment]
 
     @classmethod
@@ -103,7 +103,7 @@ class RankShards(ShardedState):
         Raises:
             ConfigError: the script has forgotten DDP, or the job verifies its replicas.
         """
-        registry, live, group = state._registry, state._tensor_state.live, state._peers()
+        registry, live, group = state._registry, state._live, state._peers()
         is_first, state.must_compare = state.must_compare, False
         if state.HAS_MESH or registry is None or live is None or group is None:
             return
@@ -138,20 +138,17 @@ class RankShards(ShardedState):
                 f"{name} differs between the ranks, so the state of each rank is a shard"
                 + (f". On another number of ranks, {limit}" if limit else "")
             )
-        self._tensor_state.stop_borrowing()
         if (checkpoints := self._memory_checkpoints) is not None:
             for old in checkpoints.steps():  # they would give all ranks the state of one
                 checkpoints.erase_unsharded(old)
         self.enter((1, self._world_size, 1))
         resume_point = ResumePoint(ResumeKind.MEMORY, step)
         self._prepare_disk(resume_point, self._place(b""))
-        self._tensor_state.is_sharded = True
         # If the step in progress has overwritten the committed one, the copies begin after it.
         (first,) = max(gather_words([step if self.has_step(step) else step + 1], self._group()))
         configs = self._gather_configs(registry, self._copy_every)
         self._agree_on_options(configs, first, self._generation, None)
         self.checkpoint_in_memory()
-        self._say_what_is_copied(registry)
 
     @property
     def _layout(self) -> tuple[int, ...]:
@@ -176,7 +173,7 @@ class RankShards(ShardedState):
         group: Any,
     ) -> bytes:
         held, is_heir = self._get_shard(parts, group)
-        snapshot, live = StateSnapshot(held.step, dict(held.part.tree)), self._held(held.step)
+        snapshot, live = StateSnapshot(held.step, dict(held.part.tree)), self._live
         snapshot.tree.pop(NAMES)
         snapshot.others, self._was_resized = held.part.others, snapshot.tree.pop(_WAS_RESIZED)
         states = {its.name for its in held.part.states}
@@ -184,7 +181,7 @@ class RankShards(ShardedState):
             if key not in states:
                 is_parameter = key in registry.parameters
                 (snapshot.parameters if is_parameter else snapshot.buffers)[key] = tensor
-            elif live is not None and live.states.get(key) is tensor:
+            elif live is not None and live.snapshot.states.get(key) is tensor:
                 snapshot.states[key] = tensor
             else:  # the optimizer must not write to a checkpoint
                 memory = registry.memory_for("states", key, tensor.dtype, tensor.shape, "cpu")

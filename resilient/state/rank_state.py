@@ -45,6 +45,7 @@ from resilient.state.encoding import (
     pack,
     unpack,
 )
+from resilient.state.fingerprint import checksum
 from resilient.state.gather import gather
 from resilient.state.objects import (
     MAX_SMALL_BYTES,
@@ -55,7 +56,7 @@ from resilient.state.objects import (
     fields_of,
 )
 from resilient.state.rng import Generators, RandomState, seed_all
-from resilient.state.snapshot import RANK, StateSnapshot, Tensors, checksum, on_device
+from resilient.state.snapshot import RANK, StateSnapshot, Tensors, on_device
 from resilient.state.values import Converter, dump, load
 
 MAX_NAMED = 10
@@ -577,13 +578,6 @@ class RankState:
         if self._random is not None:
             self._random.write(self._committed.generators)
 
-    def rewind_settings(self) -> None:
-        """Give the modules the settings of the committed step, such as their train mode."""
-        for name, fields in self._objects.items():
-            if isinstance(fields, ModuleSettings):
-                own = _fields_in(self._committed.values, name)
-                fields.write({field: load(data) for field, data in own.items()})
-
     def rewind_buffers(self) -> None:
         """Give the modules the buffers of this rank's committed record."""
         for name, buffers in self._buffers().items():
@@ -610,9 +604,14 @@ class RankState:
 
     # ------------------------------------------------------------ the disk
 
-    def leave(self, disk: Any, directory: str) -> None:
-        """Write the records to disk, because another rank may need them to write a checkpoint."""
-        self._leave(disk, directory, self.by_step)
+    def leave(self, disk: Any, directory: str, in_memory: Iterable[int] = ()) -> None:
+        """Write the records to disk, because another rank may need them to write a checkpoint.
+
+        Args:
+            in_memory: the steps of the memory checkpoints that may become this checkpoint.
+        """
+        pinned = {step: data for step in in_memory if (data := self.find(step, None))}
+        self._leave(disk, directory, pinned | self.by_step)
 
     def leave_in_background(self, disk: Any, directory: str, step: int) -> None:
         """Write the record of one step to disk. The training does not wait for the storage."""

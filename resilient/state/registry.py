@@ -50,7 +50,6 @@ class ProtectedObjects:
         parameters: each parameter once, under its first name. The parameters of modules come before
             those that only an optimizer has.
         always: keys of buffers that change without increasing their version counter.
-        static: keys of parameters that are not trained, such as those of a frozen backbone.
         aliases: for each further name of a tied parameter, its name in `parameters`.
         own_formats: the names of the optimizers that are read with `state_dict()`.
         of_rank: the objects that may differ between the ranks, by name.
@@ -64,7 +63,6 @@ class ProtectedObjects:
         self.aliases: dict[str, str] = {}
         self._names: dict[int, str] = {}  # of parameters, by id
         self.always: set[str] = set()
-        self.static: set[str] = set()
         self.optimizers: list[OptimizerEntry] = []
         self.own_formats: list[str] = []
         self.scalers: list[torch.amp.GradScaler] = []
@@ -74,32 +72,20 @@ class ProtectedObjects:
         self._others: list[tuple[str, Any]] = []
         self._claimed: set[int] = set()
         self._hooked: list[Optimizer] = []
-        self._modules: dict[str, list[str]] = {}  # the keys of the parameters of each module
         for name, value in self.objects.items():
             if isinstance(value, nn.Module):
-                self._modules[name] = self._add_module(name, value)
+                self._add_module(name, value)
         for name, value in self.objects.items():
             if not isinstance(value, nn.Module):
                 self._add_other(name, value)
         # An optimizer restores the parameters that it trains.
         self.of_rank = {k: v for k, v in self.of_rank.items() if id(v) not in self._claimed}
-        self._find_trained()
+        self._name_trained()
 
-    def _find_trained(self) -> None:
-        """Name the parameters of each optimizer, and find those that no optimizer trains."""
+    def _name_trained(self) -> None:
+        """Name the parameters of each optimizer."""
         for entry in self.optimizers:
             entry.names = self.param_names(entry)
-        trained = {id(p) for entry in self.optimizers for p in entry.params}
-        self.static = set()
-        for keys in self._modules.values():
-            if any(id(self.parameters[key]) in trained for key in keys):
-                # A module without any trained parameter may be an average that the script updates.
-                self.static.update(
-                    key
-                    for key in keys
-                    if not self.parameters[key].requires_grad
-                    and id(self.parameters[key]) not in trained
-                )
 
     @property
     def hooked(self) -> list[Optimizer]:
@@ -112,13 +98,12 @@ class ProtectedObjects:
 
     # ------------------------------------------------------------ registering
 
-    def _add_module(self, name: str, module: nn.Module) -> list[str]:
+    def _add_module(self, name: str, module: nn.Module) -> None:
         if any(type(part).__name__ == "FullyShardedDataParallel" for part in module.modules()):
             raise ConfigError(
                 "FSDP1 (FullyShardedDataParallel) is not supported: use fully_shard(), or choose "
                 "version 2 in the FSDP options of your framework"
             )
-        keys = []
         for path, param in sharded_parameters(module):
             key = f"{name}.{path}"
             if id(param) in self._claimed:
@@ -128,7 +113,6 @@ class ProtectedObjects:
             self._claimed.add(id(param))
             self._names[id(param)] = key
             self.parameters[key] = param
-            keys.append(key)
         for path, owner in module.named_modules():
             prefix = f"{name}.{path}." if path else f"{name}."
             self._add_buffers(prefix, owner)
@@ -136,7 +120,6 @@ class ProtectedObjects:
             if has_extra and id(owner) not in self._claimed:
                 self._claimed.add(id(owner))
                 self._extra.append((name, path, owner))
-        return keys
 
     def _add_buffers(self, prefix: str, owner: nn.Module) -> None:
         is_norm = hasattr(owner, "track_running_stats")  # all kinds of batch norm
@@ -353,7 +336,7 @@ class ProtectedObjects:
                     add = groups.append if is_plain else entry.optimizer.add_param_group
                     add({"params": [params[name] for name in names]})
             entry.look_again()
-        self._find_trained()
+        self._name_trained()
 
     def check_parameter(self, key: str, dtype: torch.dtype, shape: Any) -> Tensor:
         param = self.parameters.get(key)

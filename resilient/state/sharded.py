@@ -8,8 +8,8 @@ of the old state (`reshard`). One of the ranks provides everything that cannot b
 the position in the data, schedulers and learning rates.
 
 A step is useful only if all of its parts exist. But ranks with different parts can be one step
-apart. So if there are such ranks, all ranks make a rollback copy before each step, and can return
-to the older step together.
+apart. So if there are such ranks, they vote before their optimizer steps. If a fault separates them
+all the same, the job returns to a memory checkpoint.
 
 A rank keeps the part that it had before a generation until this generation commits a step. Before
 that, a fault may leave some ranks without their new part, and then only the old parts are complete.
@@ -46,11 +46,10 @@ from resilient.state.encoding import (
 from resilient.state.gather import gather, gather_distinct
 from resilient.state.memory_checkpoint import AUTOMATIC
 from resilient.state.optimizers import groups_of
-from resilient.state.protect import Protected, Shard, disk_module
+from resilient.state.protect import FIRST_STEPS, Protected, Shard, disk_module
 from resilient.state.rank_state import num_sections_in
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import Held, reshard
-from resilient.state.rollback import STEPS_WITH_ROLLBACK, TensorState
 from resilient.state.shard_snapshot import part_of, read_placement, size_of, to_snapshot
 from resilient.state.sharding import (
     Layouts,
@@ -138,7 +137,6 @@ class ShardedState(Protected):
         self._older: HeldPart | None = None  # from before this generation, until a commit
         self._param_names: dict[str, list[str]] = {}  # for each optimizer, in its order
         self._aliases: dict[str, str] = {}  # see `ProtectedObjects`
-        self._copied_bytes = -1  # size of the parameters in the last note about copies
         self._kept: list[HeldPart] = []  # from idle processes, until a commit
         self._copy_every = AUTOMATIC
         self._reads_memory = False  # the last restore has needed a memory checkpoint
@@ -181,6 +179,11 @@ class ShardedState(Protected):
     def _layout(self) -> tuple[int, ...]:
         return self._mesh
 
+    @property
+    def needs_votes(self) -> bool:
+        # Ranks with whole tensors may make local steps, which must not wait for each other.
+        return self._shard.num_shards > 1 and not self.KEEPS_WHOLE_TENSORS
+
     # ------------------------------------------------------------ entering
 
     def _restore(
@@ -208,7 +211,6 @@ class ShardedState(Protected):
         else:
             tables = self._load_sharded(registry, resume_point, group)
         shards, self._generation = self._place(tables), generation
-        self._tensor_state.drop_rollback()
         self._older = older if tables else None  # a whole shard is restored in its own memory
         self._param_names = {e.name: registry.param_names(e) for e in registry.optimizers}
         self._aliases = dict(registry.aliases)
@@ -217,7 +219,6 @@ class ShardedState(Protected):
         self._agree_on_options(configs, resume_point.step, generation, predecessor)
         self._settle(resume_point)
         self._begin_copies(resume_point, group)
-        self._say_what_is_copied(registry)
 
     def _place(self, tables: bytes) -> list[int]:
         """Take the place of this rank in new sharding metadata. Return the shard of each rank."""
@@ -230,7 +231,7 @@ class ShardedState(Protected):
         """Begin at step 0. All replicas take the values of the first one. Return the new sharding
         metadata."""
         checks.check_protectable(registry)
-        self._tensor_state.drop()
+        self._live = None
         self._older = None
         self._kept = []
         self.rank_state.begin()
@@ -332,16 +333,10 @@ class ShardedState(Protected):
             for held in (*sorted(self._kept, key=lambda held: held.generation), self._older)
             if held is not None and (held.placement.name, held.step) == wanted
         }
-        placement, tensor_state = self._placement, self._held(resume_point.step)
-        if (
-            placement is not None
-            and placement.name == resume_point.sharding_id
-            and tensor_state is not None
-        ):
-            part = self._share_of(resume_point.step)
-            found[placement.rank] = HeldPart(
-                placement, resume_point.step, tensor_state.generation, part
-            )
+        placement, live = self._placement, self._live
+        if placement and live and (placement.name, live.step) == wanted and live.is_intact():
+            part = self._share_of(live.step)
+            found[placement.rank] = HeldPart(placement, live.step, live.generation, part)
         return found
 
     def _add_memory_checkpoints(
@@ -403,14 +398,14 @@ class ShardedState(Protected):
         return {its.placement.shard: its for its in sorted(parts, key=lambda its: its.generation)}
 
     def _extra(self) -> Node:
-        live = self._tensor_state.live
+        live = self._live
         return [self._rank, None if live is None else self.rank_state.by_step.get(live.step)]
 
-    def _num_bytes_to_copy(self, live: TensorState) -> int:
+    def _num_bytes_to_copy(self, snapshot: StateSnapshot) -> int:
         assert self._placement is not None
-        tied = [live.parameters[name] for name in self._aliases.values() if name in live.parameters]
+        tied = [snapshot.parameters[name] for name in self._aliases.values()]
         more_bytes = len(self._placement.tables) + sum(local_of(its).nbytes for its in tied)
-        return super()._num_bytes_to_copy(live) + more_bytes
+        return super()._num_bytes_to_copy(snapshot) + more_bytes
 
     def _old_rank(self, parts: Mapping[int, HeldPart]) -> int:
         """Return the rank that this process had when it got its own part. -1: all parts belong to
@@ -430,13 +425,9 @@ class ShardedState(Protected):
         tensors = {**snapshot.parameters, **snapshot.buffers}
         tensors.update((alias, tensors[name]) for alias, name in self._aliases.items())
         tensors.update((self._label(key), tensor) for key, tensor in snapshot.states.items())
-        # A rollback copy has only local tensors, but the whole shapes are needed.
-        live = self._tensor_state.live
-        assert live is not None
         states = tuple(
             StateTensor(self._label(key), dtype_name(whole.dtype), tuple(whole.shape))
-            for key, whole in live.states.items()
-            if key in snapshot.states
+            for key, whole in snapshot.states.items()
         )
         values = checks.values_of(snapshot.tree, self._param_names)
         tree = {**snapshot.tree, _VALUES: values, NAMES: self._names}
@@ -556,26 +547,15 @@ class ShardedState(Protected):
                 f"the state is inconsistent: {problem}", step=step, rank=self._rank
             )
 
-    def _say_what_is_copied(self, registry: ProtectedObjects) -> None:
-        """Tell the user once how much each rank copies before each step."""
-        assert self._placement is not None
-        num_bytes = sum(local_of(t).nbytes for t in registry.parameters.values())
-        if self._placement.num_shards > 1 and self._rank == 0 and num_bytes != self._copied_bytes:
-            self._copied_bytes = num_bytes
-            self._note(
-                f"the state has {self._placement.num_shards} shards, and each rank copies its own "
-                f"before each step ({self._num_tensor_bytes(registry) / 2**20:.1f} MiB on rank 0)"
-            )
-
     # ------------------------------------------------------------ copies of the state
 
     def commit(self, step: int, *, is_wary: bool = False) -> None:
         """Record the current state, and drop the parts of older generations."""
         super().commit(step, is_wary=is_wary)
-        metadata = self._metadata[step]
+        metadata = self._snapshot(step)
         checks.check_others(metadata.others)
         # Optimizers create their state in the first steps.
-        if self._tensor_state.num_commits <= STEPS_WITH_ROLLBACK:
+        if self._num_commits <= FIRST_STEPS:
             checks.values_of(metadata.tree, self._param_names)
         self._older = None  # a step was completed, so every rank has its new part
         self._kept = []
@@ -583,9 +563,10 @@ class ShardedState(Protected):
     def end_function(self) -> None:
         """Add the changes that the train function has made after the last step to this step."""
         self.wait_for_copies()
-        live, registry = self._tensor_state.live, self._registry
-        if live is not None and registry is not None and self._held(live.step) is not live:
-            self._tensor_state.accept_changes(registry)
+        if self._live is not None and not self._live.is_dirty:
+            self._live.take_marks()
+            self._live.drop_checksums()
+            self._live.accept()
 
     def _begin_copies(self, resume_point: ResumePoint, group: Any) -> None:
         """Make a memory checkpoint now if a single fault would lose a shard. Collective."""
@@ -618,7 +599,7 @@ class ShardedState(Protected):
         disk, directory = disk_module(), self.checkpoint_directory
         if directory is None:
             raise CheckpointMissing("there is no checkpoint directory", step=resume_point.step)
-        self._tensor_state.drop()
+        self._live = None
         self._older = self._placement = None
         self._kept = []
         node, num_shards = disk.load_placement(directory, resume_point.step)

@@ -161,19 +161,6 @@ def versions_of(tensors: Iterable[Tensor]) -> list[int]:
     return list(map(version_of, tensors))
 
 
-def checksum(tensor: Tensor) -> int:
-    """Return the sum of the bits of a tensor. Unlike the version counter, the sum also changes
-    after a write through `.data`."""
-    kinds = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-    flat = local_of(tensor).contiguous().view(-1)
-    words = flat.view(kinds.get(flat.element_size(), torch.uint8))
-    # torch first converts the whole input of a sum to int64, which needs up to eight times the
-    # memory. numpy does not, and a GPU gets the tensor in pieces.
-    if words.is_cpu:
-        return int(words.numpy().sum(dtype="int64"))
-    return int(sum(piece.sum(dtype=torch.int64) for piece in words.split(1 << 24)))
-
-
 def same_bits(a: Tensor, b: Tensor) -> bool:
     """Return whether two tensors are equal bit by bit. Unlike in `torch.equal`, a NaN is equal to
     itself."""
@@ -186,39 +173,11 @@ def same_bits(a: Tensor, b: Tensor) -> bool:
     return torch.equal(a.view(word), b.view(word))
 
 
-class Copies:
-    """Memory for copies of a list of tensors, which is used again while their shapes stay the
-    same."""
+class BufferCopies:
+    """Copies of the buffers at the last commit. Each commit uses the same memory again.
 
-    def __init__(self) -> None:
-        self._copies: list[Tensor] = []
-        self._layout: list[tuple[object, ...]] = []
-
-    def take(self, tensors: Sequence[Tensor]) -> list[Tensor]:
-        """Copy the tensors. The result is valid until the next call. For a DTensor, copy the part
-        of this rank."""
-        tensors = [local_of(t) for t in tensors]
-        layout: list[tuple[object, ...]] = [
-            (t.shape, t.dtype, t.device, t.stride()) for t in tensors
-        ]
-        with torch.no_grad():
-            if layout == self._layout:
-                if tensors:
-                    torch._foreach_copy_(self._copies, tensors)
-            else:
-                self._copies = []  # free the old memory first
-                self._copies = [t.clone() for t in tensors]
-                self._layout = layout
-        return self._copies
-
-
-class AlternatingCopies:
-    """Copies of the buffers at the last two commits, with separate memory for even and odd steps.
-
-    If a step is recorded again when a generation begins, it replaces only its own copies.
-
-    A large buffer that nobody changes, such as a causal mask, is copied once, and both steps share
-    the copy. The version counter shows whether a buffer was changed, with two exceptions. Batch
+    A large buffer that nobody changes, such as a causal mask, is copied only once.
+    The version counter shows whether a buffer was changed, with two exceptions. Batch
     norm kernels do not increase it, so `always` names their buffers. Nor does a write through
     `.data`, with which some quantizers update their codebook. So all bits of a buffer are compared
     in the first steps, and a few of them at each later commit. If they differ, the buffer is copied
@@ -229,7 +188,8 @@ class AlternatingCopies:
     NUM_COMPARED = 64
 
     def __init__(self) -> None:
-        self._banks = (Copies(), Copies())
+        self._copies: list[Tensor] = []  # of the buffers that change
+        self._layout: list[tuple[object, ...]] = []
         self._static: dict[str, tuple[Tensor, int, Tensor]] = {}  # tensor, its version, the copy
         self._changed_silently: set[str] = set()  # without increasing the version counter
 
@@ -262,9 +222,21 @@ class AlternatingCopies:
                 copy = local_of(tensor).clone()
                 self._static[key] = (tensor, version_of(tensor), copy)
             copies[key] = copy
-        taken = self._banks[step % 2].take([tensors[key] for key in moving])
+        taken = self._copy_all([local_of(tensors[key]) for key in moving])
         copies.update(zip(moving, taken, strict=True))
         return copies
+
+    def _copy_all(self, tensors: list[Tensor]) -> list[Tensor]:
+        """Copy the tensors into the memory of the last call, if their shapes are the same."""
+        layout: list[tuple[object, ...]] = [
+            (t.shape, t.dtype, t.device, t.stride()) for t in tensors
+        ]
+        if layout != self._layout:
+            self._copies = []  # free the old memory first
+            self._copies, self._layout = [t.clone() for t in tensors], layout
+        elif tensors:
+            torch._foreach_copy_(self._copies, tensors)
+        return self._copies
 
     def _differs(self, step: int, tensor: Tensor, copy: Tensor, compare: bool) -> bool:
         """Return whether a buffer differs from its copy, although its version counter is the

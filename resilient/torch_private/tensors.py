@@ -28,6 +28,7 @@ __all__ = [
     "is_traceable_wrapper_subclass",
     "local_tensor",
     "mark_as_stepped",
+    "mark_memory",
     "module_buffers",
     "num_storage_uses",
     "offset_in_file",
@@ -36,6 +37,7 @@ __all__ = [
     "scaler_state",
     "sharded_parameters",
     "strided_split_factor",
+    "take_marks",
     "tree_flatten",
     "tree_leaves",
     "tree_map",
@@ -85,6 +87,35 @@ def strided_split_factor(placement: Any) -> int | None:
 def num_storage_uses(tensor: Tensor) -> int:
     """Return how many tensors share the memory of this one, including views in C++."""
     return int(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata))
+
+
+def mark_memory(tensor: Tensor) -> int:
+    """Mark the memory of a tensor until somebody asks for write access to it, in whatever way.
+
+    The mark is torch's copy-on-write flag. The lazy clone is dropped at once, so a write only
+    clears the flag. Nothing is copied, and the address stays the same.
+
+    Returns:
+        A number for this memory. 0: it takes no mark, because it belongs to a file or to NumPy.
+    """
+    local = local_tensor(tensor)
+    if local.layout is not torch.strided or not local.untyped_storage().resizable():
+        return 0
+    try:
+        local.detach()._lazy_clone()
+    except RuntimeError:  # the memory comes from another allocator, such as shared memory
+        return 0
+    return int(local.untyped_storage()._cdata)
+
+
+def take_marks(tensors: list[Tensor]) -> list[int]:
+    """Remove the marks of `mark_memory`. Return the number of each one, or 0 if it was gone."""
+    parts = list(map(local_tensor, tensors))
+    is_marked = torch._C._is_cow_tensor  # type: ignore[attr-defined]
+    marks = [its.untyped_storage()._cdata * is_marked(its) for its in parts]
+    for part in parts:
+        part.data_ptr()  # this asks for write access
+    return marks
 
 
 def offset_in_file(reader: Any, file: Any, archive: Any) -> tuple[int, ...]:

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from resilient.state.snapshot import checksum
+from resilient.state.fingerprint import checksum
 
 Key = tuple[str, int]
 

@@ -244,7 +244,7 @@ class TrainCall:
             # The code between `protect` and `job.epochs` runs again, and may draw a fixed random
             # tensor. `job.epochs` then sets the generators to those of the restored step.
             context.random_state.write(generators)
-            context.protected.begin_section()  # for `rewind_modules`
+            context.protected.expect_repetition(is_unknown=self.epochs.repeats_later_code)
             context.protected.drop_added_groups()
         for optimizer in steps.optimizers if step else ():
             mark_as_stepped(optimizer)
@@ -252,6 +252,8 @@ class TrainCall:
         self.monitors.attach([hooks.loader for hooks in self._batch_hooks if hooks.protected])
         steps.begin(step)
         self.monitors.record(objects)
+        if self.epochs.loaders:
+            context.protected.watch_writes()
         steps.check()
 
     def _check_protectable(self, objects: dict[str, Any], has_unnamed: bool) -> None:

@@ -6,6 +6,7 @@ one.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -40,6 +41,7 @@ class AgentConnection(Protocol):
     def send(self, message: wire.Message) -> None: ...
     def is_aborted(self, generation: int) -> bool: ...
     def wait_abort(self, generation: int, timeout_s: float) -> bool: ...
+    def call_at_abort(self, call: Callable[[], None] | None) -> None: ...
 
 
 class NoAgent:
@@ -58,6 +60,9 @@ class NoAgent:
 
     def wait_abort(self, generation: int, timeout_s: float) -> bool:
         return False
+
+    def call_at_abort(self, call: Callable[[], None] | None) -> None:
+        pass
 
 
 @dataclass(frozen=True)

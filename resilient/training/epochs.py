@@ -109,6 +109,11 @@ class Epochs(Replicated):
         return self._restored_loop > 0
 
     @property
+    def repeats_later_code(self) -> bool:
+        """Whether code between two loops, or after the last one, may run again in this call."""
+        return self._restored_loop > 1 or self.has_returned
+
+    @property
     def _is_within_batches(self) -> bool:
         """Whether the job has already trained on batches of the current epoch."""
         return any(loader.num_done for loader in self.loaders)
@@ -221,7 +226,7 @@ class Epochs(Replicated):
         """Prepare for the code between `for epoch` and the loop over the batches."""
         self._is_in_epoch, self.has_returned = True, False
         self._steps.begin_epoch()
-        self._protected.begin_section()  # this code may change parameters, too
+        self._protected.watch_writes()
         if self._context.exact:  # the generators are not a part of the state then
             set_seed(batch_seed(self.loaders[0].seed, self.num_ended, -1))
         start = self._rank_state.epoch_start if self._is_within_batches else None
@@ -281,6 +286,7 @@ class Epochs(Replicated):
             self._rank_state.epoch_start = replace(start, generators=Generators(*drawn))
         elif not self._steps.has_committed:  # the restored state has the changes of this code
             self._rewind()
+        self._protected.begin_batches()
         self._steps.begin_batches()
 
     def has_only_looked(self, place: str) -> None:
@@ -289,6 +295,7 @@ class Epochs(Replicated):
         self._start = replace(self._start, peeks=(*self._start.peeks, place))
         if self._steps.phase is not StepPhase.BEFORE_BATCHES:
             self._steps.begin_epoch()
+            self._protected.watch_writes()
 
     def _end(self, *, has_returned: bool = False) -> None:
         """End the epoch that has begun, if there is one."""

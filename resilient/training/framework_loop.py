@@ -67,8 +67,8 @@ class FrameworkLoop:
     def verify(self) -> None:
         self._call.monitors.verify()
 
-    def begin_section(self, name: str, *, copies_state: bool = True) -> Section:
-        return self._steps.sections.begin(name, EPOCH_TIMEOUT_S, copies_state=copies_state)
+    def begin_section(self, name: str, *, may_write: bool = True) -> Section:
+        return self._steps.sections.begin(name, EPOCH_TIMEOUT_S, may_write=may_write)
 
     def wait_for_all(self) -> None:
         self._steps.votes.wait_for_all()

@@ -177,28 +177,27 @@ class Sections:
         finally:
             section.leave()
 
-    def begin(self, name: str, timeout_s: float | None, *, copies_state: bool = True) -> Section:
+    def begin(self, name: str, timeout_s: float | None, *, may_write: bool = True) -> Section:
         """Begin a section. The caller must call `Section.end` or `Section.leave`.
 
         Args:
             name: shown in the report, and in messages about hanging ranks.
             timeout_s: seconds without progress after which a rank counts as hanging. None: the
                 default.
-            copies_state: whether to copy the state first. Pass False if the section does not change
-                parameters.
+            may_write: the section may change parameters, so their checksums are taken first.
         """
-        return Section(self._context, name, timeout_s, copies_state)
+        return Section(self._context, name, timeout_s, may_write)
 
 
 class Section:
     """A section that runs now. `end` completes it, and `leave` abandons it after an exception."""
 
     def __init__(
-        self, context: ProcessContext, name: str, timeout_s: float | None, copies_state: bool
+        self, context: ProcessContext, name: str, timeout_s: float | None, may_write: bool
     ) -> None:
         self._context = context
         self._outside = context.page.read()
-        if copies_state and self._outside.activity is not Activity.SECTION:
+        if may_write and self._outside.activity is not Activity.SECTION:
             context.protected.begin_section()
         self._is_open = True
         context.page.enter_section(name, int(1e9 * timeout_s) if timeout_s is not None else 0)

@@ -19,9 +19,9 @@ steps, the ranks can be further apart. Their states are shards then; see state/r
 **The last step of an epoch includes the code after the batches.** This step is *held*, and is
 committed when every rank has come to the end of the epoch. So a fault in an evaluation returns to
 the step before. The last batch is repeated, which sets variables such as `loss` again, and changes
-to protected objects take effect exactly once. The loader announces the last batch, and the rank
-copies its state then. A `break` comes without notice. So after a `break`, the ranks usually have no
-copy, and a fault returns to the newest checkpoint.
+to protected objects take effect exactly once. The loader announces the last batch, and the ranks
+make a memory checkpoint then. A `break` comes without notice. So after a `break`, a fault returns
+to an older memory checkpoint.
 
 An epoch can also end when its last step is committed already: the script leaves the loop before
 `optimizer.step()`, or a framework runs the loop. The code after the batches is a *section* then,
@@ -29,8 +29,8 @@ which changes the committed step afterwards; see sections.py.
 
 If the generation is aborted, a call first commits the step that is made, and then raises
 `Interrupted`. Only three kinds of commits wait for the other ranks, and can fail: that of the job's
-first step, that of a held step, and one after a collective on GPUs (see votes.py). The ranks have a
-copy of the step before in these cases, except after a `break` and at the first such collective.
+first step, that of a held step, and one after a collective on GPUs (see votes.py). If no rank
+can commit a step that it has made, the job returns to the newest memory checkpoint.
 
 `TRANSITIONS` lists all changes of the phase. Nothing outside of this file sets the phase.
 """
@@ -44,6 +44,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
+from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
@@ -233,21 +234,6 @@ class Steps:
             raise Interrupted(f"generation {generation} has ended")
         self._context.check(generation)
 
-    def check_in_evaluation(self) -> None:
-        """Raise Interrupted like `check`, unless that would lose the last step.
-
-        An evaluation may run between `optimizer.step()` and the request for the next training
-        batch, which commits the step. Other ranks may have committed the step already. If this rank
-        has no copy of the state before the step, it completes the evaluation, and is interrupted
-        after the commit.
-        """
-        if self.phase is StepPhase.STEPPING and self._is_protected and self._protected.stepped:
-            self._protected.copy_each_step("an evaluation")
-            is_aborted = self._context.client.is_aborted(self._generation_context.generation)
-            if is_aborted and not self._protected.has_step(self._context.step):
-                return
-        self.check()
-
     def reached(self, point: str) -> None:
         """Cause the faults that are to be injected at this point."""
         self._context.injector.reached(point, self.step, self._protected)
@@ -267,6 +253,7 @@ class Steps:
         """Begin to train, because the state of this step is restored."""
         self._context.step = step
         self._context.page.set_step(step)
+        self.votes.in_each_step |= self._protected.needs_votes
         if self.votes.in_each_step or self._context.exact:
             self._watch_scalers()
         if not self.gradients.are_watched and self._generation_context.world_size > 1:
@@ -281,7 +268,22 @@ class Steps:
                 self._hooks.append(hook)
         for call in self.after_commit:
             call()
+        self._context.client.call_at_abort(self._leave_step_early)
         self._report_restored()
+
+    def _leave_step_early(self) -> None:
+        """End a step that cannot complete at its next module or gradient.
+
+        The control thread calls this at an abort, so a healthy step pays nothing for the checks.
+        """
+
+        def check(*_: Any) -> None:
+            # After an optimizer step, the rank would have no state. It goes on to the commit.
+            if not torch.compiler.is_compiling() and not self._protected.stepped:
+                self.check()
+
+        self._hooks.append(register_module_forward_pre_hook(check))
+        self.gradients.check_each(check)
 
     def begin_call(self) -> None:
         """Refuse a call after the end. The first call reports to the agent that the rank trains."""
@@ -296,29 +298,9 @@ class Steps:
         self._context.page.act(Activity.TRAINING)
         self._context.client.send(wire.Restored(self._generation_context.generation))
 
-    def save_interrupted_step(self) -> bool:
-        """Commit the step in progress after a fault, if this process would have no state otherwise.
-
-        A fault can interrupt the code between `optimizer.step()` and the next batch, such as a
-        validation. If this process has a copy of the state before the step, the step is repeated.
-        But there may be no copy yet when such code runs for the first time. Then the state after
-        the optimizer step is better than none, unless it may have values of an aborted collective.
-
-        Returns:
-            Whether the step was committed.
-        """
-        context = self._context
-        if self.phase is not StepPhase.STEPPING or not self.is_made:
-            return False
-        if not self.votes.is_step_confirmed or self._protected.has_step(context.step):
-            return False
-        self._protected.rank_state.rewind_settings()  # the validation may have called `eval()`
-        self._protected.commit(context.step + 1)
-        context.interrupted_section_step = context.step + 1
-        return True
-
     def close(self) -> None:
         """Remove all hooks, because the call of the train function is over."""
+        self._context.client.call_at_abort(None)
         self.phase = StepPhase.ENDED
         if self._after_batches is not None:
             self._after_batches.leave()
@@ -339,7 +321,7 @@ class Steps:
         self.pending.add(source)
         if ends_epoch and self.phase is StepPhase.STEPPING:
             self._move(StepPhase.LAST_STEP)
-            self._protected.begin_section()  # the copy to which a fault in the held step returns
+            self._protected.checkpoint_before_last_step()
 
     def take_back(self, source: object) -> None:
         """Note that the script has only looked at its batch, and does not train on it."""
@@ -525,9 +507,6 @@ class Steps:
         self._notice_local_step()  # a gradient scaler may have skipped the step on this rank alone
         self._num_local_steps += self.gradients.are_local
         self.gradients.settle()
-        self._protected.end_step()  # this notices the collectives over gloo, but not those on GPUs
-        if self._protected.stepped and not self.votes.is_step_confirmed:
-            self._protected.copy_each_step("a collective")
         self.pending.clear()
         self.clock.commit(self._context.step + 1)
 
@@ -585,7 +564,7 @@ class Steps:
         finally:
             self._move(StepPhase.HELD)  # even after an error, the step must not be committed now
             self._after_batches = self.sections.begin(
-                AFTER_BATCHES, EPOCH_TIMEOUT_S, copies_state=False
+                AFTER_BATCHES, EPOCH_TIMEOUT_S, may_write=False
             )
         self._protected.hold_step()
 

@@ -8,7 +8,8 @@ and checks that it has not begun an abort. So if a vote ends on any rank, no ran
 the collectives before this vote. **A result becomes part of the committed state only after a vote
 has confirmed it.** The section "Aborted collectives" in docs/design.md has the whole argument.
 
-On CPUs, a broken collective raises an error. So there the ranks do not vote in each step.
+On CPUs, a broken collective raises an error. So there the ranks vote in each step only if they have
+different parts of a mesh. The vote then keeps a rank from stepping if another one cannot.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Votes:
     ) -> None:
         self._device, self._world_size, self._check = device, world_size, check
         self._before_step_vote = before_step_vote
-        self.in_each_step = device.type != "cpu" and world_size > 1
+        self._needs_confirmation = self.in_each_step = device.type != "cpu" and world_size > 1
         self._has_voted_in_step = False
         self._num_confirmed = 0  # `nccl.num_started()` at the last vote
         self._cast_votes: list[tuple[VotePlace, torch.Tensor, list[Any]]] = []  # not yet waited for
@@ -85,13 +86,13 @@ class Votes:
                     f"{other.name.lower()} on rank 0): all ranks must make the same steps and "
                     "enter the same sections, so put `if job.rank == 0:` inside the section"
                 )
-        if self.in_each_step:
+        if self._needs_confirmation:
             self._num_confirmed = nccl.num_started()
             nccl.unconfirmed.clear()
 
     def confirm(self) -> None:
         """Vote if the collectives of this rank can be wrong without an error."""
-        if self.in_each_step:
+        if self._needs_confirmation:
             self.wait_for_all()
 
     def before_optimizer(self) -> None:
@@ -105,11 +106,6 @@ class Votes:
         """Release the votes, because the generation has ended."""
         self._cast_votes.clear()
 
-    @property
-    def is_step_confirmed(self) -> bool:
-        """Whether a vote has confirmed all collectives of this rank in the current step."""
-        return not self.in_each_step or (self._has_voted_in_step and self._is_confirmed())
-
     @contextmanager
     def committing(self) -> Iterator[None]:
         """Confirm the collectives since the optimizer step. The block then commits the step.
@@ -119,19 +115,18 @@ class Votes:
         one in a smaller group, and wait. So every rank votes, and only these ranks wait.
         """
         self.before_optimizer()  # if no optimizer has stepped
-        must_wait = not self.is_step_confirmed
+        must_wait = self._needs_confirmation and not self._is_confirmed()
         if must_wait:
             self.wait_for_all(VotePlace.COMMIT)
         yield
         self._has_voted_in_step = False
-        # This comes last, or the commit would take it for a collective of the script.
-        if self.in_each_step and not must_wait:
+        if self._needs_confirmation and not must_wait:
             self._cast(VotePlace.COMMIT)
 
     @contextmanager
     def in_section(self) -> Iterator[None]:
         """Confirm the collectives of the block. If it has none, the rank votes without waiting."""
-        if not self.in_each_step:
+        if not self._needs_confirmation:
             yield
             return
         try:
@@ -156,7 +151,7 @@ class Votes:
 
         Another rank may need a collective that this one has not waited for.
         """
-        if self.in_each_step:
+        if self._needs_confirmation:
             torch.accelerator.synchronize(self._device)
         self._check()
 

@@ -23,6 +23,7 @@ import socket
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
 from typing import Any
@@ -105,6 +106,7 @@ class AgentClient:
         self._takes_interrupts = False
         self._aborted = -1  # the newest generation that the agent has aborted
         self._abort_seen = threading.Event()
+        self._at_abort: Callable[[], None] | None = None
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._old_handlers: dict[int, Any] = {}
         self._pid = os.getpid()
@@ -186,6 +188,11 @@ class AgentClient:
         if not self.is_aborted(generation):
             self._abort_seen.wait(timeout_s)
         return self.is_aborted(generation)
+
+    def call_at_abort(self, call: Callable[[], None] | None) -> None:
+        """Let the control thread call this function when it aborts the generation. None: do not."""
+        with self._lock:
+            self._at_abort = call
 
     def abort_connections(self) -> None:
         """Shut down the connections until `leave`, because the train function has ended with an
@@ -368,6 +375,8 @@ class AgentClient:
             self._aborted = max(self._aborted, abort.generation)
             if self._inside is not None and self._aborted >= self._inside:
                 self._aborting = True
+                if self._at_abort is not None:
+                    self._at_abort()
         self._abort_seen.set()
 
     def _abort_round(self) -> None:

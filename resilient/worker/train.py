@@ -25,7 +25,6 @@ import traceback
 import types
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
-from dataclasses import replace
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
 import torch
@@ -35,7 +34,6 @@ from resilient.check.records import read_trial
 from resilient.core.layout import MeshLayout, choose
 from resilient.core.model import (
     DEVICE_LOST_EXIT_CODE,
-    INTERRUPTED,
     ErrorInfo,
     Harm,
     Mismatch,
@@ -721,7 +719,7 @@ class _Worker:
             self._end_process(start, failure.describe(error, harm), error)
         if harm is Harm.MEMORY:
             failure.clear(error)  # the next line needs some memory
-        state_copies = self._find_state_copies(start, call)
+        state_copies = self._find_state_copies(start)
         context.injector.reached("stopping", context.step)
         report: wire.Message
         if call is not None and isinstance(call.steps.mismatch, Mismatch):
@@ -757,18 +755,15 @@ class _Worker:
         client.send(report)
         client.page.act(Activity.WAITING)
 
-    def _find_state_copies(
-        self, start: wire.Start, call: TrainCall | None
-    ) -> tuple[StateCopy, ...]:
+    def _find_state_copies(self, start: wire.Start) -> tuple[StateCopy, ...]:
         """Return the copies of the state that this process has after a fault.
 
         This reads the state, so it can meet an error of the device.
         """
         try:
-            is_interrupted = call is not None and call.steps.save_interrupted_step()
             self._context.protected.distrust(nccl.unconfirmed)
             nccl.unconfirmed.clear()
-            state_copies = self._context.protected.state_copies()
+            return self._context.protected.state_copies()
         except RuntimeError as error:
             harm = harm_of(error, self._context.device)
             if harm is Harm.NONE:
@@ -776,9 +771,6 @@ class _Worker:
             if harm is not Harm.MEMORY:
                 self._end_process(start, failure.describe(error, harm), error)
             return ()
-        if is_interrupted:
-            return replace(state_copies[0], source=INTERRUPTED), *state_copies[1:]
-        return state_copies
 
     def _end_process(self, start: wire.Start, info: ErrorInfo, error: BaseException) -> NoReturn:
         """Report the error, and end this process, because its device is lost.

@@ -47,7 +47,7 @@ AgentClient._on_abort = on_abort_late
 if ARGS.no_votes:
     Votes.wait_for_all = lambda votes, *_: votes._wait_for_device()
     Votes._cast = lambda *_: None
-    Votes.is_step_confirmed = True
+    Votes._is_confirmed = lambda votes: True
 
 
 class Sum:

@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from resilient.state import snapshot
-from resilient.state.snapshot import ToHost, checksum, same_bits
+from resilient.state.fingerprint import checksum
+from resilient.state.snapshot import ToHost, same_bits
 
 
 class Device:
