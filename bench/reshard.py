@@ -135,7 +135,7 @@ def compare(
         theirs_s = plain(sends, receives, num_copied)
         dist.barrier()
         start_s = time.perf_counter()
-        moved = reshard.reshard(layouts_of(tables), held, after)
+        moved, _ = reshard.reshard(layouts_of(tables), held, after)
         dist.barrier()
         ours_s = time.perf_counter() - start_s
         num_copied = moved.copied_bytes

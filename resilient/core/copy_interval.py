@@ -2,10 +2,50 @@
 
 from __future__ import annotations
 
+from collections import deque
 from math import ceil
+from statistics import median
 
 _SLACK = 1.1  # an interval that is too short becomes this much longer than needed
 _MUCH = 2  # an interval becomes shorter only if it is more than this many times what is needed
+
+_WINDOW = 2  # a GPU waits for a copy in its optimizer step, which the host notices one step later
+_NUM_SAMPLES = 9
+
+
+class Pace:
+    """Measures by how much a copy slows the training down.
+
+    It compares the steps after the beginning of a copy with those before it. So the result includes
+    every cause, such as a busy processor, memory or bus, and is near zero if the copy is hidden.
+    """
+
+    def __init__(self) -> None:
+        self._times_s: dict[int, float] = {}
+        self._copied_step = -1
+        self._samples_s: deque[float] = deque(maxlen=_NUM_SAMPLES)
+
+    def add(self, step: int, now_s: float) -> None:
+        """Note the time at which a step begins."""
+        if step in self._times_s:
+            return
+        times_s, copied = self._times_s, self._copied_step
+        times_s[step] = now_s
+        if step == copied + _WINDOW and {copied - _WINDOW, copied} <= times_s.keys():
+            self._samples_s.append(now_s - 2 * times_s[copied] + times_s[copied - _WINDOW])
+        times_s.pop(step - 2 * _WINDOW, None)
+
+    def copy_begins(self, step: int) -> None:
+        self._copied_step = step
+
+    def restart(self) -> None:
+        """Forget the times of the last steps, because the training was interrupted."""
+        self._times_s, self._copied_step = {}, -1
+
+    @property
+    def slowdown_s(self) -> float:
+        """The median for the last copies, which noise can make negative. It is 0 at first."""
+        return median(self._samples_s) if self._samples_s else 0.0
 
 
 def interval(

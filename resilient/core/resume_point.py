@@ -11,11 +11,11 @@ shards belong to the same sharding metadata.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import cycle
 from typing import NamedTuple
 
 from resilient.core.model import BEGINNING, Group, ResumeKind, ResumePoint, StateCopy
 from resilient.core.ranks import Ranks, bit, iterate, union
+from resilient.core.reshard import FEW
 
 
 class Whole(NamedTuple):
@@ -158,10 +158,19 @@ def _by_step(held: Iterable[Group]) -> _ByStep:
 # ---------------------------------------------------------------- who gives it to whom
 
 
-def sources(resume_point: ResumePoint, world_size: int) -> dict[int, int]:
-    """Return the sender for each rank that lacks the state of the resume point, without a mesh.
+def senders_for(resume_point: ResumePoint, nodes: Sequence[int]) -> tuple[list[int], list[int]]:
+    """Return the ranks that send the state of a job without a mesh, and those that receive it.
 
-    The receivers are in ascending order, and divided evenly among the source ranks.
+    The senders are the source ranks on the nodes of the receivers. If a receiver has none there,
+    some of all source ranks send, too. They are few, because each one needs a connection.
+
+    Args:
+        nodes: the node of each rank.
     """
-    receivers = sorted(set(range(world_size)).difference(resume_point.source_ranks))
-    return dict(zip(receivers, cycle(resume_point.source_ranks)))
+    sources = resume_point.source_ranks
+    receivers = sorted(set(range(len(nodes))).difference(sources))
+    wanting = {nodes[rank] for rank in receivers}
+    senders = {rank for rank in sources if nodes[rank] in wanting}
+    if wanting - {nodes[rank] for rank in senders}:
+        senders.update(sources[:: max(1, len(sources) // max(FEW, len(receivers)))])
+    return sorted(senders), receivers

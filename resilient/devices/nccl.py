@@ -59,6 +59,9 @@ SETTINGS = {
     # NCCL must connect the ranks when it creates a communicator. By default, it does so at the
     # first collective of each kind, and the training thread cannot be freed from this wait.
     "NCCL_RUNTIME_CONNECT": "0",
+    # Torch would warn that single messages wait for each other. The transfer of the state relies on
+    # this order.
+    "TORCH_NCCL_SHOW_EAGER_INIT_P2P_SERIALIZATION_WARNING": "0",
 }
 """Environment variables for torch and NCCL."""
 _FORCED = ("TORCH_NCCL_ASYNC_ERROR_HANDLING",)

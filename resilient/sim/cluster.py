@@ -15,7 +15,6 @@ from random import Random
 from resilient.core import events as ev
 from resilient.core import log as ch
 from resilient.core.model import ErrorInfo, Outcome, Phase, Plan, Slot, Worker
-from resilient.core.resume_point import sources
 from resilient.sim.agent import SimulatedAgent
 from resilient.sim.checkers import Checks
 from resilient.sim.fault_injector import FaultInjector
@@ -124,7 +123,6 @@ class Cluster:
         self.bad_starts: Counter[tuple[str, int]] = Counter()
         self._models: dict[int, GenerationModel] = {}
         self._disk: dict[int, int] = {}
-        self._sources: tuple[int, dict[int, int]] = (-1, {})
         self.checks = Checks(self)
         self.store = SimulatedStore(settings.ttl_s, self._on_change)
         self.hosts = [
@@ -235,11 +233,6 @@ class Cluster:
         if plan.generation not in self._models:
             self._models[plan.generation] = GenerationModel(self, plan)
         return self._models[plan.generation]
-
-    def sources(self, plan: Plan) -> dict[int, int]:
-        if self._sources[0] != plan.generation:
-            self._sources = (plan.generation, sources(plan.resume_point, plan.world_size))
-        return self._sources[1]
 
     # ------------------------------------------------------------ the disk
 

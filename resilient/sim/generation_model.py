@@ -7,6 +7,7 @@ is cut off, the generation waits for it.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -175,7 +176,9 @@ class GenerationModel:
                 self._soon(process, 0.3, self._restored)
 
     def _try_receive(self, process: Process) -> None:
-        source_rank = self.cluster.sources(self.plan)[self.rank_of(process)]
+        # A real rank reads from several senders. One is enough to show that they may die.
+        sources, rank = self.plan.resume_point.source_ranks, self.rank_of(process)
+        source_rank = sources[(rank - bisect_left(sources, rank)) % len(sources)]
         source = self.ranks.get(source_rank)
         if self.is_broken or source is None or source_rank not in self._given:
             return

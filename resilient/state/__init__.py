@@ -6,7 +6,7 @@
 * `rank_state` keeps the small state of each rank. It reads the other objects with `objects`,
   `values` and `marks`, the buffers with `buffers`, and the generators with `rng`.
 * `committed` and `snapshot` hold the last committed step, and notice when it is overwritten.
-* `transfer` sends the whole state to other ranks. `reshard` moves parts of it to a new mesh, which
+* `transfer` moves tensors between ranks. `reshard` uses it to fill the parts of a new mesh, which
   `sharding` describes and `shard_checks` checks.
 * `memory_checkpoint` and `peer_checkpoint` keep copies in host memory. `checkpoint_writer` and
   `checkpoint_reader` handle checkpoints on disk. `writer_process` writes them outside the workers.

@@ -14,6 +14,9 @@ NUM_SUMS = 251
 """The number of sums in the checksum of a tensor. It is a prime, because memory faults often repeat
 at a distance that is a power of two."""
 
+NUM_SAMPLES = 1024
+"""The number of elements in the sample of a large tensor, approximately."""
+
 
 def checksums_of(tensors: Tensors) -> dict[str, int]:
     """Return a checksum of each tensor. The device of the tensor does most of the work.
@@ -43,6 +46,12 @@ def checksums_of(tensors: Tensors) -> dict[str, int]:
 def checksum(tensor: Tensor) -> int:
     """Return the checksum of one tensor; see `checksums_of`."""
     return checksums_of({"": tensor})[""]
+
+
+def sample_of(tensor: Tensor) -> Tensor:
+    """Return some elements of a tensor. An odd stride does not stay in one column of a matrix."""
+    flat = local_of(tensor).to_dense().reshape(-1)
+    return flat[:: flat.numel() // NUM_SAMPLES | 1].clone()
 
 
 def digest_of(data: bytes) -> int:

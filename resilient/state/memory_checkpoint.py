@@ -9,7 +9,7 @@ disk.
 All ranks agree on the steps of these checkpoints, because each rank must keep its own small
 state of exactly these steps. To agree, the ranks exchange their
 `Readiness` at each checkpoint. They compute the interval from the times in these reports, so that
-the checkpoints cost about 0.5 % of the time.
+the checkpoints slow the training down by about 0.5 %.
 
 A checkpoint of a sharded state is useful only if it is *whole*: all nodes have their shards of the
 same step. The writer process also sends each shard that only one node has to the next node (see
@@ -31,7 +31,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from resilient.core.copy_interval import interval
+from resilient.core.copy_interval import Pace, interval
 from resilient.core.model import StateCopy
 from resilient.errors import CheckpointError
 from resilient.health.host import free_memory_bytes
@@ -203,6 +203,7 @@ class MemoryCheckpoints:
     Attributes:
         every: the number of steps between two checkpoints that the user wants, or AUTOMATIC.
         training_thread_s: processor time that the training thread has spent on the last checkpoint.
+        pace: is given the time of each step.
         must_wait: the script changes parameters between a commit and the next optimizer step, so a
             copy must be complete before the script continues.
 
@@ -225,6 +226,7 @@ class MemoryCheckpoints:
         self._persists = persists
         self.every = every
         self.training_thread_s = 0.0
+        self.pace = Pace()
         self.must_wait = False
         self._memory = memory
         self._note = note
@@ -286,20 +288,27 @@ class MemoryCheckpoints:
         self._agreed = (step, time.monotonic())
         self._generation, self._first_step = generation, step
         self._pending = self._whole = None
+        self.pace.restart()
         self._sending_s, self._num_bytes_refused = 0.0, 0
         self._next = step if self._role.is_needed else step + self._interval
         self._due = self._next if every else sys.maxsize
 
     def keep_best(
-        self, gather: Callable[[bytes], list[bytes]], needed: tuple[int, int] | None
+        self,
+        gather: Callable[[bytes], list[bytes]],
+        needed: tuple[int, int] | None,
+        sharding_id: int,
     ) -> None:
         """Keep only one checkpoint of older generations, the same one on all nodes. Collective.
 
-        The ranks prefer a checkpoint that would survive more faults, and then the newest one.
+        The ranks prefer a checkpoint that would survive more faults, and then the newest one. If it
+        is of the resume point, and a new one would not be safer, it takes the place of the first
+        checkpoint of this generation.
 
         Args:
             gather: an all-gather of bytes over all ranks.
             needed: the step and the sharding id of a checkpoint that must stay.
+            sharding_id: that of this generation.
         """
         found = self._memory.checkpoints() if self._role.pair == 0 else []
         holders: dict[tuple[int, ...], Counter[int]] = {}
@@ -309,13 +318,16 @@ class MemoryCheckpoints:
                 holders.setdefault(tuple(key), Counter())[shard] += 1
 
         def worth(key: tuple[int, ...]) -> tuple[int, ...]:
-            generation, step, sharding_id, num_shards = key
+            generation, step, its_id, num_shards = key
             num_nodes = min(2, *(holders[key][shard] for shard in range(num_shards)))
-            return (step, sharding_id) == needed, bool(sharding_id), num_nodes, step, -generation
+            return (step, its_id) == needed, bool(its_id), num_nodes, step, -generation
 
         if holders and not self.is_aborted():
-            generation, step, *_ = max(holders, key=worth)
+            generation, step, its_id, _ = best = max(holders, key=worth)
             self._whole = generation, step
+            is_needed, _, num_nodes, *_ = worth(best)
+            if is_needed and its_id == sharding_id and num_nodes >= 1 + self._role.has_peers:
+                self._next = self._due = step + self._interval
             self._erase_up_to((self._generation, -1))
 
     @property
@@ -339,8 +351,9 @@ class MemoryCheckpoints:
         last_step, last_s = self._agreed
         step_s = (time.monotonic() - last_s) / max(step - last_step, 1)
         progress, copy = self._progress(), self._copies.get(self._role.own)
-        # Receiving a shard costs about as much as sending one.
-        cost_s = self.training_thread_s + (copy.cost_s if copy else 0.0) + 2 * self._sending_s
+        cost_s = self.training_thread_s + (copy.waited_s if copy else 0.0)  # this much is certain
+        # Sending goes on for longer than the pace looks, and receiving costs about as much.
+        cost_s = max(cost_s, self.pace.slowdown_s) + 2 * self._sending_s
         return Readiness(self._status, int(1e6 * cost_s), int(1e6 * step_s), progress)
 
     def _progress(self) -> int:
@@ -380,6 +393,8 @@ class MemoryCheckpoints:
         begins = (is_time or is_extra) and statuses == {_READY} and self._pending is None
         if begins:
             self._pending = self._generation, step
+        if begins and not is_extra:  # the step after an extra one includes an evaluation
+            self.pace.copy_begins(step)
         if is_time and (begins or not self._role.is_needed):
             self._schedule(step, reports)
         is_late, soon = step >= self._next, step + max(self._interval // 4, 1)
@@ -719,7 +734,7 @@ class _Copy:
     training thread starts these copies.
 
     Attributes:
-        cost_s: processor time of the thread, and the time that the training thread has waited.
+        waited_s: the time that the training thread has waited.
         is_torn: the script has changed a tensor while it was copied.
 
     Args:
@@ -727,7 +742,7 @@ class _Copy:
     """
 
     def __init__(self, copies: Tensors, sources: Tensors, done: Callable[[str], None]) -> None:
-        self.cost_s = 0.0
+        self.waited_s = 0.0
         self.is_torn = False
         self._done = done
         self._sources = list(sources.values())
@@ -743,7 +758,6 @@ class _Copy:
         self._thread = start_thread("resilient-memory-checkpoint", self._run)
 
     def _run(self) -> None:
-        began_s = time.thread_time()
         try:
             with torch.no_grad():
                 for copy, source in self._on_cpu:
@@ -752,7 +766,6 @@ class _Copy:
                     copy.copy_(source)
             self._look_for_changes()
             self._is_read.set()
-            self.cost_s += time.thread_time() - began_s
             self._to_host.wait()
             self._look_for_changes()
             if self.is_torn:
@@ -780,7 +793,7 @@ class _Copy:
         with self._lock:
             self._may_change = True
         self._to_host.wait_for_copies()
-        self.cost_s += time.monotonic() - began_s
+        self.waited_s += time.monotonic() - began_s
 
     def join(self) -> None:
         self._thread.join()

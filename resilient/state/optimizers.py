@@ -184,15 +184,13 @@ class OptimizerEntry:
         device = param.device
         if kind == "cpu" and parts[-1] == "step" and not self._steps_on_device(index):
             device = torch.device("cpu")
+        like = torch.empty(shape, device="meta")
         if tuple(shape) == tuple(param.shape):
-            empty = torch.empty_like(param, dtype=dtype, device=device, requires_grad=False)
-        else:
-            empty = torch.empty(shape, dtype=dtype, device=device)
-        if tensor is None:
-            return empty
-        if tensor.device == device and tensor.stride() == empty.stride():
+            like = torch.empty_like(param, device="meta")
+        if tensor is not None and (tensor.device, tensor.stride()) == (device, like.stride()):
             return tensor
-        return empty.copy_(tensor)
+        empty = torch.empty_strided(shape, like.stride(), dtype=dtype, device=device)
+        return empty if tensor is None else empty.copy_(tensor)
 
     def _steps_on_device(self, index: int) -> bool:
         """Return whether the optimizer keeps the `step` counter of this parameter on its device."""

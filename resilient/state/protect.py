@@ -31,10 +31,9 @@ from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.core.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
-from resilient.core.resume_point import sources
+from resilient.core.resume_point import senders_for
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.page import Activity, Page
-from resilient.state import transfer
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.committed import EVERYTHING, NOTHING, PARAMETERS, CommittedState, KnownWrites
 from resilient.state.encoding import Node
@@ -58,6 +57,7 @@ from resilient.state.snapshot import (
     Tensors,
     local_of,
 )
+from resilient.state.transfer import Link, copy_snapshot
 from resilient.torch_private.tensors import local_tensor, scale_of, version_of
 from resilient.wire import WriteCheckpoint
 
@@ -164,8 +164,6 @@ class Protected:
         self._hooks: list[Any] = []
         # The state, which is kept between two generations.
         self._live: CommittedState | None = None
-        # The step before its sections, and whether these have changed the tensor state.
-        self._before_sections: tuple[StateSnapshot, bool] | None = None
         self._known_writes = KnownWrites()
         self._is_young = False  # the job has begun at step 0, and has no memory checkpoint yet
         self._generation = -1  # the generation that has restored the state
@@ -202,6 +200,7 @@ class Protected:
         generation: int = -1,
         group: Any = None,
         predecessor: Page | None = None,
+        confirm: Callable[[], None] = lambda: None,
     ) -> int:
         """Restore the objects to the resume point of a new generation. All ranks of the group call
         this.
@@ -212,6 +211,7 @@ class Protected:
             generation: the new generation. The state that is kept from now on belongs to it.
             group: the process group of all ranks, or None if there is only one rank.
             predecessor: the progress page of the process that had this rank before.
+            confirm: see `Link`.
 
         Returns:
             The number of committed steps.
@@ -236,7 +236,9 @@ class Protected:
         self.rank_state.attach(
             modules | registry.of_rank, registry.replicated(), rank, self._layout
         )
-        self._restore(registry, resume_point, generation, predecessor)
+        link = Link(None) if group is None else Link.of(group)
+        link = link._replace(confirm=confirm, progress=self._progress)
+        self._restore(registry, resume_point, generation, predecessor, link)
         return resume_point.step
 
     def _settle(self, resume_point: ResumePoint) -> None:
@@ -262,9 +264,10 @@ class Protected:
         resume_point: ResumePoint,
         generation: int,
         predecessor: Page | None,
+        link: Link,
     ) -> None:
-        """Restore the state: from this rank's own memory, from another rank or from the disk."""
-        rank, step, group = self._rank, resume_point.step, self._group()
+        """Restore the state: from this rank's own memory, from other ranks or from the disk."""
+        step = resume_point.step
         if resume_point.kind is ResumeKind.INITIAL:
             # No tensor is sent: DDP has made the modules equal that the script wants to be equal.
             # The small state is kept at once, because others have step 0 after the next collective.
@@ -273,16 +276,12 @@ class Protected:
         configs = self._gather_configs(registry)
         _check_optimizers(configs)
         self._agree_on_options(configs, step, generation, predecessor)
-        senders: dict[int, int] = {}
         restored: StateSnapshot | None = None
         if resume_point.kind is ResumeKind.DISK:
             restored = self._load(registry, step)
         elif resume_point.kind is ResumeKind.MEMORY:
-            senders = sources(resume_point, self._world_size)
-            if rank in senders:
-                restored = self._receive(registry, senders[rank], group)
-            else:
-                restored = self._keep_own(registry, step)
+            nodes = [its.node for its in configs]
+            restored = self._share(registry, resume_point, nodes, link)
         if restored is not None:
             own, layout = None, record_of(restored.tree[RANK][0]).layout
             self.must_compare |= layout == (1,) != self._layout  # one rank could not differ
@@ -291,10 +290,6 @@ class Protected:
             self.rank_state.restore(restored, own or self._record_on_disk(step))
         self._generation = generation
         self._adopt(registry, resume_point, [0] * self._world_size)
-        if receivers := [other for other, sender in senders.items() if sender == rank]:
-            snapshot = self._snapshot(step)
-            snapshot = replace(snapshot, tree={**snapshot.tree, _MUST_COMPARE: self.must_compare})
-            transfer.send(snapshot, receivers, group, self._progress)
         self._settle(resume_point)
 
     def _gather_configs(self, registry: ProtectedObjects, copy_every: int = 0) -> list[_RankConfig]:
@@ -372,19 +367,44 @@ class Protected:
             self.wait_for_writer(disk_module().RANKS_TIMEOUT_S)
             disk_module().clear_pending(directory)
 
-    def _keep_own(self, registry: ProtectedObjects, step: int) -> StateSnapshot:
-        """Restore the objects from this process or from its node, and return the snapshot."""
+    def _share(
+        self, registry: ProtectedObjects, resume_point: ResumePoint, nodes: list[int], link: Link
+    ) -> StateSnapshot:
+        """Restore the objects on all ranks from those that have the state, and return its snapshot.
+        Collective.
+
+        Args:
+            nodes: the node of each rank.
+        """
+
+        def memory(section: str, key: str, dtype: torch.dtype, shape: Any, kind: str) -> Tensor:
+            self._live = None  # this frees the old state, or says that it will be overwritten
+            return registry.memory_for(section, key, dtype, shape, kind)
+
+        step, (senders, receivers) = resume_point.step, senders_for(resume_point, nodes)
+        snapshot = None if self._rank in receivers else self._own_snapshot(step)
+        is_checkpoint = snapshot is not None and not self.has_step(step)
+        if snapshot is None:
+            snapshot = copy_snapshot(None, senders, receivers, link, memory, nodes=nodes)
+            self.must_compare = snapshot.tree.pop(_MUST_COMPARE)
+        elif self._rank in senders:  # this comes first, because the receivers wait for it
+            sent = replace(snapshot, tree={**snapshot.tree, _MUST_COMPARE: self.must_compare})
+            copy_snapshot(sent, senders, receivers, link, nodes=nodes)
+        if receivers:
+            link.confirm()
+        if is_checkpoint:  # the optimizers would keep its tensors, so they get others
+            self._live = None
+            for key, its in snapshot.states.items():
+                snapshot.states[key] = memory("states", key, its.dtype, its.shape, "cpu").copy_(its)
+        registry.restore(snapshot)
+        return snapshot
+
+    def _own_snapshot(self, step: int) -> StateSnapshot:
+        """Return the state of a step, from this process or else from the memory of its node."""
         if self.has_step(step):
-            snapshot = self._snapshot(step)
-        elif (checkpoint := self._read_memory_checkpoint(step)) is not None:
-            self._live = None  # this frees the old optimizer state
-            # The optimizers would keep the tensors of the checkpoint, so they get others.
-            states = {
-                key: registry.memory_for("states", key, its.dtype, its.shape, "cpu").copy_(its)
-                for key, its in checkpoint.states.items()
-            }
-            snapshot = replace(checkpoint, states=states)
-        else:
+            return self._snapshot(step)
+        checkpoints = self._memory_checkpoints
+        if checkpoints is None or not (found := checkpoints.find(step)):
             raise CheckpointMissing(
                 f"this process had the state of step {step}, but the train function has changed it "
                 "before job.protect(): create modules with job.build(), and initialise them in its "
@@ -392,20 +412,8 @@ class Protected:
                 rank=self._rank,
                 step=step,
             )
-        registry.restore(snapshot)
-        return snapshot
-
-    def _receive(self, registry: ProtectedObjects, source: int, group: Any) -> StateSnapshot:
-        """Restore the objects with the state that another rank sends, and return its snapshot."""
-
-        def memory(section: str, key: str, dtype: torch.dtype, shape: Any, kind: str) -> Tensor:
-            # Forget the old state before the first byte arrives, because it may be overwritten.
-            self._live = None
-            return registry.memory_for(section, key, dtype, shape, kind)
-
-        snapshot = transfer.receive(source, memory, group, self._progress)
-        self.must_compare = snapshot.tree.pop(_MUST_COMPARE, False)
-        registry.restore(snapshot)
+        snapshot = checkpoints.read(found[0]).snapshot
+        self._names = snapshot.tree.pop(NAMES)
         return snapshot
 
     # ------------------------------------------------------------ continuing in a new process
@@ -660,8 +668,8 @@ class Protected:
         *,
         is_wary: bool = False,
         ends_section: bool = False,
-    ) -> None:
-        """Record the current state as that of a step.
+    ) -> CommittedState:
+        """Record the current state as that of a step, and return it.
 
         Args:
             of_rank: the result of `RankState.commit`.
@@ -680,8 +688,9 @@ class Protected:
         if self._is_watched(step):
             self._live.take_checksums(PARAMETERS)
         if not ends_section:
-            self._before_sections, self._num_stepped = None, 0
+            self._num_stepped = 0
             self._scalers_seen = _scaler_marks(registry)
+        return self._live
 
     def _is_watched(self, step: int) -> bool:
         """Return whether checksums must show if the next step changes parameters early.
@@ -715,10 +724,10 @@ class Protected:
             return
         self.begin_batches()  # an epoch may have no batches
         live.look()
-        before, has_written = self._before_sections or (live.snapshot, False)
-        self._before_sections = before, has_written or not live.is_intact()
+        before, has_written = live.before_sections or (live.snapshot, False)
+        has_written |= not live.is_intact()
         of_rank = self.rank_state.commit(live.step, ends_section=True)
-        self._record(live.step, of_rank, ends_section=True)
+        self._record(live.step, of_rank, ends_section=True).before_sections = before, has_written
         self._copy_section_to_memory(live.step)
 
     def num_sections(self, step: int) -> int:
@@ -735,10 +744,10 @@ class Protected:
         """
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.erase_unsharded(step)  # see `_copy_section_to_memory`
-        live, before_sections, self._before_sections = self._live, self._before_sections, None
-        if live is None or live.step != step or before_sections is None:
+        live = self._live
+        if live is None or live.step != step or live.before_sections is None:
             return
-        before, has_written = before_sections
+        before, has_written = live.before_sections
         self.rank_state.by_step[step] = before.tree[RANK][0]
         was_intact, self._live = live.is_intact(), None
         if was_intact and has_written:
@@ -762,7 +771,7 @@ class Protected:
             return
         live.take_marks()  # there are some if no epoch was left
         live.look()
-        if live.is_intact() and not (self._before_sections and self._before_sections[1]):
+        if live.is_intact() and not (live.before_sections and live.before_sections[1]):
             return
         live.accept()
         buffers = {key: tensor.clone() for key, tensor in registry.read_buffers().items()}
@@ -894,7 +903,10 @@ class Protected:
     def checkpoint_in_memory(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""
         checkpoints, live = self._memory_checkpoints, self._live
-        while checkpoints is not None and live is not None and checkpoints.is_due(live.step):
+        if checkpoints is None or live is None:
+            return
+        checkpoints.pace.add(live.step, time.monotonic())
+        while checkpoints.is_due(live.step):
             if not self._agree_on_checkpoint(checkpoints, live) and checkpoints.is_due(live.step):
                 self._progress()
                 time.sleep(_POLL_S)
@@ -974,15 +986,6 @@ class Protected:
         if self._pinned_step == step and self._shard.num_shards == 1:
             self._pinned_step = -1
             self._copy_to_memory(step)
-
-    def _read_memory_checkpoint(self, step: int) -> StateSnapshot | None:
-        """Return the memory checkpoint of a step, or None. Its tensors are not copied."""
-        checkpoints = self._memory_checkpoints
-        if checkpoints is None or not (found := checkpoints.find(step)):
-            return None
-        snapshot = checkpoints.read(found[0]).snapshot
-        self._names = snapshot.tree.pop(NAMES)
-        return snapshot
 
     # ------------------------------------------------------------ the disk
 
@@ -1091,8 +1094,7 @@ class Protected:
 
     def _snapshot_to_write(self, step: int) -> StateSnapshot:
         """Return the snapshot that the first rank of a shard writes."""
-        in_memory = None if self.has_step(step) else self._read_memory_checkpoint(step)
-        snapshot = self._final or in_memory or self._snapshot(step)
+        snapshot = self._final or self._own_snapshot(step)
         return replace(snapshot, tree={**snapshot.tree, NAMES: self._names})
 
     def _last_shards(

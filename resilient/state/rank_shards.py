@@ -25,9 +25,8 @@ from resilient.core.model import ResumeKind, ResumePoint
 from resilient.core.reshard import Even, Grid, Holders, TensorLayout
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.page import Page
-from resilient.state import transfer
 from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode, pack, unpack
-from resilient.state.fingerprint import checksum, checksums_of, digest_of
+from resilient.state.fingerprint import checksum, checksums_of, digest_of, sample_of
 from resilient.state.gather import gather, gather_words
 from resilient.state.optimizers import OptimizerEntry
 from resilient.state.protect import Protected, Shard, disk_module
@@ -36,9 +35,7 @@ from resilient.state.reshard import Held, reshard
 from resilient.state.sharded import HeldPart, ShardedState
 from resilient.state.sharding import MIN_NAME_OF_TABLES, Layouts, Part, StateTensor
 from resilient.state.snapshot import NAMES, RANK, StateSnapshot, Tensors
-
-NUM_SAMPLES = 1024
-"""About this many elements of each tensor are compared after the first step."""
+from resilient.state.transfer import Link, copy_snapshot
 
 _WAS_RESIZED = ".was_resized"  # key in the metadata of a part
 
@@ -87,7 +84,7 @@ class RankShards(ShardedState):
         is_resized = state._was_resized if isinstance(state, cls) else state.must_compare
         if is_resized and state._registry is not None:
             state._unused = [
-                (entry, param, checksum(_sample(param)), _checksums_in(entry.keeper.state[param]))
+                (entry, param, checksum(sample_of(param)), _checksums_in(entry.keeper.state[param]))
                 for entry in state._registry.optimizers
                 for param in entry.params
                 if param in entry.keeper.state
@@ -170,9 +167,9 @@ class RankShards(ShardedState):
         resume_point: ResumePoint,
         parts: Mapping[int, HeldPart],
         predecessor: Page | None,
-        group: Any,
+        link: Link,
     ) -> bytes:
-        held, is_heir = self._get_shard(parts, group)
+        held, is_heir = self._get_shard(parts, link._replace(device=None))
         snapshot, live = StateSnapshot(held.step, dict(held.part.tree)), self._live
         snapshot.tree.pop(NAMES)
         snapshot.others, self._was_resized = held.part.others, snapshot.tree.pop(_WAS_RESIZED)
@@ -189,11 +186,11 @@ class RankShards(ShardedState):
         registry.restore(snapshot)
         self.rank_state.restore(snapshot, snapshot.tree[RANK][0] if is_heir else None)
         if held.placement.num_shards != self._world_size:
-            self._spread(registry, parts, snapshot.states, group)
+            self._spread(registry, parts, snapshot.states, link)
             self._was_resized = True
         return b""
 
-    def _get_shard(self, parts: Mapping[int, HeldPart], group: Any) -> tuple[HeldPart, bool]:
+    def _get_shard(self, parts: Mapping[int, HeldPart], link: Link) -> tuple[HeldPart, bool]:
         """Give each rank one of the old shards. Collective.
 
         Returns:
@@ -204,7 +201,7 @@ class RankShards(ShardedState):
             [*parts],
             [its.placement.num_shards for its in parts.values()],
         ]
-        reports = [decode(its) for its in gather(encode(own), group)]
+        reports = [decode(its) for its in gather(encode(own), self._group())]
         senders = {old: rank for rank, (_, olds, _) in enumerate(reports) for old in olds}
         if {num_shards for *_, sizes in reports for num_shards in sizes} != {len(senders)}:
             raise CheckpointMissing(f"the ranks have only the shards {sorted(senders)}")
@@ -218,15 +215,15 @@ class RankShards(ShardedState):
             sender = rank if wanted in reports[rank][1] else senders[wanted]
             if rank == self._rank:
                 mine = parts.get(wanted) or HeldPart.from_snapshot(
-                    transfer.receive(sender, transfer.new_memory, group, self._progress)
+                    copy_snapshot(None, [sender], [rank], link)
                 )
             elif sender == self._rank:
-                transfer.send(parts[wanted].to_snapshot(), [rank], group, self._progress)
+                copy_snapshot(parts[wanted].to_snapshot(), [sender], [rank], link)
         assert mine is not None
         return mine, olds[self._rank] >= 0
 
     def _spread(
-        self, registry: ProtectedObjects, parts: Mapping[int, HeldPart], states: Tensors, group: Any
+        self, registry: ProtectedObjects, parts: Mapping[int, HeldPart], states: Tensors, link: Link
     ) -> None:
         """Move the optimizer state that only some of the old ranks had. Collective.
 
@@ -236,7 +233,7 @@ class RankShards(ShardedState):
         Raises:
             ConfigError: some state fits only the old number of ranks.
         """
-        summaries, nodes = {}, []
+        summaries, nodes, group = {}, [], self._group()
         for rank, (*_, part) in parts.items():
             keys = [*registry.parameters, *(its.name for its in part.states)]
             summaries[rank] = _summarize(registry, {k: part.tensors[k] for k in keys}, part.others)
@@ -275,28 +272,22 @@ class RankShards(ShardedState):
                 if id(param) in kept:
                     entry.keeper.state[param] = unpack(node, get)
         held = Held(-1, {}, {rank: its.part.tensors for rank, its in parts.items()})
-        reshard(old, held, new, group, node=self._node, progress=self._progress)
+        reshard(old, held, new, group, node=self._node, link=link)
 
     def commit(self, step: int, *, is_wary: bool = False) -> None:
         """Drop the optimizer state that another rank keeps now, and record the current state."""
         _drop_unused(self._unused)
         Protected.commit(self, step, is_wary=is_wary)  # a whole shard can contain any state
-        self._kept = []
 
 
 def _drop_unused(unused: list[tuple[OptimizerEntry, Tensor, int, Node]]) -> None:
     """Drop the optimizer state that has not changed with its parameter; see `Protected._unused`."""
     candidates, unused[:] = list(unused), []
     for entry, param, of_param, of_state in candidates:
-        if checksum(_sample(param)) == of_param:
+        if checksum(sample_of(param)) == of_param:
             unused.append((entry, param, of_param, of_state))
         elif _checksums_in(entry.keeper.state.get(param)) == of_state:
             del entry.keeper.state[param]
-
-
-def _sample(tensor: Tensor) -> Tensor:
-    """Return some elements of a tensor. An odd stride does not stay in one column of a matrix."""
-    return tensor.detach().to_dense().reshape(-1)[:: tensor.numel() // NUM_SAMPLES | 1].clone()
 
 
 def _checksums_in(state: Any) -> Node:
@@ -318,7 +309,7 @@ def _summarize(
     registry: ProtectedObjects, tensors: Tensors, others: Tensors, *, is_sample: bool = False
 ) -> dict[str, _TensorSummary]:
     """Describe the tensors, and the optimizers with their own format, which are in `others`."""
-    sums = checksums_of({k: _sample(t) for k, t in tensors.items()} if is_sample else tensors)
+    sums = checksums_of({k: sample_of(t) for k, t in tensors.items()} if is_sample else tensors)
     found = {
         k: _TensorSummary(sums[k], dtype_name(t.dtype), (*t.shape,)) for k, t in tensors.items()
     }

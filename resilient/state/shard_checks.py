@@ -19,7 +19,7 @@ from torch import Tensor
 from resilient.core.reshard import show, size_of
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.encoding import Node, decode, encode, pack, unpack
-from resilient.state.fingerprint import checksums_of
+from resilient.state.fingerprint import checksums_of, sample_of
 from resilient.state.gather import gather_distinct, group_of
 from resilient.state.optimizers import groups_of
 from resilient.state.registry import ProtectedObjects
@@ -215,7 +215,8 @@ def find_inconsistency(
 
     Some rank must have each element of each tensor. Each parameter must have the optimizer state
     that it had before. Replicas must have the same parameters and the same optimizer state, but
-    their buffers may differ. All ranks get the same result.
+    their buffers may differ. Only samples are compared, so that a recovery does not read the whole
+    state. All ranks get the same result.
 
     Args:
         layouts, old: the sharding after and before the restore.
@@ -227,7 +228,7 @@ def find_inconsistency(
         if (listed := layouts.find(name)) is not None:
             holders = layouts.tensors[listed].grid.holders
             if any(len(holders.cells[cell]) > 1 for cell in holders.cells_of(rank)):
-                replicated[listed] = tensor
+                replicated[listed] = sample_of(tensor)
     own = encode([_lost_optimizer_state(registry, old), checksums_of(replicated)])
     (gathered,) = gather_distinct([own], group)
     reports = {data: decode(data) for data in set(gathered)}

@@ -11,8 +11,9 @@ A step is useful only if all of its parts exist. But ranks with different parts 
 apart. So if there are such ranks, they vote before their optimizer steps. If a fault separates them
 all the same, the job returns to a memory checkpoint.
 
-A rank keeps the part that it had before a generation until this generation commits a step. Before
-that, a fault may leave some ranks without their new part, and then only the old parts are complete.
+If a rank gets the part that it had, the new objects take over its memory. Otherwise it frees each
+old tensor as soon as this has moved, so it never has two parts. A further fault during such a
+change returns the job to a memory checkpoint.
 
 A checkpoint on disk contains the parts of the ranks that have written it, and the sharding
 metadata. When a generation continues from disk, its ranks read these parts, and then give them to
@@ -32,7 +33,6 @@ from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.page import Page
 from resilient.state import shard_checks as checks
-from resilient.state import transfer
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.encoding import (
     Node,
@@ -66,6 +66,7 @@ from resilient.state.sharding import (
     with_states,
 )
 from resilient.state.snapshot import NAMES, PLACEMENT_KEY, StateSnapshot, Tensors, local_of
+from resilient.state.transfer import Link, copy_snapshot
 from resilient.wire import WriteCheckpoint
 
 _Sharded = TypeVar("_Sharded", bound="ShardedState")
@@ -134,10 +135,9 @@ class ShardedState(Protected):
     def _init_parts(self) -> None:
         self._mesh: Mesh = (1, 1, 1)
         self._placement: ShardPlacement | None = None  # of the live state
-        self._older: HeldPart | None = None  # from before this generation, until a commit
         self._param_names: dict[str, list[str]] = {}  # for each optimizer, in its order
         self._aliases: dict[str, str] = {}  # see `ProtectedObjects`
-        self._kept: list[HeldPart] = []  # from idle processes, until a commit
+        self._kept: list[HeldPart] = []  # from idle processes, until the next restore
         self._copy_every = AUTOMATIC
         self._reads_memory = False  # the last restore has needed a memory checkpoint
 
@@ -192,6 +192,7 @@ class ShardedState(Protected):
         resume_point: ResumePoint,
         generation: int,
         predecessor: Page | None,
+        link: Link,
     ) -> None:
         """Fill the objects with this rank's part of the resume point. Collective.
 
@@ -200,18 +201,18 @@ class ShardedState(Protected):
             CheckpointMissing: no rank has some element of a tensor.
             CheckpointCorrupt: the restored state is not complete, or differs between replicas.
         """
-        group, older, self._reads_memory = self._group(), None, False
+        group, self._reads_memory = self._group(), False
         if resume_point.kind is ResumeKind.INITIAL:
-            tables = self._begin_sharded(registry, group)
+            tables = self._begin_sharded(registry, link)
         elif resume_point.kind is ResumeKind.MEMORY:
-            parts = self._parts_of(resume_point)
-            older = parts.get(self._old_rank(parts))
-            parts = self._add_memory_checkpoints(resume_point, parts, group)
-            tables = self._reshard(registry, resume_point, parts, predecessor, group)
+            parts = self._add_memory_checkpoints(resume_point, self._parts_of(resume_point), group)
+            if self._reads_memory or not self.has_step(resume_point.step):
+                self._live = None  # this frees its memory, unless it is among the parts
+            tables = self._reshard(registry, resume_point, parts, predecessor, link)
         else:
-            tables = self._load_sharded(registry, resume_point, group)
+            tables = self._load_sharded(registry, resume_point, link)
         shards, self._generation = self._place(tables), generation
-        self._older = older if tables else None  # a whole shard is restored in its own memory
+        self._kept = []
         self._param_names = {e.name: registry.param_names(e) for e in registry.optimizers}
         self._aliases = dict(registry.aliases)
         self._adopt(registry, resume_point, shards)
@@ -227,13 +228,11 @@ class ShardedState(Protected):
         self._shard = _shard_of(self._placement)
         return shards
 
-    def _begin_sharded(self, registry: ProtectedObjects, group: Any) -> bytes:
+    def _begin_sharded(self, registry: ProtectedObjects, link: Link) -> bytes:
         """Begin at step 0. All replicas take the values of the first one. Return the new sharding
         metadata."""
         checks.check_protectable(registry)
-        self._live = None
-        self._older = None
-        self._kept = []
+        self._live, group = None, self._group()
         self.rank_state.begin()
         checks.check_groups(registry, group)
         state = checks.state_of(registry)
@@ -242,7 +241,7 @@ class ShardedState(Protected):
         classes = classes_of(layouts, self._world_size)
         is_first = classes.index(classes[self._rank]) == self._rank
         held = Held(self._rank, state) if is_first else None
-        reshard(layouts, held, state, group, node=self._node, progress=self._progress)
+        reshard(layouts, held, state, group, node=self._node, link=link)
         self._check_consistency(registry, layouts, layouts, 0, group)
         return tables
 
@@ -252,7 +251,7 @@ class ShardedState(Protected):
         resume_point: ResumePoint,
         parts: Mapping[int, HeldPart],
         predecessor: Page | None,
-        group: Any,
+        link: Link,
     ) -> bytes:
         """Move the state of the resume point to the ranks of the new mesh.
 
@@ -263,7 +262,7 @@ class ShardedState(Protected):
             The new sharding metadata.
         """
         checks.check_protectable(registry)
-        any_part = next(iter(parts.values()), None)
+        any_part, group = next(iter(parts.values()), None), self._group()
         old = layouts_of(share(None if any_part is None else any_part.placement.tables, group))
         states, values = self._gather_states(parts, group)
         old = with_states(old, states)
@@ -307,13 +306,20 @@ class ShardedState(Protected):
                     entry.optimizer.state[param][slot] = unpack(node, checks.no_tensor)
             entry.forget()
         copies = {rank: held_part.part.tensors for rank, held_part in parts.items()}
-        held = Held(old_rank, copies.pop(old_rank, {}), copies) if parts else None
+
+        def give_up() -> None:
+            self._live, self._kept = None, []
+            for held_part in parts.values():
+                held_part.part.tensors.clear()
+
+        held = Held(old_rank, copies.pop(old_rank, {}), copies, give_up) if parts else None
         state = checks.state_of(registry, with_optimizers=True)
-        moved = reshard(old, held, state, group, node=self._node, progress=self._progress)
+        _, new = reshard(old, held, state, group, node=self._node, link=link)
         registry.restore_others(metadata)
-        self._check_consistency(registry, layouts_of(moved.tables), old, resume_point.step, group)
+        self._check_consistency(registry, new, old, resume_point.step, group)
         self._restore_rank(metadata, reports)
-        return moved.tables
+        # Without the optimizer state, the same mesh has the same metadata in each generation.
+        return exchange(checks.state_of(registry), group)
 
     def _tell(
         self, old_rank: int, parts: Mapping[int, HeldPart], records: dict[int, bytes], group: Any
@@ -330,8 +336,8 @@ class ShardedState(Protected):
         wanted = resume_point.sharding_id, resume_point.step
         found = {
             held.placement.rank: held
-            for held in (*sorted(self._kept, key=lambda held: held.generation), self._older)
-            if held is not None and (held.placement.name, held.step) == wanted
+            for held in sorted(self._kept, key=lambda held: held.generation)
+            if (held.placement.name, held.step) == wanted
         }
         placement, live = self._placement, self._live
         if placement and live and (placement.name, live.step) == wanted and live.is_intact():
@@ -410,14 +416,9 @@ class ShardedState(Protected):
     def _old_rank(self, parts: Mapping[int, HeldPart]) -> int:
         """Return the rank that this process had when it got its own part. -1: all parts belong to
         others."""
-        for placement in (
-            self._placement,
-            self._older.placement if self._older is not None else None,
-        ):
-            mine = None if placement is None else parts.get(placement.rank)
-            if placement is not None and mine is not None and mine.placement.name == placement.name:
-                return placement.rank
-        return -1
+        own = self._placement
+        mine = None if own is None else parts.get(own.rank)
+        return own.rank if own and mine and mine.placement.name == own.name else -1
 
     def _share_of(self, step: int) -> Part:
         """Return this rank's own part of the state at a step."""
@@ -550,15 +551,13 @@ class ShardedState(Protected):
     # ------------------------------------------------------------ copies of the state
 
     def commit(self, step: int, *, is_wary: bool = False) -> None:
-        """Record the current state, and drop the parts of older generations."""
+        """Record the current state, and check that it can be resharded."""
         super().commit(step, is_wary=is_wary)
         metadata = self._snapshot(step)
         checks.check_others(metadata.others)
         # Optimizers create their state in the first steps.
         if self._num_commits <= FIRST_STEPS:
             checks.values_of(metadata.tree, self._param_names)
-        self._older = None  # a step was completed, so every rank has its new part
-        self._kept = []
 
     def end_function(self) -> None:
         """Add the changes that the train function has made after the last step to this step."""
@@ -573,22 +572,20 @@ class ShardedState(Protected):
         checkpoints = self._memory_checkpoints
         if self._shard.num_shards > 1 and checkpoints is not None and checkpoints.is_on:
             needed = (resume_point.step, resume_point.sharding_id) if self._reads_memory else None
-            checkpoints.keep_best(lambda data: gather(data, group), needed)
+            checkpoints.keep_best(lambda data: gather(data, group), needed, self._shard.sharding_id)
             self.checkpoint_in_memory()
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, including those that belong to other ranks.
         The process leaves the generation with this call."""
         found = list(super().state_copies())
-        if self._older is not None:
-            found.append(self._older.state_copy("rollback"))
         found += [held.state_copy("copy") for held in self._kept]
         return tuple(dict.fromkeys(found))
 
     # ------------------------------------------------------------ the disk
 
     def _load_sharded(
-        self, registry: ProtectedObjects, resume_point: ResumePoint, group: Any
+        self, registry: ProtectedObjects, resume_point: ResumePoint, link: Link
     ) -> bytes:
         """Restore the resume point from disk. The ranks divide the shards of the checkpoint among
         each other, and each rank reads some of them.
@@ -599,8 +596,7 @@ class ShardedState(Protected):
         disk, directory = disk_module(), self.checkpoint_directory
         if directory is None:
             raise CheckpointMissing("there is no checkpoint directory", step=resume_point.step)
-        self._live = None
-        self._older = self._placement = None
+        self._live = self._placement = None
         self._kept = []
         node, num_shards = disk.load_placement(directory, resume_point.step)
         if node is None or not (node[0] or self.KEEPS_WHOLE_TENSORS):
@@ -624,7 +620,7 @@ class ShardedState(Protected):
                     replace(old, rank=rank, shard=shard), resume_point.step, -1, part_of(snapshot)
                 )
                 self._progress()
-        return self._reshard(registry, resume_point, parts, None, group)
+        return self._reshard(registry, resume_point, parts, None, link)
 
     def _snapshot_to_write(self, step: int) -> StateSnapshot:
         assert self._placement is not None
@@ -659,13 +655,14 @@ class ShardedState(Protected):
 
     def give(self, resume_point: ResumePoint, group: Any) -> None:
         """Send the shards that this process or its node has to rank 1 of the group."""
-        for held in self._shards_of(resume_point).values():
-            transfer.send(held.to_snapshot(), [1], group, self._progress)
-        transfer.send(StateSnapshot(0), [1], group, self._progress)  # marks the end
+        snapshots = [held.to_snapshot() for held in self._shards_of(resume_point).values()]
+        for snapshot in [*snapshots, StateSnapshot(0)]:  # the empty one marks the end
+            copy_snapshot(snapshot, [0], [1], Link(group, progress=self._progress))
 
     def take(self, group: Any) -> None:
         """Receive the shards that rank 0 of the group sends with `give`, and keep them."""
-        while (snapshot := transfer.receive(0, transfer.new_memory, group, self._progress)).tree:
+        link = Link(group, progress=self._progress)
+        while (snapshot := copy_snapshot(None, [0], [1], link)).tree:
             self._kept.append(HeldPart.from_snapshot(snapshot))
 
     def take_out(self, resume_point: ResumePoint) -> tuple[Node, Tensors]:

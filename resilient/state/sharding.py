@@ -265,7 +265,8 @@ def _placement(name: str, placement: Any) -> tuple[int, int]:
 
 def memory_of(local: Tensor) -> tuple[Any, ...]:
     """Return a key that is equal for tensors with the same elements of the same memory."""
-    return local.device, local.data_ptr(), local.dtype, tuple(local.shape), local.stride()
+    address = local.data_ptr() or id(local.untyped_storage())  # a hollow tensor has none
+    return local.device, address, local.dtype, tuple(local.shape), local.stride()
 
 
 class _Cut(NamedTuple):
@@ -583,7 +584,7 @@ class Part(NamedTuple):
         record: the small state of the rank. None: not known.
     """
 
-    tensors: Mapping[str, Tensor]
+    tensors: Tensors
     states: tuple[StateTensor, ...]
     tree: Mapping[str, Node]
     others: Tensors
@@ -610,10 +611,10 @@ def slots_in(layouts: Layouts) -> dict[str, list[str]]:
 def make_states(
     named: Iterable[tuple[str, Tensor]], optimizer: torch.optim.Optimizer, layouts: Layouts
 ) -> None:
-    """Create the optimizer state that these parameters had in the old layouts, filled with zeros.
+    """Create the optimizer state that these parameters had in the old layouts, without memory.
 
     A tensor with the shape of its parameter is sharded like the parameter. Every rank gets the
-    whole of any other tensor.
+    whole of any other tensor. The tensors are hollow, so only `reshard` may use them.
     """
     slots = slots_in(layouts)
     on_device = {
@@ -631,9 +632,11 @@ def make_states(
             if key in optimizer.state[param]:
                 continue
             if grid.shape == tuple(param.shape):
-                optimizer.state[param][key] = torch.zeros_like(param, dtype=dtype).detach()
+                tensor = torch.empty_like(param, dtype=dtype).detach()
             else:
                 # Most optimizers keep their step counter, which has no dims, on the CPU.
                 is_with_param = grid.shape or id(param) in on_device
                 device = local_of(param).device if is_with_param else torch.device("cpu")
-                optimizer.state[param][key] = torch.zeros(grid.shape, dtype=dtype, device=device)
+                tensor = torch.empty(grid.shape, dtype=dtype, device=device)
+            local_of(tensor).untyped_storage().resize_(0)
+            optimizer.state[param][key] = tensor

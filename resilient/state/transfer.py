@@ -1,28 +1,40 @@
-"""Sends a state from the ranks that have it to the ranks that do not.
+"""Moves tensors between ranks, in bounded memory. Every state that a rank receives comes this way.
 
-The sender first sends a manifest: the metadata, and the name, dtype and shape of every tensor. From
-the manifest, both sides compute the same *pieces*, one for each message. Small tensors share a
-piece, and large ones are divided into slices of 64 MiB, which go directly from and into the memory
-of the tensor if possible. At most two messages are in flight, so the extra memory is bounded.
+`carry_out` follows a plan of core/reshard.py, which says which boxes of which tensors a rank sends,
+receives and copies. `copy_snapshot` is the case in which nothing has to be cut: some ranks have the
+whole state, and others get it from them. reshard.py has the general case.
 
-A receiver has only one sender, and a sender does not receive anything at the same time, so there is
-no deadlock. If the generation is aborted, both sides raise an error, as in any collective.
+All messages of a plan have one common order. Every rank starts its messages in this order, and
+waits for the oldest one first. So the oldest unfinished message has always been started by both of
+its ranks, and there is no deadlock, however few messages fit into the memory. Small boxes for the
+same rank share a message. Large boxes are sent directly from the old tensor, and received directly
+into the new one, if they are contiguous there. On GPUs, they go from device to device.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from resilient.core import reshard as core
+from resilient.core.reshard import Box, Even, Grid, Holders, ReshardPlan, TensorLayout, Transfer
 from resilient.state.encoding import decode, dtype_name, dtype_of, encode
-from resilient.state.snapshot import SECTIONS, StateSnapshot
+from resilient.state.gather import group_of
+from resilient.state.snapshot import StateSnapshot, Tensors, local_of
+from resilient.torch_private import gloo
+from resilient.torch_private.process_groups import backend_of
+from resilient.torch_private.tensors import local_tensor
 
-CHUNK_BYTES = 64 << 20
-SMALL_BYTES = 1 << 20  # smaller tensors share a message
+BUDGET_BYTES = 64 << 20
+"""The largest size of all messages in flight on a rank, which is also the additional memory."""
+
+ALONE_BYTES = 256 << 10  # larger boxes get their own message, without a copy if possible
+_ALIGNMENT = 16  # of boxes that share a message: the largest itemsize
 
 Memory = Callable[[str, str, torch.dtype, Sequence[int], str], Tensor]
 """A function (section, key, dtype, shape, device type) that returns the tensor to receive into."""
@@ -33,168 +45,365 @@ def new_memory(section: str, key: str, dtype: torch.dtype, shape: Any, kind: str
     return torch.empty(shape, dtype=dtype, device="cpu")
 
 
-# ---------------------------------------------------------------- what goes over the wire
-
-
-@dataclass(frozen=True)
-class _Slice:
-    """A part of the bytes of one tensor.
+class Link(NamedTuple):
+    """The connections between the ranks of a group.
 
     Attributes:
-        index: number of the tensor in the manifest.
-        start: position of the first byte.
+        host: a backend of gloo.
+        device: a backend of NCCL. None: the tensors go through gloo, too.
+        confirm: all ranks call this after their messages. It raises an exception if NCCL may have
+            delivered wrong values, because it was aborted.
+        progress: is called after each message.
     """
 
-    index: int
-    start: int
+    host: Any
+    device: Any = None
+    confirm: Callable[[], None] = lambda: None
+    progress: Callable[[], None] = lambda: None
+
+    @staticmethod
+    def of(group: Any) -> Link:
+        """Return the link of a process group."""
+        device = None if group is None else backend_of(group, "cuda")
+        has_nccl = device is not None and device.name() != "gloo"
+        return Link(backend_of(group_of(group), "cpu"), device if has_nccl else None)
+
+
+class Moved(NamedTuple):
+    """The bytes that one rank has moved."""
+
+    sent_bytes: int
+    received_bytes: int
+    copied_bytes: int
+
+
+def copy_snapshot(
+    snapshot: StateSnapshot | None,
+    senders: Sequence[int],
+    receivers: Sequence[int],
+    link: Link,
+    memory: Memory = new_memory,
+    *,
+    nodes: Sequence[int] = (),
+) -> StateSnapshot:
+    """Give the snapshot that the senders have to the receivers. Only these ranks call this.
+
+    The senders share the work for the parameters and the optimizer state. Everything else may
+    differ between them, so it comes from the first one. Call `link.confirm` afterwards.
+
+    Args:
+        snapshot: None on a receiver. Nobody may write to its tensors until this returns.
+        memory: returns the place of each tensor on a receiver. It is called for all tensors before
+            the first one is overwritten, and its errors are raised here.
+        nodes: the node of each rank. A rank prefers to receive from its own node.
+    """
+    rank, first = link.host.rank(), senders[0]
+    entries: list[Any]
+    if rank == first:
+        assert snapshot is not None
+        entries = [
+            [name, dtype_name(its.dtype), list(its.shape), its.device.type]
+            for name, its in snapshot.flatten().items()
+        ]
+        step, tree = snapshot.step, snapshot.tree
+        _send_bytes(encode([step, tree, entries]), [*senders[1:], *receivers], link.host)
+    else:
+        step, tree, entries = decode(_receive_bytes(first, link.host))
+    of_all, of_first, wanting = (Holders([sorted(its)]) for its in (senders, [first], receivers))
+    old, new, targets = {}, {}, {}
+    for name, dtype, shape, kind in entries:
+        section, _, key = name.partition(" ")
+        splits, itemsize = [Even(size, 1) for size in shape], dtype_of(dtype).itemsize
+        holders = of_all if section in ("parameters", "states") else of_first
+        old[name] = TensorLayout(dtype, itemsize, Grid(splits, holders))
+        new[name] = TensorLayout(dtype, itemsize, Grid(splits, wanting))
+        if snapshot is None:
+            targets[name] = memory(section, key, dtype_of(dtype), shape, kind)
+    world = core.World(nodes or [0] * link.host.size(), {its: [its] for its in senders})
+    held = {} if snapshot is None else {rank: snapshot.flatten()}
+    carry_out(core.plan(old, new, world, rank), Boxes(old, new, held, targets, rank), link)
+    return snapshot or StateSnapshot.unflatten(step, tree, targets)
+
+
+def _send_bytes(data: bytes, ranks: Sequence[int], backend: Any) -> None:
+    content = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+    parts = torch.tensor([len(data)], device="cpu"), content
+    for work in [backend.send([part], rank, 0) for rank in ranks for part in parts]:
+        gloo.wait(work)
+
+
+def _receive_bytes(rank: int, backend: Any) -> bytes:
+    length = torch.zeros(1, dtype=torch.int64, device="cpu")
+    gloo.wait(backend.recv([length], rank, 0))
+    content = torch.empty(int(length), dtype=torch.uint8, device="cpu")
+    gloo.wait(backend.recv([content], rank, 0))
+    return bytes(content.numpy())
+
+
+# ---------------------------------------------------------------- the memory of boxes
+
+
+def is_hollow(tensor: Tensor) -> bool:
+    """Return whether a tensor has elements, but no memory yet. It gets some when it is filled."""
+    return bool(tensor.numel()) and not tensor.untyped_storage().nbytes()
+
+
+class Boxes:
+    """Finds the memory of boxes in the old and new tensors of this rank.
+
+    Args:
+        old, new: the sharding of each tensor, by its new name.
+        held: the old tensors by their new names, for each old rank whose part this rank has. A
+            tensor is removed when it is not needed any more.
+        state: the new tensors. They may be hollow, or use memory of the old state.
+    """
+
+    def __init__(
+        self,
+        old: Mapping[str, TensorLayout],
+        new: Mapping[str, TensorLayout],
+        held: Mapping[int, Tensors],
+        state: Mapping[str, Tensor],
+        rank: int,
+    ) -> None:
+        self._old, self._new, self._held, self._state, self._rank = old, new, held, state, rank
+        self._targets: Tensors = {}
+        self._shadows: list[tuple[Tensor, Tensor]] = []
+        olds = (local_of(its) for part in held.values() for its in part.values())
+        news = {local_of(its).untyped_storage().data_ptr() for its in state.values()}
+        self._in_both = news.intersection(its.untyped_storage().data_ptr() for its in olds) - {0}
+
+    def dtype(self, name: str) -> torch.dtype:
+        """Return the dtype in which a tensor is sent, which is its old one."""
+        return dtype_of(self._old[name].dtype)
+
+    def source(self, name: str, box: Box, held: int) -> Tensor:
+        """Return a box of an old tensor, from the part of the old rank `held`."""
+        spans = self._old[name].grid.spans_of(held)
+        return _narrow(local_of(self._held[held][name]), core.within(spans, box))
+
+    def target(self, name: str, box: Box) -> Tensor:
+        """Return the memory of a box in a new tensor."""
+        spans = self._new[name].grid.spans_of(self._rank)
+        return _narrow(self._target(name), core.within(spans, box))
+
+    def keep(self, name: str, held: int) -> int:
+        """Use the part of an old rank for a new tensor with the same elements.
+
+        Returns:
+            The number of bytes that had to be copied. 0: the new tensor uses the old memory.
+        """
+        was, now = local_of(self._held[held][name]), local_tensor(self._state[name])
+        is_alike = (was.device, was.shape, was.stride()) == (now.device, now.shape, now.stride())
+        if not now.numel() or (is_alike and was.data_ptr() == now.data_ptr()):
+            return 0
+        # Memory that cannot be resized belongs to something else, such as a checkpoint.
+        if is_hollow(now) and is_alike and was.untyped_storage().resizable():
+            now.set_(was)
+            return 0
+        self._target(name).copy_(was)
+        return int(now.nbytes)
+
+    def release(self, name: str) -> None:
+        """Forget an old tensor, which frees its memory if the caller has forgotten it, too."""
+        for part in self._held.values():
+            part.pop(name, None)
+
+    def release_except(self, names: Container[str]) -> None:
+        """Forget all old tensors but these."""
+        for name in self._old:
+            if name not in names:
+                self.release(name)
+
+    def finish(self) -> None:
+        """Copy the new tensors that use memory of the old state to their place. Call this when all
+        ranks have received everything."""
+        for tensor, shadow in self._shadows:
+            tensor.copy_(shadow)
+
+    def _target(self, name: str) -> Tensor:
+        """Return the memory into which a new tensor is written. If the tensor uses memory of the
+        old state, this is other memory, until `finish`."""
+        found = self._targets.get(name)
+        if found is None:
+            found = local_of(self._state[name])
+            if is_hollow(found):
+                found.untyped_storage().resize_(found.nbytes)
+            elif found.untyped_storage().data_ptr() in self._in_both:
+                self._shadows.append((found, torch.empty_like(found)))
+                found = self._shadows[-1][1]
+            self._targets[name] = found
+        return found
+
+
+def _narrow(tensor: Tensor, box: Box) -> Tensor:
+    """Return a view of a box in a tensor."""
+    for dim, (start, stop) in enumerate(box):
+        if stop - start != tensor.shape[dim]:
+            tensor = tensor.narrow(dim, start, stop - start)
+    return tensor
+
+
+# ---------------------------------------------------------------- messages
+
+
+class _BoxInMessage(NamedTuple):
+    """A box in a message. `offset` is the position of its first byte there."""
+
+    name: str
+    box: Box
+    held: int
+    offset: int
     num_bytes: int
 
 
-def _pieces(sizes_bytes: Sequence[int]) -> Iterator[list[_Slice]]:
-    """Divide tensors of these sizes into pieces. Both sides call this with the same sizes."""
-    together: list[_Slice] = []
-    filled = 0
-    for index, size in enumerate(sizes_bytes):
-        if size >= SMALL_BYTES:
-            for start in range(0, size, CHUNK_BYTES):
-                yield [_Slice(index, start, min(CHUNK_BYTES, size - start))]
-        elif size:
-            if filled + size > CHUNK_BYTES:
-                yield together
-                together, filled = [], 0
-            together.append(_Slice(index, 0, size))
-            filled += size
-    if together:
-        yield together
+@dataclass
+class _Message:
+    """A message to or from another rank. `order` is the same on both ranks."""
+
+    order: tuple[tuple[int, ...], int]
+    peer: int
+    is_send: bool
+    parts: list[_BoxInMessage]
+    num_bytes: int
 
 
-def _is_plain(tensor: Tensor) -> bool:
-    """Return whether the memory of a tensor can be sent or received into without a copy."""
-    lazy = tensor.is_neg() or tensor.is_conj()
-    return tensor.device.type == "cpu" and tensor.is_contiguous() and not lazy
+def _messages(
+    transfers: Sequence[Transfer], is_send: bool, itemsize: Callable[[str], int], most: int
+) -> Iterator[_Message]:
+    """Combine the sends, or the receives, of a rank into messages.
 
-
-def _as_bytes(tensor: Tensor) -> Tensor:
-    """Return a flat uint8 view of a contiguous tensor, which may have no dims."""
-    return tensor.detach().reshape(-1).view(torch.uint8)
-
-
-def _manifest(snapshot: StateSnapshot, tensors: list[tuple[str, str, Tensor]]) -> bytes:
-    """Encode the metadata, and the name, dtype and shape of every tensor."""
-    entries = [
-        [section, key, dtype_name(t.dtype), list(t.shape), t.device.type]
-        for section, key, t in tensors
-    ]
-    return encode([snapshot.step, snapshot.tree, entries])
-
-
-# ---------------------------------------------------------------- the two sides
-
-
-def send(
-    snapshot: StateSnapshot, ranks: Sequence[int], group: Any, progress: Callable[[], None]
-) -> None:
-    """Send a snapshot to each of these ranks of the group.
-
-    Nobody may write to the tensors until this returns.
+    Both ranks of a message call this with the same boxes in the same order, so they get the same
+    messages.
 
     Args:
-        progress: is called after each message.
+        itemsize: returns the size of an element of a tensor.
+        most: the largest size of a message in bytes.
     """
-    if not ranks:
-        return
-    tensors = [
-        (section, key, t) for section in SECTIONS for key, t in snapshot.section(section).items()
-    ]
-    manifest = torch.frombuffer(bytearray(_manifest(snapshot, tensors)), dtype=torch.uint8)
-    length = torch.tensor([manifest.numel()], dtype=torch.int64)
-    in_flight = [[group.send([part], rank, 0) for rank in ranks] for part in (length, manifest)]
-    staged: dict[int, Tensor] = {}  # bytes of tensors that are not plain, until all are sent
-    for piece in _pieces([t.nbytes for _, _, t in tensors]):
-        if len(piece) == 1:
-            (part,) = piece
-            data = _source(tensors[part.index][2], part, staged)
+    open_to: dict[int, _Message] = {}
+    for transfer in transfers:
+        size = itemsize(transfer.name)
+        for index, box in enumerate(core.cut(transfer.box, max(1, most // size))):
+            num_bytes = core.size_of(box) * size
+            order = transfer.order, index
+            part = _BoxInMessage(transfer.name, box, transfer.held, 0, num_bytes)
+            if num_bytes >= min(ALONE_BYTES, most):
+                yield _Message(order, transfer.peer, is_send, [part], num_bytes)
+                continue
+            message = open_to.get(transfer.peer)
+            if message is not None:
+                offset = -(-message.num_bytes // _ALIGNMENT) * _ALIGNMENT
+                if offset + num_bytes <= most:
+                    message.parts.append(part._replace(offset=offset))
+                    message.num_bytes = offset + num_bytes
+                    continue
+                yield message
+            open_to[transfer.peer] = _Message(order, transfer.peer, is_send, [part], num_bytes)
+    yield from open_to.values()
+
+
+@torch.no_grad()
+def carry_out(
+    plan: ReshardPlan, boxes: Boxes, link: Link, budget_bytes: int = BUDGET_BYTES
+) -> Moved:
+    """Send, receive and copy all boxes of the plan, one tensor after the other.
+
+    Args:
+        budget_bytes: see BUDGET_BYTES. It must be the same on all ranks.
+    """
+    most = max(budget_bytes // 8, _ALIGNMENT)
+
+    def itemsize(name: str) -> int:
+        return boxes.dtype(name).itemsize
+
+    sends = list(_messages(plan.sends, True, itemsize, most))
+    receives = list(_messages(plan.receives, False, itemsize, most))
+    todo = deque(sorted([*sends, *receives], key=lambda message: message.order))
+    local = _LocalWork(plan, boxes, sends)
+    in_flight: deque[tuple[_Message, Any, Tensor | None]] = deque()
+    num_bytes = 0
+    while todo or in_flight:
+        while todo and (not in_flight or num_bytes + todo[0].num_bytes <= budget_bytes):
+            message = todo.popleft()
+            in_flight.append((message, *_post(message, boxes, link)))
+            num_bytes += message.num_bytes
+        message, work, staged = in_flight.popleft()
+        local.do(until=message.parts[0].name)  # while messages are in flight
+        if link.device is None:
+            gloo.wait(work)
         else:
-            data = torch.cat([_source(tensors[part.index][2], part, staged) for part in piece])
-        in_flight.append([group.send([data], rank, 0) for rank in ranks])
-        while len(in_flight) > 2:
-            _wait(in_flight.pop(0))
-            progress()
-    for works in in_flight:
-        _wait(works)
-    progress()
+            work.wait()  # only the stream waits
+        for part in message.parts:
+            if message.is_send:
+                local.used(part.name)
+            elif staged is not None:
+                target = boxes.target(part.name, part.box)
+                target.copy_(_view(staged, part, boxes.dtype(part.name), target.shape))
+        num_bytes -= message.num_bytes
+        link.progress()
+    local.do()
+    sent, received = (sum(p.num_bytes for m in its for p in m.parts) for its in (sends, receives))
+    return Moved(sent, received, local.copied_bytes)
 
 
-def _wait(works: list[Any]) -> None:
-    for work in works:
-        work.wait()
+class _LocalWork:
+    """Copies what a rank has already, and releases each old tensor after its last use."""
+
+    def __init__(self, plan: ReshardPlan, boxes: Boxes, sends: Sequence[_Message]) -> None:
+        self.copied_bytes = 0
+        self._boxes = boxes
+        kept = [(name, None, held) for name, held in plan.kept.items()]
+        self._todo = deque(sorted([*kept, *plan.copies], key=lambda its: its[0]))
+        self._num_uses = Counter(part.name for message in sends for part in message.parts)
+        self._num_uses.update(name for name, _, _ in self._todo)
+        boxes.release_except(self._num_uses)
+
+    def do(self, until: str | None = None) -> None:
+        """Do the work for the tensors up to this name, or for all of them."""
+        while self._todo and (until is None or self._todo[0][0] <= until):
+            name, box, held = self._todo.popleft()
+            if box is None:
+                self.copied_bytes += self._boxes.keep(name, held)
+            else:
+                target = self._boxes.target(name, box)
+                self.copied_bytes += target.copy_(self._boxes.source(name, box, held)).nbytes
+            self.used(name)
+
+    def used(self, name: str) -> None:
+        self._num_uses[name] -= 1
+        if not self._num_uses[name]:
+            self._boxes.release(name)
 
 
-def _source(tensor: Tensor, part: _Slice, staged: dict[int, Tensor]) -> Tensor:
-    """Return the bytes of a slice, from the tensor itself if it is plain."""
-    if _is_plain(tensor):
-        data = _as_bytes(tensor)
-    else:
-        if part.start == 0:
-            whole = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
-            staged[part.index] = _as_bytes(whole)
-        data = staged[part.index]
-        if part.start + part.num_bytes == tensor.nbytes:
-            del staged[part.index]
-    return data[part.start : part.start + part.num_bytes]
+def _post(message: _Message, boxes: Boxes, link: Link) -> tuple[Any, Tensor | None]:
+    """Start a message. Return its work object, and the copy of its boxes if it needs one."""
+    backend, kind = (link.host, "cpu") if link.device is None else (link.device, "cuda")
+    data, staged = _direct(message, boxes, kind), None
+    if data is None:
+        data = staged = torch.empty(message.num_bytes, dtype=torch.uint8, device=kind)
+        for part in message.parts if message.is_send else ():
+            source = boxes.source(part.name, part.box, part.held)
+            _view(staged, part, source.dtype, source.shape).copy_(source)
+    return (backend.send if message.is_send else backend.recv)([data], message.peer, 0), staged
 
 
-def receive(rank: int, memory: Memory, group: Any, progress: Callable[[], None]) -> StateSnapshot:
-    """Receive a snapshot from this rank of the group.
-
-    Args:
-        memory: returns the place of each tensor. It is called for all tensors before the first one
-            is overwritten, and its errors are raised here.
-        progress: is called after each message.
-    """
-    length = torch.zeros(1, dtype=torch.int64)
-    group.recv([length], rank, 0).wait()
-    manifest = torch.empty(int(length), dtype=torch.uint8)
-    group.recv([manifest], rank, 0).wait()
-    step, tree, entries = decode(bytes(manifest.numpy()))
-    snapshot = StateSnapshot(step, tree)
-    targets: list[Tensor] = []
-    for section, key, dtype, shape, kind in entries:
-        target = memory(section, key, dtype_of(dtype), shape, kind)
-        targets.append(target)
-        snapshot.section(section)[key] = target
-    staged: dict[int, Tensor] = {}
-    for piece in _pieces([t.nbytes for t in targets]):
-        if len(piece) == 1 and _is_plain(targets[piece[0].index]):
-            (part,) = piece
-            view = _as_bytes(targets[part.index])
-            group.recv([view[part.start : part.start + part.num_bytes]], rank, 0).wait()
-        else:
-            data = torch.empty(sum(part.num_bytes for part in piece), dtype=torch.uint8)
-            group.recv([data], rank, 0).wait()
-            _spread(data, piece, targets, staged)
-        progress()
-    return snapshot
-
-
-def _spread(
-    data: Tensor, piece: list[_Slice], targets: list[Tensor], staged: dict[int, Tensor]
-) -> None:
-    """Copy a received piece into its tensors.
+def _direct(message: _Message, boxes: Boxes, kind: str) -> Tensor | None:
+    """Return the memory of the only box in a message as bytes. None: the message needs a copy.
 
     Args:
-        staged: the bytes of each tensor until all of its slices have arrived.
+        kind: the type of the device on which the message must be.
     """
-    offset = 0
-    for part in piece:
-        target = targets[part.index]
-        received = data[offset : offset + part.num_bytes]
-        offset += part.num_bytes
-        if part.start == 0:
-            staged[part.index] = torch.empty(target.nbytes, dtype=torch.uint8)
-        whole = staged[part.index]
-        whole[part.start : part.start + part.num_bytes] = received
-        if part.start + part.num_bytes == target.nbytes:
-            with torch.no_grad():
-                target.copy_(whole.view(target.dtype).view(target.shape))
-            del staged[part.index]
+    if len(message.parts) > 1:
+        return None
+    ((name, box, held, *_),) = message.parts
+    tensor = boxes.source(name, box, held) if message.is_send else boxes.target(name, box)
+    is_plain = tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
+    if not is_plain or tensor.device.type != kind or tensor.dtype != boxes.dtype(name):
+        return None
+    # `reshape` may keep the stride of a single element. Then `view` would raise an error.
+    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def _view(staged: Tensor, part: _BoxInMessage, dtype: torch.dtype, shape: Sequence[int]) -> Tensor:
+    """Return a box in the copy of a message as a tensor."""
+    return staged[part.offset : part.offset + part.num_bytes].view(dtype).view(shape)

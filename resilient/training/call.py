@@ -345,6 +345,7 @@ class TrainCall:
             generation=generation_context.generation,
             group=dist.group.WORLD if dist.is_initialized() else None,
             predecessor=generation_context.predecessor,
+            confirm=self.steps.votes.confirm,
         )
 
     # ------------------------------------------------------------ in the loop

@@ -9,7 +9,7 @@ from fractions import Fraction
 import pytest
 from hypothesis import strategies as st
 
-from resilient.core.copy_interval import interval
+from resilient.core.copy_interval import Pace, interval
 from tests.forms import examples
 
 BOUNDS = (1, 1000)
@@ -62,3 +62,16 @@ def test_noise_does_not_make_it_jump() -> None:
         # What is really another cost, is followed, both ways.
         assert interval(5.0, 1.0, 0.01, last=last, bounds=BOUNDS) >= 500
         assert interval(0.1, 1.0, 0.01, last=last, bounds=BOUNDS) == 10
+
+
+@pytest.mark.parametrize(("delay_s", "lag"), [(0.0, 0), (3.0, 0), (3.0, 1)])
+def test_the_pace_shows_what_a_copy_adds_to_the_steps(delay_s: float, lag: int) -> None:
+    """A GPU shows the delay one step later. One evaluation after a copy does not count."""
+    pace, now_s = Pace(), 0.0
+    for step in range(50):
+        pace.add(step, now_s)
+        pace.add(step, now_s + 0.5)  # an epoch begins
+        if step % 8 == 0:
+            pace.copy_begins(step)
+        now_s += 1.0 + delay_s * (step % 8 == lag) + 100.0 * (step == 16)
+    assert pace.slowdown_s == delay_s

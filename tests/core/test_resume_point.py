@@ -8,13 +8,12 @@ import random
 import pytest
 
 from resilient.core import resume_point
-from resilient.core.model import INTERRUPTED, Group, ResumeKind, ResumePoint, StateCopy
+from resilient.core.model import BEGINNING, Group, ResumeKind, ResumePoint, StateCopy
 from resilient.core.ranks import bit
 
 
 def held(*told: str) -> list[Group]:
-    """By rank: "0/2:41,40" holds steps 41 and 40 of shard 0 of 2; a fault
-    has interrupted "0/1:41?"."""
+    """By rank: "0/2:41,40" holds steps 41 and 40 of shard 0 of 2; "0/1:0?" can build step 0."""
     groups = []
     for rank, text in enumerate(told):
         part, _, steps = text.partition(":")
@@ -22,7 +21,7 @@ def held(*told: str) -> list[Group]:
         state_copies = tuple(
             StateCopy(
                 int(s.rstrip("?")),
-                INTERRUPTED if s.endswith("?") else "live",
+                BEGINNING if s.endswith("?") else "live",
                 shard=int(shard),
                 num_shards=int(num_shards),
             )
@@ -45,9 +44,7 @@ def held(*told: str) -> list[Group]:
         (["0/2:41"], None, ()),
         (["0/1:41", "0/1:40"], 41, (0,)),
         (["0/2:41", "2/2:41"], None, ()),  # no such shard
-        (["0/1:41?", "0/1:40", "0/1:41?"], 40, (1,)),
-        (["0/1:41?", "0/1:41", "0/1:41?"], 41, (1,)),
-        (["0/1:41?", "0/1:", "0/1:41?"], 41, (0, 2)),  # better than none
+        (["0/1:0?", "0/1:40", "0/1:0?"], 40, (1,)),
     ],
 )
 def test_the_newest_step_that_is_whole(
@@ -73,15 +70,26 @@ def test_a_shard_that_is_a_step_behind_is_not_lost() -> None:
     assert resume_point.lost_shards(held("0/3:39", "1/3:41", "2/3:41,40")) == ((0,), 3)
 
 
-def test_replicas_are_served_evenly_by_all_ranks_that_have_the_state() -> None:
-    for world_size in range(1, 9):
-        for mask in range(1, 2**world_size):
-            source_ranks = tuple(rank for rank in range(world_size) if mask >> rank & 1)
-            point = ResumePoint(ResumeKind.MEMORY, 3, source_ranks)
-            senders = resume_point.sources(point, world_size)
-            assert sorted([*senders, *source_ranks]) == list(range(world_size))
-            loads = [list(senders.values()).count(rank) for rank in source_ranks]
-            assert sum(loads) == len(senders) and max(loads) - min(loads) <= 1
+def test_a_job_without_its_first_checkpoint_begins_again_as_the_last_resort() -> None:
+    young = held("0/1:0?", "0/1:")
+    point = resume_point.newest_resume_point(young, committed_step=3, persisted_step=None)
+    assert point == ResumePoint(ResumeKind.INITIAL, 0)
+    point = resume_point.newest_resume_point(young, committed_step=3, persisted_step=2)
+    assert point == ResumePoint(ResumeKind.DISK, 2)
+
+
+@pytest.mark.parametrize(
+    ("lacking", "senders"),
+    [
+        ([], []),
+        ([9], [8, 10, 11, 12, 13, 14, 15]),  # the other ranks of its node
+        (range(8), range(8, 8000, 999)),  # a few of all ranks, on different nodes
+    ],
+)
+def test_a_replica_comes_from_its_own_node_or_else_from_a_few_others(lacking, senders) -> None:
+    sources = tuple(sorted(set(range(8000)).difference(lacking)))
+    point, nodes = ResumePoint(ResumeKind.MEMORY, 3, sources), [rank // 8 for rank in range(8000)]
+    assert resume_point.senders_for(point, nodes) == ([*senders], [*lacking])
 
 
 class Protocol:

@@ -78,7 +78,7 @@ def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
     """Rank 1 dies, rank 2 is aborted, and rank 0 hears of this only after it has the result."""
     arguments = ("--steps=8", "--late-s=0.5", f"--strike={place.partition(',')[0]}", *PLACES[place])
     num_ranks = 4 if place == "subgroup" else 3
-    # If no rank has a rollback copy, the job continues from a memory checkpoint.
+    # If every rank has changed its state, the job continues from a memory checkpoint.
     options = ("--memory-checkpoint-every=2",)
     run = launch(*options, script=COUNTING, arguments=arguments, num_ranks=num_ranks).wait()
     assert run.code == 0 and run.generations == 2, run.text()
@@ -87,7 +87,7 @@ def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
 
 
 def test_an_abort_between_the_vote_and_the_commit_loses_no_step(launch):
-    """The survivors have no rollback copy, and the job has no checkpoint."""
+    """The job has no checkpoint to which it could return."""
     arguments = ("--steps=8", "--strike=slow-commit")
     job = launch("--memory-checkpoint-every=0", script=COUNTING, arguments=arguments, num_ranks=3)
     run = job.wait()

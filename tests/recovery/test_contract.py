@@ -94,12 +94,14 @@ def assert_right(run: Run) -> None:
 
 @pytest.mark.parametrize("layout", ["ddp", slow("mesh"), slow("fsdp")])
 def test_kills_within_and_after_the_batches(launch, launcher, tmp_path, layout):
-    """Replicas need no checkpoint for this."""
-    every = f"--memory-checkpoint-every={2 if layout == 'fsdp' else 0}"
+    """Replicas need only the memory checkpoints before the last step of each epoch for this."""
+    every = f"--memory-checkpoint-every={2 if layout == 'fsdp' else 1000}"
     places = ("step3", "epoch0", "step5", "step14", "end")
     script = launcher.script(SCRIPT)
     run = launch(every, script=script, arguments=(tmp_path, layout, *places), num_ranks=2).wait()
     assert run.generations == 1 + len(places), run.text()
+    steps = [its["plan"]["resume_point"]["step"] for its in run.effects("PublishPlan")[1:]]
+    assert steps == [3, 4, 5, 14, 14] or layout == "fsdp", run.text()
     assert_right(run)
 
 

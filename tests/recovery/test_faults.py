@@ -320,7 +320,7 @@ def test_world_of_one(launch, unbroken, kind):
     assert run.code == 0, run.text()
     assert run.generations == 2, run.text()
     step = run.effects("PublishPlan")[1]["plan"]["resume_point"]["step"]
-    assert step == 15 if kind == "raise" else step in (8, 12), run.text()
+    assert step == 15 if kind == "raise" else step in (9, 12), run.text()
     assert_same_state(run, unbroken(num_ranks=1))
     assert_same_samples(run, unbroken(num_ranks=1))
 

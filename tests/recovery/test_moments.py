@@ -140,7 +140,6 @@ def test_two_ranks_are_lost_at_two_moments_of_one_step(launch, reference, varian
     run = job.wait(150)
     assert run.code == 0, run.text()
     assert len(list(run.out.glob("struck-*"))) >= len(pairs), "one of each pair at least"
-    assert ("a collective ran between" in run.stderr) == (variant == "logged"), run.text()
     assert microbatches_of(run.out) == microbatches_of(expected.out)
     assert_same_state(run, expected)
 

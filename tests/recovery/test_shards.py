@@ -1,6 +1,7 @@
 """A rank with a shard is interrupted at each moment of a step, and the results stay the same.
 
-As long as its process lives, the shard is not lost. test_mesh.py has the tests in which it is.
+Before the optimizer step, a process that lives keeps its shard. Within this step, the job needs a
+memory checkpoint. test_mesh.py has the tests in which processes die.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tests.recovery.harness import Launch, Run, final_state, flatten
 pytestmark = pytest.mark.any_device
 
 SCRIPT = Path(__file__).with_name("shard_script.py")
-NO_COPIES = "--memory-checkpoint-every=0"
+NO_COPIES, ALL_COPIES = "--memory-checkpoint-every=0", "--memory-checkpoint-every=1"
 
 
 @pytest.fixture(scope="module")
@@ -47,11 +48,11 @@ def same_bits(run: Run, expected: Run, num_ranks: int) -> None:
             assert equal, f"rank {rank}: {name} differs"
 
 
-def broken(launch, whole, num_ranks: int, *faults: str, more=()) -> Run:
+def broken(launch, whole, num_ranks: int, *faults: str, more=(), copies=ALL_COPIES) -> Run:
     """A job with these faults, one after the other, which ends as the unbroken one."""
     expected = whole(*more, num_ranks=num_ranks)
     arguments = (*more, *(f"--fault={fault}" for fault in faults))
-    job = launch(NO_COPIES, script=SCRIPT, arguments=arguments, num_ranks=num_ranks)
+    job = launch(copies, script=SCRIPT, arguments=arguments, num_ranks=num_ranks)
     run = job.wait()
     assert run.code == 0, run.text()
     struck = {int(path.name.split("-")[2]) for path in run.out.glob("struck-*")}
@@ -85,6 +86,12 @@ def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_rank
             assert resume_point["step"] == step, (at, resume_point)
 
 
+def test_the_vote_keeps_all_ranks_at_the_step_of_one_that_cannot_go_on(launch, whole):
+    faults = ("raise:batch:1:3", "raise:before:1:5", "raise:before:1:6")
+    run = broken(launch, whole, 2, *faults, more=("--skip=6",), copies=NO_COPIES)
+    assert [point["step"] for point in resume_points_of(run)] == [3, 5, 6]
+
+
 @pytest.mark.slow
 def test_every_rank_at_once(launch, whole):
     """Nobody has committed the step: it is made again from the copy."""
@@ -108,15 +115,9 @@ def test_an_average_returns_to_the_older_step(launch, whole):
 
 
 @pytest.mark.slow
-@pytest.mark.cpu_only  # on GPUs, rank 0 would wait for the vote of rank 1
-def test_a_skipped_step_that_only_one_rank_has_committed_is_repeated(launch, whole):
-    run = broken(launch, whole, 2, "late-raise:before:1:6", more=("--skip=6",))
-    assert [point["step"] for point in resume_points_of(run)] == [6]
-
-
-@pytest.mark.slow
 def test_a_killed_rank_gets_its_shard_from_a_replica(launch, whole):
-    run = broken(launch, whole, 4, "kill:batch:3:4", "kill:after:3:8", more=("--replicas=hsdp",))
+    faults = ("kill:batch:3:4", "late-kill:after:3:8")
+    run = broken(launch, whole, 4, *faults, more=("--replicas=hsdp",), copies=NO_COPIES)
     assert {point["kind"] for point in resume_points_of(run)} == {"memory"}
 
 
@@ -129,6 +130,8 @@ def test_random_numbers_of_ranks_that_are_behind(launch, whole, replicas):
     arguments = (f"--replicas={replicas}",)
     expected = whole(*arguments, num_ranks=4)
     faults = ("--fault", "late-kill:before:3:6", "--fault", "stall:before:0:6")
+    if replicas == "hsdp":  # these ranks vote before the optimizer step
+        faults = ("--fault", "late-kill:after:3:6", "--fault", "late-raise:after:0:6")
     run = launch(NO_COPIES, script=SCRIPT, arguments=(*arguments, *faults), num_ranks=4).wait()
     assert run.code == 0, run.text()
     assert [resume_point["step"] for resume_point in resume_points_of(run)] == [7], run.text()

@@ -14,14 +14,15 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
 
+from resilient.core import reshard as core_reshard
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
-from resilient.core.resume_point import sources
 from resilient.errors import ConfigError
 from resilient.page import Page
 from resilient.state import checkpoint_writer, transfer
 from resilient.state.protect import Protected
-from resilient.state.rollback import STEPS_WITH_ROLLBACK
 from resilient.state.snapshot import StateSnapshot
+from resilient.state.transfer import Link, copy_snapshot
+from tests.state.passes import Passes
 from tests.waiting import wait_until
 
 DTYPES = [
@@ -63,28 +64,22 @@ def _bits(tensor: torch.Tensor) -> bytes:
 
 
 def every_kind_of_tensor(rank: int, world_size: int, directory: Path) -> None:
-    """Two holders, five receivers, messages of 100 kB: each tensor arrives bit by bit."""
-    transfer.CHUNK_BYTES, transfer.SMALL_BYTES = 100_000, 10_000
-    resume_point = ResumePoint(ResumeKind.MEMORY, 5, (1, 4))
-    senders = sources(resume_point, world_size)
+    """Two holders, five receivers, pieces of 100 kB: each tensor arrives bit by bit."""
+    core_reshard.PIECE_BYTES, transfer.ALONE_BYTES = 100_000, 10_000
+    senders, receivers = [1, 4], [0, 2, 3, 5, 6]
     tensors = _odd_tensors()
     progress = []
-    if rank in resume_point.source_ranks:
-        snapshot = StateSnapshot(5, {"cursor": {"consumed": rank}}, parameters=tensors)
-        to = [other for other, sender in senders.items() if sender == rank]
-        assert to == ([0, 3, 6] if rank == 1 else [2, 5])
-        transfer.send(snapshot, to, dist.group.WORLD, lambda: progress.append(1))
+    link = Link.of(dist.group.WORLD)._replace(progress=lambda: progress.append(1))
+    if rank in senders:
+        buffers = {"own": torch.full((100_000,), float(rank))}
+        snapshot = StateSnapshot(5, {"cursor": {"consumed": rank}}, tensors, buffers)
+        copy_snapshot(snapshot, senders, receivers, link)
     else:
-        source = senders[rank]
         memory = {key: torch.empty_like(t) for key, t in tensors.items()}  # strides kept
-        snapshot = transfer.receive(
-            source,
-            lambda section, key, dtype, shape, kind: memory[key],
-            dist.group.WORLD,
-            lambda: progress.append(1),
-        )
-        assert snapshot.step == 5 and snapshot.tree == {"cursor": {"consumed": source}}
-        assert source == {0: 1, 2: 4, 3: 1, 5: 4, 6: 1}[rank]
+        memory["own"] = torch.empty(100_000)
+        snapshot = copy_snapshot(None, senders, receivers, link, lambda _, key, *r: memory[key])
+        assert snapshot.step == 5 and snapshot.tree == {"cursor": {"consumed": 1}}
+        assert (snapshot.buffers["own"] == 1).all(), "buffers may differ, and must not be mixed"
         for key, tensor in tensors.items():
             got = snapshot.parameters[key]
             assert got is memory[key]
@@ -99,16 +94,16 @@ def memory_is_bounded(rank: int, world_size: int, directory: Path) -> None:
     state = {str(i): torch.full((num,), float(i)) for i in range(4)}
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     if rank == 0:
-        transfer.send(StateSnapshot(1, parameters=state), [1, 2], dist.group.WORLD, lambda: None)
+        copy_snapshot(StateSnapshot(1, parameters=state), [0], [1, 2], Link.of(dist.group.WORLD))
     else:
         for tensor in state.values():
             tensor.zero_()
-        snapshot = transfer.receive(
-            0, lambda s, key, *rest: state[key], dist.group.WORLD, lambda: None
+        snapshot = copy_snapshot(
+            None, [0], [1, 2], Link.of(dist.group.WORLD), lambda s, key, *rest: state[key]
         )
         assert all(torch.all(snapshot.parameters[str(i)] == i) for i in range(4))
     grown = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
-    assert grown < 4 * 64 + 60, f"grew by {grown:.0f} MiB"
+    assert grown < 64 + 60, f"grew by {grown:.0f} MiB"
 
 
 # ---------------------------------------------------------------- through Protected
@@ -135,7 +130,9 @@ def _build() -> dict:
     return {"model": model, "optimizer": optimizer, "scheduler": scheduler}
 
 
-def _step(objects: dict, protected: Protected, step: int, world_size: int, commit=True) -> None:
+def _step(
+    objects: dict, protected: Protected, step: int, world_size: int, commit=True, steps=True
+) -> None:
     objects["optimizer"].zero_grad()
     x = torch.randn(4, 6)  # of the rank's own generators
     objects["model"](x).square().mean().backward()
@@ -145,6 +142,8 @@ def _step(objects: dict, protected: Protected, step: int, world_size: int, commi
     for buffer in objects["model"].buffers():
         dist.broadcast(buffer, 0)
     protected.rank_state.keep(step)
+    if not steps:
+        return
     objects["optimizer"].step()
     objects["scheduler"].step()
     if commit:
@@ -185,8 +184,8 @@ def _enter(
 
 
 def joiners_become_twins(rank: int, world_size: int, directory: Path) -> None:
-    """Ranks 0 and 2 lose everything after step 3, as replaced processes would, rank 3 is caught
-    dirty; all go on, and end as the ranks of an unbroken run do."""
+    """Ranks 0 and 2 lose everything after step 3, as replaced processes would. Rank 2 has made
+    a further step. All go on, and end as the ranks of an unbroken run do."""
 
     def unbroken() -> bytes:
         torch.manual_seed(100 + rank)
@@ -203,15 +202,13 @@ def joiners_become_twins(rank: int, world_size: int, directory: Path) -> None:
     objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     for step in range(1, 4):
         _step(objects, protected, step, world_size)
-    # an undo copy is there in the first steps of an entry
-    protected._tensor_state.num_commits = STEPS_WITH_ROLLBACK - 1
-    _step(objects, protected, 4, world_size, commit=rank == 2)
+    _step(objects, protected, 4, world_size, steps=rank == 2)
     predecessor = None
     if rank in (0, 2):
         torch.manual_seed(5)
         protected, predecessor = Protected(), page
     else:
-        assert protected.state_copies() == (StateCopy(3, "rollback"),)
+        assert protected.state_copies() == (StateCopy(3, "live"),)
     objects = _enter(
         protected, ResumePoint(ResumeKind.MEMORY, 3, (1, 3)), rank, world_size, predecessor
     )
@@ -266,30 +263,47 @@ def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None
     except ConfigError as error:
         assert "model.a.weight" in str(error)
         # what is on its way is taken, so that the group can be left in order
-        rest = torch.empty(sum(t.nbytes for t in [*Net().parameters(), *Net().buffers()]))
-        dist.recv(rest.view(torch.uint8)[: rest.numel()], 0)
+        dist.recv(torch.empty(4096, dtype=torch.uint8), 0)
     else:
         raise AssertionError("a model of another shape was accepted")
 
 
-def late_collective(rank: int, world_size: int, directory: Path) -> None:
-    """A logged loss after optimizer.step(): from then on there is an undo copy at every step."""
-    notes: list = []
-    protected = Protected(note=notes.append)
-    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
-    for step in range(1, STEPS_WITH_ROLLBACK + 3):
-        _step(objects, protected, step, world_size)
-    assert protected._tensor_state.rollback is None and not notes
-    _step(objects, protected, step + 1, world_size, commit=False)
-    dist.all_reduce(torch.ones(1))
-    protected.commit(step + 1)
-    assert len(notes) == (rank == 0) and all("job.section(" in note for note in notes), notes
-    for later in range(step + 2, step + 6):
-        _step(objects, protected, later, world_size, commit=False)
-        dist.all_reduce(torch.ones(1))
-        assert protected._held(later - 1) is protected._tensor_state.rollback
-        protected.commit(later)
-    assert len(notes) <= 1, "said once"
+def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
+    """Ranks 0 and 1 send half of the state each, and nobody makes another pass over it."""
+
+    def enter(protected: Protected, model: nn.Module, resume_point: ResumePoint) -> dict:
+        objects = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
+        place = {"rank": rank, "world_size": world_size, "group": dist.group.WORLD}
+        protected.protect(objects, resume_point=resume_point, **place)
+        return objects
+
+    core_reshard.PIECE_BYTES = transfer.ALONE_BYTES = 1 << 16
+    torch.manual_seed(0)
+    protected, model = Protected(), nn.Linear(512, 512, bias=False)
+    optimizer = enter(protected, model, ResumePoint(ResumeKind.INITIAL, 0))["optimizer"]
+    for step in range(1, 6):
+        model.weight.grad = torch.ones(512, 512)
+        optimizer.step()
+        protected.commit(step)
+    expected = [_bits(its) for its in protected.live_tensors().values()]
+    protected.state_copies()
+    if rank == 2:
+        protected, model = Protected(), nn.Linear(512, 512, bias=False)
+    moved, carry_out = [], transfer.carry_out
+    transfer.carry_out = lambda *args: moved.append(carry_out(*args))
+    with Passes(model.weight.nbytes) as passes:
+        enter(protected, model, ResumePoint(ResumeKind.MEMORY, 5, (0, 1)))
+        protected.expect_repetition(is_unknown=False)
+        protected.watch_writes()
+        protected.rewind_modules()
+        protected.begin_batches()
+    assert [_bits(its) for its in protected.live_tensors().values()] == expected
+    ((sent, received, copied),) = (its[:3] for its in moved)
+    wanted = (0, 3, 0) if rank == 2 else (1.5, 0, 0)
+    shares = [its / model.weight.nbytes for its in (sent, received, copied)]
+    assert shares == pytest.approx(wanted, abs=0.07)
+    assert passes.num_read < 0.01 and passes.num_written < 0.01  # the step counter
+    assert passes.num_allocated == pytest.approx(2 * (rank == 2), abs=0.01)
 
 
 _wait = partial(wait_until, timeout_s=20)
@@ -339,8 +353,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
 def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> None:
     """The receiver's call raises, it holds nothing, and can be given the state afterwards."""
     protected = Protected()
-    big = nn.Linear(3000, 3000)
-    transfer.CHUNK_BYTES = 1 << 20
+    big = nn.Linear(6000, 6000)
     group = dist.new_group([0, 1])
     objects = {"model": big}
     if rank == 0:
@@ -355,7 +368,7 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
 
         def progress() -> None:
             calls.append(1)
-            if len(calls) == 5:
+            if len(calls) == 2:
                 raise Gone
 
         protected._progress = progress  # type: ignore[method-assign]
@@ -369,8 +382,7 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
             )
         except Gone:
             pass
-        held = protected.state_copies()  # without an optimizer only the copy is trusted
-        assert held == (StateCopy(0, "rollback"),), "a keeper stays one"
+        assert protected.state_copies() == (StateCopy(0, "live"),), "a keeper stays one"
         dist.destroy_process_group(group)
         del group
     else:

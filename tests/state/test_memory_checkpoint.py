@@ -96,29 +96,11 @@ def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
     assert [its.step for its in memory.checkpoints()] == [14, 13]
 
 
-@pytest.mark.parametrize("steps", [(4, 8), (4, 6, 8)])
-def test_the_checkpoint_of_the_resume_point_stays_until_all_ranks_have_committed(steps):
-    """A slower rank of the node may still use this checkpoint as its rollback copy."""
-    memory = NodeMemory.create()
-    old = ready(memory)
-    for step in steps:
-        begin(old, step)
-    old._wait_copied()
-    new = MemoryCheckpoints(memory, 1, print)
-    new.enter(8, 1, *ALONE)
-    assert begin(new, 9, request=DiskRequest("nowhere"))
-    assert not begin(new, 10)
-    assert (copied(new, 8)["a"] == 8).all() and new.steps() == [9, 8]
-    new.agree(11, [new.report(11, 5 << 20)])
-    assert begin(new, 11)
-
-
 def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off():
     memory = NodeMemory.create()
     for step in (8, 16):  # all ranks die after each step
         checkpoints = MemoryCheckpoints(memory, 0, print)
         checkpoints.enter(step - 8, 0, *ALONE)
-        assert not checkpoints.can_borrow
         assert begin(checkpoints, step, request=DiskRequest("nowhere"))
         checkpoints._wait_copied()
         memory.release(*memory.submitted())
@@ -246,7 +228,7 @@ class Ring:
         for number, rank in enumerate(self.ranks):
             rank.enter(step, 2, number, places, self.generation, copy_every)
         with ThreadPoolExecutor(len(nodes)) as pool:
-            list(pool.map(lambda rank: rank.keep_best(gather, None), self.ranks))
+            list(pool.map(lambda rank: rank.keep_best(gather, None, 0), self.ranks))
         assert not self.step(step) and self.step(step)
 
     def step(self, step: int) -> bool:

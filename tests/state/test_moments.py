@@ -1,7 +1,7 @@
 """Who changes the state at another moment than in optimizer.step(), or without leaving a trace.
 
-A cut is put between two steps of each script, late enough that nothing is copied only because the
-entry is young; what the process then says it holds must be the bits of the commit.
+A cut is put between two steps of each script, late enough that nothing is watched only because the
+job is young; what the process then says it holds must be the bits of the commit.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ import pytest
 import torch
 from torch import nn
 
-from resilient.core.model import ResumeKind, ResumePoint
-from resilient.state.protect import Protected
-from resilient.state.rollback import STEPS_WITH_ROLLBACK
+from resilient.core.model import BEGINNING, ResumeKind, ResumePoint
+from resilient.node_memory import NodeMemory
+from resilient.state.memory_checkpoint import MemoryCheckpoints
+from resilient.state.protect import FIRST_STEPS, Protected
 from tests.forms import slow
 
-LATE = STEPS_WITH_ROLLBACK + 3
+LATE = FIRST_STEPS + 3
 
 
 class Teacher(nn.Module):
@@ -129,6 +130,7 @@ class Script:
     def commit(self) -> None:
         self.step += 1
         self.protected.commit(self.step)
+        self.protected.checkpoint_in_memory()
 
     def state(self):
         return copy.deepcopy({**self.model.state_dict(), "o": self.optimizer.state_dict()})
@@ -157,46 +159,46 @@ SCRIPTS = [
 @pytest.mark.parametrize("num_before", [slow(0), 1, slow(2), LATE])
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_what_is_held_is_what_was_committed(name, num_before):
-    """At every moment: either nothing is held, or the bits; and late nothing is lost but in the
-    dirty window of a script without a collective there."""
+    """At every moment, the process offers the bits of a commit. It has lost its own state only if
+    the script has written to it, and then offers the memory checkpoint."""
     moments = list(Script(Protected(), name).moments())
     expected = Script(Protected(), name).train(num_before + 3).state()
     for moment in moments:
-        protected = Protected()
+        memory = NodeMemory.create()
+        protected = Protected(memory_checkpoints=MemoryCheckpoints(memory, 1, print))
         script = Script(protected, name)
         committed = [script.train(min(1, step)).state() for step in range(num_before + 1)]
+        parameters = copy.deepcopy([*script.model.parameters()])
         for here in script.moments():
             if here == moment:
                 break
-        steps = [state_copy.step for state_copy in protected.state_copies()]
-        if not steps:
-            window = ("after step", "before commit", "after the average", "between two steps")
-            assert moment in window or num_before == 0, f"lost at {moment}"
-            continue
-        step = steps[0]  # an older copy may be there still
-        again = Script(protected, name, ResumePoint(ResumeKind.MEMORY, step, (0,)))
-        same(again.state(), committed[step], moment)
-        again.train(num_before + 3 - step)
-        same(again.state(), expected, moment)
+        is_same = all(map(torch.equal, parameters, script.model.parameters()))
+        (held,) = protected.state_copies()
+        assert (held.source == "live") == is_same, moment
+        if held.source == BEGINNING:
+            assert num_before < 2, "the first checkpoint is that of step 2"
+        else:
+            again = Script(protected, name, ResumePoint(ResumeKind.MEMORY, num_before, (0,)))
+            same(again.state(), committed[num_before], moment)
+            same(again.train(3).state(), expected, moment)
+            protected.wait_for_writer()
+        memory.close()
 
 
-def test_a_collective_between_two_steps_of_one_batch_is_noticed(monkeypatch):
+def test_a_new_process_knows_that_the_script_writes_early():
+    old, new = Protected(), Protected()
+    Script(old, "clamp").train(LATE)
+    old.state_copies()
+    resume_point = ResumePoint(ResumeKind.MEMORY, LATE, (0,))
+    new.put_in(*old.take_out(resume_point))
+    next(its for its in Script(new, "clamp", resume_point).moments() if its == "in forward")
+    assert new.state_copies() == ()
+
+
+def test_early_writes_that_begin_late_are_found_at_the_next_power_of_two():
     notes: list[str] = []
-    protected = Protected(note=notes.append)
-    script = Script(protected, "usual")
-    seen = iter(range(1000))
-    monkeypatch.setattr(protected, "_collectives", lambda: next(seen))
-    for _ in range(LATE):
-        for moment in script.moments():
-            if moment == "after step":
-                # behind the last step nothing follows: only between the two there is a collective
-                before = protected._collectives
-                script.optimizer.step()
-                at = before()
-                monkeypatch.setattr(protected, "_collectives", lambda at=at: at)
-        script.commit()
-        monkeypatch.setattr(protected, "_collectives", lambda: next(seen))
-    for moment in script.moments():
-        if moment == "after step":
-            break
-    assert [(h.step, h.source) for h in protected.state_copies()] == [(LATE, "rollback")], notes
+    script = Script(Protected(note=notes.append), "usual").train(LATE)
+    script.name = "clamp"
+    assert script.train(8 - LATE).step == 8 and not notes
+    script.train(3)
+    assert len(notes) == 1 and "before optimizer.step()" in notes[0]

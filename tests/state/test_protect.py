@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import itertools
+from dataclasses import replace
 
 import pytest
 import torch
@@ -19,19 +21,20 @@ from torch.optim.lr_scheduler import (
 )
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from resilient.core.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.node_memory import NodeMemory
 from resilient.page import Page
 from resilient.state import checkpoint_writer
 from resilient.state.checkpoint_files import DiskRequest
+from resilient.state.committed import KnownWrites
 from resilient.state.encoding import decode, encode
 from resilient.state.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected
 from resilient.state.registry import ProtectedObjects
-from resilient.state.rollback import STEPS_WITH_ROLLBACK, RollbackState
 from resilient.wire import WriteCheckpoint
 from tests.forms import slow
+from tests.state.passes import Passes
 from tests.waiting import wait_until
 from tests.worker.sources import StatefulItems, make_source
 
@@ -106,9 +109,20 @@ class Run:
         for _ in range(num_steps):
             self.half_step()
             assert self.protected.stepped
-            self.step += 1
-            self.protected.commit(self.step)
+            self.commit()
         return self
+
+    def commit(self):
+        self.step += 1
+        self.protected.commit(self.step)
+        self.protected.checkpoint_in_memory()
+
+
+def with_memory():
+    """Return a state that has a memory checkpoint of each step from the second one on."""
+    return Protected(
+        Page.create(), memory_checkpoints=MemoryCheckpoints(NodeMemory.create(), 1, print)
+    )
 
 
 def state_of(objects):
@@ -212,15 +226,15 @@ def test_interrupted_and_entered_again(name, where, reuse):
     unbroken = Run(Protected(), build).train(8)
 
     torch.manual_seed(5)
-    protected = Protected()
-    run = Run(protected, build).train(1 if where == "dirty" else 3)
+    protected = with_memory()
+    run = Run(protected, build).train(3)
     step, expected = run.step, state_of(run.objects)
-    if where == "dirty":  # within the first steps of an entry an undo copy is always there
+    if where == "dirty":
         run.half_step()
     elif where == "in backward":
         run.backward()  # moves batch norm's buffers and the generators
     state_copies = protected.state_copies()
-    assert state_copies[0] == StateCopy(step, "rollback" if where == "dirty" else "live")
+    assert state_copies[0] == StateCopy(step, "memory" if where == "dirty" else "live")
     model = run.model if reuse else None
     del run
     torch.rand(7)
@@ -233,8 +247,8 @@ def test_interrupted_and_entered_again(name, where, reuse):
 
 
 @pytest.mark.parametrize("is_behind", [False, True])
-@pytest.mark.parametrize("is_dirty", [False, True])
-def test_taken_over_by_a_new_process(is_behind, is_dirty):
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_taken_over_by_a_new_process(is_behind, is_in_step):
     """A rank that is a step behind the others keeps its state: theirs may be lost meanwhile."""
     build = BUILDS["one-cycle"]
     torch.manual_seed(5)
@@ -242,8 +256,8 @@ def test_taken_over_by_a_new_process(is_behind, is_dirty):
     torch.manual_seed(5)
     old, new = Protected(), Protected()
     run = Run(old, build).train(1)
-    if is_dirty:
-        run.half_step()
+    if is_in_step:
+        run.backward()
     old.state_copies()
     node, tensors = old.take_out(ResumePoint(ResumeKind.MEMORY, 2 if is_behind else 1))
     new.put_in(decode(encode(node)), copy.deepcopy(tensors))
@@ -269,30 +283,29 @@ def test_a_survivor_copies_nothing():
 def test_the_same_objects_again():
     """Made at module level, not in the train function."""
     objects = full_build(OPTIMIZERS["AdamW"], SCHEDULERS["cosine"])()
-    protected = Protected()
-    run = Run(protected, lambda: objects).train(1)
+    protected = with_memory()
+    run = Run(protected, lambda: objects).train(2)
     expected = state_of(objects)
     run.half_step()
-    assert protected.state_copies() == (StateCopy(1, "rollback"),)
-    again = Run(protected, lambda: objects, ResumePoint(ResumeKind.MEMORY, 1, (0,)))
+    assert protected.state_copies() == (StateCopy(2, "memory"),)
+    again = Run(protected, lambda: objects, ResumePoint(ResumeKind.MEMORY, 2, (0,)))
     assert_same(state_of(objects), expected)
-    assert protected.state_copies() == (StateCopy(1, "live"),)
+    assert protected.state_copies() == (StateCopy(2, "live"),)
     assert len(objects["optimizer"]._optimizer_step_pre_hooks) == 0  # released
-    assert again.step == 1
+    assert again.step == 2
 
 
-def test_rollback_then_again_rollback():
-    """The optimizer state of an undo copy is adopted; the next copy must not lie in it."""
+def test_the_same_memory_checkpoint_again_and_again():
+    """The optimizer must not keep the tensors of the checkpoint, and write to them."""
     torch.manual_seed(1)
     unbroken = Run(Protected(), BUILDS["AdamW"]).train(6)
     torch.manual_seed(1)
-    protected = Protected()
-    run = Run(protected, BUILDS["AdamW"])
-    for step in range(1, 4):
-        run.train(1)
+    protected = with_memory()
+    run = Run(protected, BUILDS["AdamW"]).train(3)
+    for _ in range(3):
         run.half_step()
-        assert StateCopy(step, "rollback") in protected.state_copies()
-        run = Run(protected, BUILDS["AdamW"], ResumePoint(ResumeKind.MEMORY, step, (0,)), run.model)
+        assert protected.state_copies() == (StateCopy(3, "memory"),)
+        run = Run(protected, BUILDS["AdamW"], ResumePoint(ResumeKind.MEMORY, 3, (0,)), run.model)
     run.train(3)
     assert_same(state_of(run.objects), state_of(unbroken.objects))
 
@@ -301,23 +314,102 @@ def test_what_is_held_when():
     protected = Protected()
     assert protected.state_copies() == ()
     run = Run(protected, BUILDS["SGD-momentum"])
-    held = protected._held
-    assert held(0) is not None and not protected.stepped
+    assert protected.has_step(0) and not protected.stepped
     run.half_step()
-    assert held(0) is protected._tensor_state.rollback and held(1) is None
-    run.step = 1
-    protected.commit(1)
-    assert held(1) is protected._tensor_state.live and held(0) is None, "its memory holds step 1"
-    run.train(STEPS_WITH_ROLLBACK - 1)
-    run.half_step()  # no undo any more
-    assert held(run.step) is None
-    run.step += 1
-    protected.commit(run.step)
-    assert protected._tensor_state.rollback is None, "its memory is given back"
+    assert not protected.has_step(0) and not protected.has_step(1)
+    run.commit()
+    assert protected.has_step(1) and not protected.has_step(0)
+    run.train(2)
     with torch.no_grad():
         run.model.hidden.bias += 1
-    assert held(run.step) is None, "written to without a step"
+    assert not protected.has_step(3), "written to without a step"
     assert protected.state_copies() == ()
+
+
+@pytest.mark.parametrize(("every", "offered"), [(4, (StateCopy(0, BEGINNING),)), (0, ())])
+def test_step_0_is_offered_only_while_the_first_checkpoint_is_to_come(every, offered):
+    memory = NodeMemory.create()
+    protected = Protected(memory_checkpoints=MemoryCheckpoints(memory, every, print))
+    Run(protected, BUILDS["SGD"]).train(3).half_step()
+    assert protected.state_copies() == offered
+    Run(protected, BUILDS["SGD"]).train(13).half_step()
+    protected.wait_for_writer()
+    for checkpoint in memory.checkpoints():
+        memory.erase(checkpoint.slot)
+    assert protected.state_copies() == ()
+
+
+def large(model=None):
+    model = model or nn.Linear(1024, 1024, bias=False)
+    return {"model": model, "optimizer": torch.optim.AdamW(model.parameters(), fused=True)}
+
+
+def step_large(run):
+    run.model.weight.grad = run.model.weight.detach()
+    run.optimizer.step()
+    run.commit()
+
+
+def test_no_step_and_no_section_allocates_a_copy_of_the_state():
+    run = Run(Protected(), large)
+    with Passes(run.model.weight.nbytes) as passes:
+        for _ in range(5):
+            run.protected.watch_writes()
+            run.protected.begin_batches()
+            step_large(run)
+            run.protected.begin_section()
+            run.protected.end_section()
+    assert passes.num_allocated == pytest.approx(2, abs=0.1), "only the two moments of AdamW"
+
+
+WRITES = {
+    "counted": lambda run: run.model.weight.detach().mul_(2),
+    "data": lambda run: run.model.weight.data.mul_(2),
+    "set": lambda run: setattr(run.model.weight, "data", run.model.weight.data * 2),
+    "numpy": lambda run: run.model.weight.detach().numpy().fill(7),
+    "state": lambda run: run.optimizer.state[run.model.weight]["exp_avg"].data.zero_(),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("is_known", [False, True])
+def test_code_that_runs_again_before_the_batches_changes_no_bit(write, is_known):
+    """The writes are undone if the code has made them before. Else the state is given up."""
+    protected = Protected()
+    run = Run(protected, large)
+    for _ in range(5):
+        protected.watch_writes()
+        if is_known and run.step == 2:
+            WRITES[write](run)
+        protected.begin_batches()
+        step_large(run)
+    expected = state_of(run.objects)
+    protected.state_copies()
+    run = Run(protected, large, ResumePoint(ResumeKind.MEMORY, 5, (0,)), run.model)
+    protected.expect_repetition(is_unknown=False)
+    protected.watch_writes()
+    WRITES[write](run)
+    if is_known:
+        protected.rewind_modules()
+        assert_same(state_of(run.objects), expected)
+    else:
+        with pytest.raises(CheckpointMissing, match="did not before the fault"):
+            protected.rewind_modules()
+    assert protected.state_copies() == ((StateCopy(5, "live"),) if is_known else ())
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("puts_back", [False, True])
+def test_an_interrupted_section_leaves_the_state_only_if_it_has_its_bits(write, puts_back):
+    run = Run(Protected(), large)
+    for _ in range(3):
+        step_large(run)
+    before = copy.deepcopy(run.protected.live_tensors())
+    run.protected.begin_section()
+    WRITES[write](run)
+    for key, tensor in run.protected.live_tensors().items() if puts_back else ():
+        tensor.detach().copy_(before[key])
+    assert run.protected.state_copies() == ((StateCopy(3, "live"),) if puts_back else ())
 
 
 def test_fused_steps_do_not_move_versions_but_are_seen():
@@ -336,7 +428,7 @@ def test_written_over_before_protect_is_said():
         Run(protected, BUILDS["AdamW"], ResumePoint(ResumeKind.MEMORY, 3, (0,)), run.model)
 
 
-def test_closure_takes_a_rollback_copy_and_lbfgs_comes_back():
+def test_lbfgs_comes_back_from_the_middle_of_its_step():
     def build(model=None):
         model = model or nn.Linear(4, 2)
         return {"model": model, "optimizer": torch.optim.LBFGS(model.parameters(), max_iter=3)}
@@ -355,24 +447,21 @@ def test_closure_takes_a_rollback_copy_and_lbfgs_comes_back():
     def train(run, n):
         for _ in range(n):
             step(run)
-            run.step += 1
-            run.protected.commit(run.step)
+            run.commit()
         return run
 
     torch.manual_seed(0)
     unbroken = train(Run(Protected(), build), 7)
     torch.manual_seed(0)
-    protected = Protected()
+    protected = with_memory()
     run = train(Run(protected, build), 4)
     step(run)
-    assert protected.state_copies() == (StateCopy(4, "rollback"),)
+    assert protected.state_copies() == (StateCopy(4, "memory"),)
     run = train(Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,))), 3)
     assert_same(state_of(run.objects), state_of(unbroken.objects))
 
 
-def test_several_optimizers_always_have_a_rollback_copy():
-    notes = []
-
+def test_a_fault_between_two_optimizers_returns_to_the_memory_checkpoint():
     def build():
         a, b = nn.Linear(3, 3), nn.Linear(3, 3)
         return {
@@ -382,7 +471,7 @@ def test_several_optimizers_always_have_a_rollback_copy():
             "critic_optimizer": torch.optim.Adam(b.parameters()),
         }
 
-    protected = Protected(note=notes.append)
+    protected = with_memory()
     run = Run(protected, build)
 
     def half(k):
@@ -392,15 +481,14 @@ def test_several_optimizers_always_have_a_rollback_copy():
             if k == "first":
                 return
 
-    for step in range(1, 6):
+    for _ in range(5):
         half("both")
-        protected.commit(step)
+        run.commit()
     expected = state_of(run.objects)
     half("first")
-    assert protected.state_copies() == (StateCopy(5, "rollback"),)
+    assert protected.state_copies() == (StateCopy(5, "memory"),)
     again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 5, (0,)))
     assert_same(state_of(again.objects), expected)
-    assert len(notes) == 1 and "several optimizers" in notes[0] and "MiB" in notes[0]
 
 
 def test_average_is_big_state_without_an_optimizer():
@@ -411,14 +499,14 @@ def test_average_is_big_state_without_an_optimizer():
         )
         return objects
 
-    protected = Protected()
-    run = Run(protected, build).train(1)
+    protected = with_memory()
+    run = Run(protected, build).train(2)
     expected = state_of(run.objects)
     run.half_step()
-    assert protected.state_copies() == (StateCopy(1, "rollback"),)
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 1, (0,)))
+    assert protected.state_copies() == (StateCopy(2, "memory"),)
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 2, (0,)))
     assert_same(state_of(again.objects), expected)
-    assert again.objects["ema"].n_averaged.item() == 1
+    assert again.objects["ema"].n_averaged.item() == 2
 
 
 def test_scaler():
@@ -484,7 +572,6 @@ def test_tied_weights_and_a_module_given_twice():
     assert len(registry.parameters) == len(list(model.parameters()))
     assert all(key.startswith("model.") for key in registry.parameters)
     assert [key for key in registry.parameters if "head" in key] == []
-    assert registry.static == {"model.frozen.weight", "model.frozen.bias"}
     assert len([key for key in registry.read_buffers() if "running_mean" in key]) == 1
 
 
@@ -513,16 +600,17 @@ def test_parameters_that_only_the_optimizer_knows():
 def test_large_buffers_are_copied_only_when_written():
     protected = Protected()
     run = Run(protected, BUILDS["SGD"]).train(1)
-    first = protected._metadata[1].buffers
+    mask = protected._snapshot(1).buffers["model.mask"]
+    version = mask._version
     run.train(1)
-    second = protected._metadata[2].buffers
-    assert first["model.mask"] is second["model.mask"]
-    assert first["model.norm.running_mean"] is not second["model.norm.running_mean"]
-    assert not torch.equal(first["model.norm.running_mean"], second["model.norm.running_mean"])
+    second = protected._snapshot(2).buffers
+    assert second["model.mask"] is mask and mask._version == version
+    assert second["model.norm.running_mean"] is not run.model.norm.running_mean
+    assert torch.equal(second["model.norm.running_mean"], run.model.norm.running_mean)
     run.model.mask[0, 0] = 7
+    assert mask[0, 0] == 1
     run.train(1)
-    assert protected._metadata[3].buffers["model.mask"][0, 0] == 7
-    assert protected._metadata[2].buffers["model.mask"][0, 0] == 1
+    assert protected._snapshot(3).buffers["model.mask"][0, 0] == 7
 
 
 class Lazy(nn.Module):
@@ -783,105 +871,55 @@ def test_other_objects_at_the_next_entry(change):
     assert protected.state_copies() == (StateCopy(0, "live"),)
 
 
-def test_sections_that_some_rank_has_not_ended_are_all_dropped():
-    checkpoints = MemoryCheckpoints(NodeMemory.create(), 1, print)
-    protected, build = Protected(memory_checkpoints=checkpoints), BUILDS["AdamW"]
-    run = Run(protected, build)
-    for _ in range(4):
-        run.train()
-        protected.checkpoint_in_memory()
-    before = state_of(run.objects)
+@pytest.mark.parametrize("writes", [False, True])
+def test_sections_that_some_rank_has_not_ended_are_all_dropped(writes):
+    """If they have changed parameters, only an older checkpoint has a state without them."""
+    protected, build = with_memory(), BUILDS["AdamW"]
+    checkpoints, run = protected._memory_checkpoints, Run(protected, build).train(3)
+    before = {3: state_of(run.objects), 4: state_of(run.train().objects)}
     for _ in range(2):
         protected.begin_section()
-        with torch.no_grad():
-            run.model.hidden.weight.mul_(2)
-            run.model.frozen.weight.mul_(2)  # as a target network
+        if writes:
+            run.model.frozen.weight.data.mul_(2)  # as a target network
         run.objects["cursor"].consumed += 1
         protected.end_section()
     assert protected.num_sections(run.step) == 2
     checkpoints.wait_for_copies()
     wait_until(lambda: run.step in checkpoints.steps(), "the copy is complete")
-    protected.drop_sections(run.step)
+    with pytest.raises(CheckpointMissing) if writes else contextlib.nullcontext():
+        protected.drop_sections(run.step)
     assert run.step not in checkpoints.steps()
-    protected.state_copies()
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, run.step, (0,)))
-    assert_same(state_of(again.objects), before)
+    (held,) = protected.state_copies()
+    assert held == (StateCopy(3, "memory") if writes else StateCopy(4, "live"))
+    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, held.step, (0,)))
+    assert_same(state_of(again.objects), before[held.step])
 
 
-def continue_from_memory(build, num_steps):
-    """Train in one process, and continue from its memory checkpoint in a new one."""
-    memory, page = NodeMemory.create(), Page.create()
-    checkpoints = MemoryCheckpoints(memory, 1, print)
-    old = Run(Protected(page, memory_checkpoints=checkpoints), build)
-    for _ in range(num_steps):
-        old.train().protected.checkpoint_in_memory()
-    wait_until(lambda: num_steps in checkpoints.steps(), "the copy is complete")
-    new = Protected(memory_checkpoints=MemoryCheckpoints(memory, 1, print))
-    run = Run(new, build, ResumePoint(ResumeKind.MEMORY, num_steps, (0,)), predecessor=page)
-    page.close()
-    return run, memory
-
-
-def test_a_process_that_continues_from_a_memory_checkpoint_makes_no_rollback_copy(monkeypatch):
+def test_a_new_process_continues_from_the_memory_checkpoint():
     build = BUILDS["AdamW"]
     torch.manual_seed(5)
     unbroken = Run(Protected(), build).train(8)
     torch.manual_seed(5)
-    copied_steps = []
-    take = RollbackState._take_rollback
-
-    def count_and_take(state, *args):
-        copied_steps.append(state.live.step)
-        take(state, *args)
-
-    monkeypatch.setattr(RollbackState, "_take_rollback", count_and_take)
-    run, _ = continue_from_memory(build, 4)
+    old = Run(with_memory(), build).train(4).protected
+    old.wait_for_writer()
+    new = Protected(memory_checkpoints=MemoryCheckpoints(old._memory_checkpoints._memory, 1, print))
+    run = Run(new, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)), predecessor=old.page)
     assert_same(state_of(run.train(4).objects), state_of(unbroken.objects))
-    assert copied_steps == [0, 1]
 
 
-@pytest.mark.parametrize("where", ["backward", "optimizer", "data", "section"])
-def test_a_borrowed_rollback_copy_outlives_its_memory_checkpoint(where):
-    """A second fault interrupts the first step. Then other ranks overwrite the checkpoint."""
-    build = BUILDS["AdamW"]
-    torch.manual_seed(5)
-    unbroken = Run(Protected(), build).train(8)
-    torch.manual_seed(5)
-    run, memory = continue_from_memory(build, 4)
-    if where == "backward":
-        run.backward()
-    elif where == "optimizer":
-        run.half_step()
-    elif where == "data":
-        run.model.hidden.weight.data.mul_(2)
-    else:
-        run.protected.begin_section()
-        run.model.hidden.weight.detach().mul_(2)
-        run.protected.end_section()
-    assert run.protected.state_copies()[0].step == 4
-    for checkpoint in memory.checkpoints():
-        memory.erase(checkpoint.slot)
-        memory.write_bytes(checkpoint.slot, 0, bytes(checkpoint.num_bytes))
-    run.protected.drop_sections(4)
-    again = Run(run.protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
-    assert_same(state_of(again.train(4).objects), state_of(unbroken.objects))
-
-
-def test_a_survivor_without_a_state_continues_from_the_memory_checkpoint():
-    """An error inside the optimizer step has left the state of the survivor half changed."""
-    build = BUILDS["AdamW"]
-    torch.manual_seed(5)
-    unbroken = Run(Protected(), build).train(8)
-    torch.manual_seed(5)
-    checkpoints = MemoryCheckpoints(NodeMemory.create(), 1, print)
-    run = Run(Protected(memory_checkpoints=checkpoints), build)
-    for _ in range(4):
-        run.train().protected.checkpoint_in_memory()
-    wait_until(lambda: 4 in checkpoints.steps(), "the copy is complete")
+def test_a_process_without_a_state_writes_the_memory_checkpoint_to_disk(tmp_path):
+    """A stop can come while all ranks evaluate after the last step of an epoch."""
+    protected = with_memory()
+    protected.checkpoint_directory = str(tmp_path)
+    run = Run(protected, BUILDS["AdamW"]).train(4)
+    expected, generator = run.model.hidden.weight.clone(), torch.get_rng_state()
     run.half_step()
-    assert run.protected.state_copies() == ()
-    again = Run(run.protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
-    assert_same(state_of(again.train(4).objects), state_of(unbroken.objects))
+    assert protected.state_copies() == (StateCopy(4, "memory"),)
+    protected.persist_last(WriteCheckpoint(4), DiskRequest(str(tmp_path)))
+    new = Protected(checkpoint_directory=str(tmp_path))
+    again = Run(new, BUILDS["AdamW"], ResumePoint(ResumeKind.DISK, 4))
+    assert torch.equal(again.model.hidden.weight, expected)
+    assert torch.equal(torch.get_rng_state(), generator)
 
 
 def test_a_state_copy_names_the_generation_that_made_it():
@@ -948,7 +986,7 @@ def test_strides_are_those_of_the_parameter():
         protected.commit(step)
     snapshot = protected._snapshot(2)
     new = build()
-    registry = ProtectedObjects(new)
+    registry = ProtectedObjects({**new, KnownWrites.NAME: KnownWrites()})
     flat = {key: t.contiguous().clone() for key, t in snapshot.states.items()}
     snapshot.states = flat
     registry.restore(snapshot)
@@ -984,7 +1022,10 @@ def test_a_rank_interrupted_in_the_first_collective_keeps_its_generators(monkeyp
         {"model": Net()}, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
     )
     snapshot = twin._snapshot(0)
-    monkeypatch.setattr("resilient.state.transfer.receive", lambda *_: snapshot)
+    monkeypatch.setattr(
+        "resilient.state.protect.copy_snapshot",
+        lambda *_, **__: replace(snapshot, tree={**snapshot.tree, ".must_compare": False}),
+    )
     for again in (protected, Protected()):  # the same process; and one that takes its place
         torch.manual_seed(99)
         again.protect(

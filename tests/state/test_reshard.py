@@ -24,6 +24,7 @@ from torch.distributed.tensor.parallel import (
     RowwiseParallel,
     parallelize_module,
 )
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.state import reshard
@@ -31,6 +32,7 @@ from resilient.state import sharding as chunk_tables
 from resilient.state.reshard import Held
 from resilient.state.sharding import exchange, layouts_of, make_states, share
 from resilient.state.snapshot import local_of
+from resilient.state.transfer import Link
 from tests.forms import slow
 from tests.worker.ranks import run_ranks
 
@@ -348,7 +350,7 @@ def tied(rank: int) -> None:
     assert set(layouts_of(tables).tensors) == {f"embed.weight{k}" for k in KEYS}
     held = Held(0, state) if rank == 0 else None
     other = tensors_of(model, optimizer)
-    moved = reshard.reshard(layouts_of(tables), held, other)
+    moved, _ = reshard.reshard(layouts_of(tables), held, other)
     once = sum(t.nbytes for name, t in state.items() if name != "head.weight")
     assert (moved.sent_bytes, moved.received_bytes) == ((once, 0) if rank == 0 else (0, once))
     dist.broadcast(full := model.embed.weight.detach().clone(), 0)
@@ -443,7 +445,7 @@ def converted(rank: int) -> None:
         "w": distribute_tensor(torch.zeros(10, 4), mesh, [Shard(1)], src_data_rank=None),
         "c": torch.zeros(7, dtype=torch.int32),
     }
-    moved = reshard.reshard(layouts_of(exchange(old)), Held(rank, old), new)
+    moved, _ = reshard.reshard(layouts_of(exchange(old)), Held(rank, old), new)
     assert moved.received_bytes < 10 * 4 * 2 + 7 * 8  # as it was, and not as it is
     assert torch.equal(new["w"].full_tensor(), full["w"].float())
     assert torch.equal(new["c"], torch.arange(7, dtype=torch.int32))
@@ -457,10 +459,10 @@ def nothing(rank: int) -> None:
     mesh = init_device_mesh("cpu", (3,))
     state = sharded(odd(1), mesh)
     tables = exchange(state)
-    moved = reshard.reshard(layouts_of(tables), Held(rank, state), state)
+    moved, _ = reshard.reshard(layouts_of(tables), Held(rank, state), state)
     assert moved[:3] == (0, 0, 0)
     other = sharded(odd(2), mesh)
-    moved = reshard.reshard(layouts_of(tables), Held(rank, state), other)
+    moved, _ = reshard.reshard(layouts_of(tables), Held(rank, state), other)
     assert moved.sent_bytes == moved.received_bytes == 0 < moved.copied_bytes
     assert bits(other) == bits(state)
 
@@ -468,6 +470,10 @@ def nothing(rank: int) -> None:
 @pytest.mark.slow
 def test_what_stays_as_it_was_is_not_moved(tmp_path) -> None:
     run_ranks(tmp_path, 3, nothing)
+
+
+def with_progress(progress: Callable[[], None]) -> Link:
+    return Link.of(dist.group.WORLD)._replace(progress=progress)
 
 
 def in_place(rank: int, fails: bool) -> None:
@@ -484,7 +490,7 @@ def in_place(rank: int, fails: bool) -> None:
             raise InterruptedError
 
     try:
-        reshard.reshard(layouts_of(tables), Held(rank, half), new, progress=progress)
+        reshard.reshard(layouts_of(tables), Held(rank, half), new, link=with_progress(progress))
     except (InterruptedError, RuntimeError):
         assert fails and torch.equal(memory, old_bits)
     else:
@@ -656,7 +662,7 @@ def bounded(rank: int) -> int:
     }
     tables = exchange(old)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    moved = reshard.reshard(layouts_of(tables), Held(rank, old), new, budget_bytes=8 << 20)
+    moved, _ = reshard.reshard(layouts_of(tables), Held(rank, old), new, budget_bytes=8 << 20)
     grown = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
     assert moved.received_bytes == 4 * num // 2 * 4
     for name, tensor in new.items():
@@ -667,6 +673,32 @@ def bounded(rank: int) -> int:
 def test_memory_is_bounded(tmp_path) -> None:
     for grown in run_ranks(tmp_path, 2, bounded):
         assert grown < 8 + 30, f"grew by {grown} MiB"
+
+
+def one_part_at_a_time(rank: int) -> float:
+    """Return the most memory that the old and the new part have had together, in parts."""
+    mesh, num = init_device_mesh("cpu", (2,)), 16
+    old, new = {}, {}
+    for i in range(num):
+        old[f"{i:02}"] = DTensor.from_local(torch.full((512, 1024), float(i)), mesh, [Shard(0)])
+        new[f"{i:02}"] = DTensor.from_local(torch.empty(1024, 512), mesh, [Shard(1)])
+        local_of(new[f"{i:02}"]).untyped_storage().resize_(0)
+    olds = [StorageWeakRef(local_of(its).untyped_storage()) for its in old.values()]
+    counts = []
+
+    def count() -> None:
+        filled = [bool(local_of(its).untyped_storage().nbytes()) for its in new.values()]
+        counts.append(sum(filled) + sum(not its.expired() for its in olds))
+
+    held, link = Held(rank, old, give_up=old.clear), with_progress(count)
+    reshard.reshard(layouts_of(exchange(old)), held, new, budget_bytes=2 << 20, link=link)
+    assert all((local_of(its) == int(name)).all() for name, its in new.items())
+    assert all(its.expired() for its in olds)
+    return max(counts) / num
+
+
+def test_old_tensors_are_freed_while_new_ones_are_filled(tmp_path) -> None:
+    assert max(run_ranks(tmp_path, 2, one_part_at_a_time)) <= 1.125
 
 
 def dies(rank: int) -> tuple[bool, str]:
@@ -687,7 +719,11 @@ def dies(rank: int) -> tuple[bool, str]:
 
     try:
         reshard.reshard(
-            layouts_of(tables), Held(rank, old), new, budget_bytes=1 << 20, progress=progress
+            layouts_of(tables),
+            Held(rank, old),
+            new,
+            budget_bytes=1 << 20,
+            link=with_progress(progress),
         )
     except RuntimeError as error:
         same = all(torch.equal(local_of(t), snapshot[name]) for name, t in old.items())

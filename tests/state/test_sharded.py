@@ -209,32 +209,28 @@ def test_what_cannot_be_resharded_is_refused_at_the_commit_that_sees_it_first(
         )
 
 
-# ---------------------------------------------------------------- one step apart
+# ---------------------------------------------------------------- the same mesh again
 
 
-def stop_one_step_apart(rank: int) -> tuple[int, list[Tensor], list[Tensor]]:
-    """In the first step of an entry the second rank is interrupted behind its optimizer, when the
-    first one has committed."""
-    model, entries = sharded_net(), Entries(rank)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    entries.enter((1, 2, 1), model=model, optimizer=optimizer)
-    before = whole(model)
-    backward(model)
-    optimizer.step()
-    if rank == 0:
-        entries.state.commit(1)
-    resume_point = entries.leave()
-    model = sharded_net()
-    nn.init.zeros_(model[0].weight)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
-    return resume_point.step, before, whole(model)
+def enter_the_same_mesh(rank: int) -> None:
+    entries, resume_point, addresses = Entries(rank), BEGINNING, []
+    for step in range(3):
+        model = sharded_net()
+        optimizer = torch.optim.Adam(model.parameters())
+        entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
+        backward(model)
+        optimizer.step()
+        entries.state.commit(step + 1)
+        last, resume_point = resume_point, entries.leave()
+        assert last.sharding_id in (0, resume_point.sharding_id)
+        states = [its["exp_avg"].to_local() for its in optimizer.state.values()]
+        addresses.append([its.data_ptr() for its in states])
+        addresses[-1].append(states)  # so that no other tensor can get the same memory
+    assert addresses[0][:-1] == addresses[1][:-1] == addresses[2][:-1]
 
 
-def test_ranks_that_stop_one_step_apart_have_the_older_one_whole(tmp_path: Path) -> None:
-    for step, before, after in run_ranks(tmp_path, 2, stop_one_step_apart):
-        assert step == 0
-        assert all(map(torch.equal, before, after))
+def test_a_rank_that_keeps_its_part_keeps_the_memory_of_its_optimizer_state(tmp_path: Path) -> None:
+    run_ranks(tmp_path, 2, enter_the_same_mesh)
 
 
 # ---------------------------------------------------------------- stages of a pipeline

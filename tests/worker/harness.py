@@ -99,6 +99,10 @@ class Agent:
 
     # ------------------------------------------------------------ actions
 
+    def checkpoints(self, every: int) -> dict[str, str]:
+        """Return the environment for memory checkpoints at this interval."""
+        return {"RESILIENT_MEMORY": f"/proc/{os.getpid()}/fd/{self.memory.fd},{every},0"}
+
     def launch(self, script: Path, count: int = 1, **environment: str) -> list[Worker]:
         """Start workers that run the script, and wait until they reach the train function."""
         started = [self._launch(script, environment) for _ in range(count)]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import copy
 import itertools
-import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -68,7 +67,7 @@ class Job:
     def __init__(self, agent: Agent, out: Path, parallel: str, **environment: str) -> None:
         self.agent, self.out = agent, out
         self.environment = {"OUT": str(out), "PARALLEL": parallel, **environment}
-        self.environment["RESILIENT_MEMORY"] = f"/proc/{os.getpid()}/fd/{agent.memory.fd},0,0"
+        self.environment |= agent.checkpoints(0)
         self.generation = -1
         self.ranks: list[Worker] = []
         self.layout: MeshLayout | None = None

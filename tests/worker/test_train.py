@@ -268,7 +268,9 @@ def test_a_fault_after_the_loop_repeats_the_last_step(
 ) -> None:
     """Three ranks have returned from the train function, and wait for rank 1 to commit the step."""
     with Agent(tmp_path, warm) as agent:
-        ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="wait-at-end")
+        ranks = agent.launch(
+            TOY, 4, OUT=str(tmp_path), TOY="wait-at-end", **agent.checkpoints(1000)
+        )
         agent.start(0, ranks)
         agent.wait(lambda: len(lines(tmp_path, "final")) == 3, "three ranks return")
         agent.abort(0)
@@ -360,7 +362,7 @@ def test_nothing_grows_over_many_generations(
     tmp_path: Path, warm: WarmServer, unbroken: str, num_generations: int
 ) -> None:
     with Agent(tmp_path, warm) as agent:
-        ranks = agent.launch(TOY, 4, OUT=str(tmp_path), STEPS="100000")
+        ranks = agent.launch(TOY, 4, OUT=str(tmp_path), STEPS="100000", **agent.checkpoints(1000))
         resume_point, seen = None, []
 
         def has_not_grown() -> bool:
