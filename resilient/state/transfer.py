@@ -129,14 +129,14 @@ def _send_bytes(data: bytes, ranks: Sequence[int], backend: Any) -> None:
     content = torch.frombuffer(bytearray(data), dtype=torch.uint8)
     parts = torch.tensor([len(data)], device="cpu"), content
     for work in [backend.send([part], rank, 0) for rank in ranks for part in parts]:
-        gloo.wait(work)
+        gloo.wait_for_message(work)
 
 
 def _receive_bytes(rank: int, backend: Any) -> bytes:
     length = torch.zeros(1, dtype=torch.int64, device="cpu")
-    gloo.wait(backend.recv([length], rank, 0))
+    gloo.wait_for_message(backend.recv([length], rank, 0))
     content = torch.empty(int(length), dtype=torch.uint8, device="cpu")
-    gloo.wait(backend.recv([content], rank, 0))
+    gloo.wait_for_message(backend.recv([content], rank, 0))
     return bytes(content.numpy())
 
 
@@ -330,7 +330,7 @@ def carry_out(
         message, work, staged = in_flight.popleft()
         local.do(until=message.parts[0].name)  # while messages are in flight
         if link.device is None:
-            gloo.wait(work)
+            gloo.wait_for_message(work)
         else:
             work.wait()  # only the stream waits
         for part in message.parts:

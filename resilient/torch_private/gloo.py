@@ -43,6 +43,8 @@ import struct
 import threading
 import time
 from collections.abc import Callable
+from concurrent import futures
+from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
 
@@ -421,6 +423,36 @@ def wait(work: Any, *args: Any, **kwargs: Any) -> bool:
             raise Interrupted("the connections were aborted, and gloo has lost an operation")
         was_aborting = _is_aborting()
     return bool(_wait_of_torch(work))
+
+
+def wait_for_message(work: Any) -> None:
+    """Wait for a single message, even if its connection ends while it arrives.
+
+    Gloo loses such a message, and its wait can have no timeout. So another thread waits for it, and
+    is left behind after an abort.
+
+    Raises:
+        Interrupted: the generation was aborted.
+    """
+    global _has_lost_operation
+    done: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            _wait_of_torch(work)
+            done.set_result(None)
+        except Exception as error:
+            done.set_exception(error)
+
+    threading.Thread(target=run, name="resilient-message", daemon=True).start()
+    was_aborting = False
+    while not futures.wait([done], _WAIT_SLICE.total_seconds()).done:
+        if was_aborting:
+            _has_lost_operation = True
+            raise Interrupted("the connections were aborted, and gloo has lost a message")
+        was_aborting = _is_aborting()
+    if (error := done.exception()) is not None:
+        raise RuntimeError(str(error))  # the error itself would be in a cycle with this frame
 
 
 def forget_lost_operation() -> bool:

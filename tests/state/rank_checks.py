@@ -16,12 +16,13 @@ from torch import nn
 
 from resilient.core import reshard as core_reshard
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
-from resilient.errors import ConfigError
+from resilient.errors import ConfigError, Interrupted
 from resilient.page import Page
 from resilient.state import checkpoint_writer, transfer
 from resilient.state.protect import Protected
 from resilient.state.snapshot import StateSnapshot
 from resilient.state.transfer import Link, copy_snapshot
+from resilient.torch_private import gloo
 from tests.state.passes import Passes
 from tests.waiting import wait_until
 
@@ -285,7 +286,7 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
         model.weight.grad = torch.ones(512, 512)
         optimizer.step()
         protected.commit(step)
-    expected = [_bits(its) for its in protected.live_tensors().values()]
+    expected = [_bits(its.clone()) for its in protected.live_tensors().values()]
     protected.state_copies()
     if rank == 2:
         protected, model = Protected(), nn.Linear(512, 512, bias=False)
@@ -303,7 +304,7 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
     shares = [its / model.weight.nbytes for its in (sent, received, copied)]
     assert shares == pytest.approx(wanted, abs=0.07)
     assert passes.num_read < 0.01 and passes.num_written < 0.01  # the step counter
-    assert passes.num_allocated == pytest.approx(2 * (rank == 2), abs=0.01)
+    assert passes.num_allocated == pytest.approx(2 * (rank == 2), abs=0.03)  # and the metadata
 
 
 _wait = partial(wait_until, timeout_s=20)
@@ -385,7 +386,9 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
         assert protected.state_copies() == (StateCopy(0, "live"),), "a keeper stays one"
         dist.destroy_process_group(group)
         del group
+        (directory / "aborted").touch()
     else:
+        gloo.leave_lost_operations((directory / "aborted").exists, in_all_waits=False)
         try:
             protected.protect(
                 objects,
@@ -394,7 +397,7 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
                 world_size=2,
                 group=group,
             )
-        except RuntimeError:
+        except (RuntimeError, Interrupted):
             pass
         else:
             raise AssertionError("half a state was taken for a whole one")
