@@ -1,0 +1,44 @@
+"""A job needs no more GPU memory than the same loop in plain torch, and a replica stays on GPUs."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.forms import slow
+from tests.gpu import IS_EMULATED
+from tests.gpu.conftest import needs_gpus
+
+pytestmark = [pytest.mark.gpu, needs_gpus(2)]
+SCRIPT = Path(__file__).with_name("memory_script.py")
+KILL = "--inject=kill:rank=1,step=5"
+
+
+def used(launch, *options: str, arguments: tuple[str, ...]) -> dict[str, float]:
+    """Return the largest values of the two ranks, over the whole life of their processes."""
+    run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
+    assert run.code == 0, run.text()
+    first, second = map(json.loads, run.stdout.splitlines())
+    return {name: max(first[name], second[name]) for name in first}
+
+
+def test_a_replica_is_replaced_without_a_second_copy_and_without_the_host(launch):
+    plain = used(launch, arguments=("plain",))
+    ours = used(launch, KILL, "--memory-checkpoint-every=0", arguments=())
+    assert ours["loss"] == plain["loss"] and ours["peak"] <= 1.05 * plain["peak"]
+    if IS_EMULATED:  # only the script's first weights have come from the host
+        assert ours["to_host"] < 0.05 and ours["to_device"] < plain["to_device"] + 0.05, ours
+
+
+@pytest.mark.parametrize(
+    ("options", "most"),
+    [slow((), 1.05), ((KILL,), 1.25), slow(("--inject=raise:rank=1,step=5",), 1.25)],
+)
+def test_a_shard_has_no_second_copy(launch, options, most):
+    plain, ours = (
+        used(launch, *its, arguments=("fsdp", *more))
+        for its, more in [((), ["plain"]), (options, [])]
+    )
+    assert ours["loss"] == plain["loss"] and ours["peak"] <= most * plain["peak"]
