@@ -61,6 +61,16 @@ class Joined(Message, frozen=True):
     generation: int
 
 
+class SetUp(Message, frozen=True):
+    """The ranks have come to `job.protect` again. Only rank 0 says this, before `Restored`.
+
+    seconds: the time since the call of the train function.
+    """
+
+    generation: int
+    seconds: float
+
+
 class Restored(Message, frozen=True):
     """The worker has restored the state, and trains."""
 
@@ -259,6 +269,7 @@ class EndScript(Message, frozen=True):
 FromWorker = Union[
     Ready,
     Joined,
+    SetUp,
     Restored,
     Stepped,
     LeftAfterAbort,

@@ -40,6 +40,7 @@ from resilient_run.nonblocking_stderr import NonblockingStream
 
 PROGRAM = "resilient-run"
 _SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED)  # not printed for each worker
+_LONG_SET_UP_S = 1.0
 _PHASES = {"forming": "starting", "collecting": "waiting for ranks", "closed": "ending"}
 
 
@@ -68,6 +69,8 @@ class Console:
         self._is_closed = False
         self._timer = StepTimer()
         self._recovering_since_s: float | None = None
+        self._set_up_s = 0.0  # of the newest recovery
+        self._has_told_set_up = False
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
         self._shown_errors: set[tuple[str, str]] = set()  # types and lines, of tracebacks
 
@@ -97,10 +100,13 @@ class Console:
         # For a ConfigError, print only the final line, which says what to change.
         if failed is not None and failed.error.type_name != CONFIG_ERROR:
             self._tell_error(_who(before.plan, failed.worker), failed.error, newest)
+        if isinstance(event, ev.WorkerRestored) and event.set_up_s is not None:
+            self._set_up_s = event.set_up_s
         since_s = self._recovering_since_s
         if isinstance(event, ev.WorkerStepped) and since_s is not None and not before.stepped:
             took_ms = 1000 * (now_s - since_s)
             self.say(f"step {event.step - 1} is committed, {took_ms:.0f} ms later")
+            self._tell_set_up(now_s - since_s)
             self._recovering_since_s = None
             self._show_traceback()
         has_written = (after.persisted_step or 0) >= after.committed_step
@@ -111,6 +117,16 @@ class Console:
             self.say(decision.reason)
         for effect in decision.effects:
             self._tell_effect(before.plan, effect, decision.reason, after.root_cause)
+
+    def _tell_set_up(self, recovery_s: float) -> None:
+        """Say how to shorten the set-up of the script, the first time that it is worth it."""
+        if self._set_up_s > max(_LONG_SET_UP_S, recovery_s / 2) and not self._has_told_set_up:
+            self._has_told_set_up = True
+            self.say(
+                f"the script's set-up before job.protect() took {self._set_up_s:.1f} s of this "
+                "recovery. Load data before the train function is called, keep other slow results "
+                "with job.build(lambda: ...), and create the model with the same seed on all ranks"
+            )
 
     def _tell_error(self, who: str, error: ErrorInfo, step: int) -> None:
         """Write the error of the train function, once if many ranks raise the same one."""

@@ -585,9 +585,13 @@ class WorkerPool:
         elif isinstance(message, wire.Joined):
             process.unanswered_attempt = None  # it has joined a generation, so it writes no more
             self._see(ev.WorkerJoined(worker, message.generation))
+        elif isinstance(message, wire.SetUp):
+            process.set_up = message
         elif isinstance(message, wire.Restored):
             self.rank_pages.restored(worker)
-            self._see(ev.WorkerRestored(worker, message.generation))
+            set_up, generation = process.set_up, message.generation
+            set_up_s = set_up.seconds if set_up and set_up.generation == generation else None
+            self._see(ev.WorkerRestored(worker, generation, set_up_s))
         elif isinstance(message, wire.Stepped):
             self._see(ev.WorkerStepped(worker, message.generation, message.step))
         elif isinstance(message, wire.CheckpointOnDisk):

@@ -39,6 +39,7 @@ class WorkerProcess:
         is_silent: its end of the socket is closed, so no message can come any more.
         left: its report when it last left the train function.
         collective: its answer to the last `wire.FindCollective`; None until it has answered.
+        set_up: its last message about the set-up of the script.
         unanswered_attempt: the attempt of a `wire.WriteCheckpoint` that it has not answered.
         num_frozen_polls: how many consecutive polls have found it stopped in that attempt.
     """
@@ -55,6 +56,7 @@ class WorkerProcess:
     is_silent: bool = False
     left: wire.LeftAfterAbort | wire.Failed | wire.Finished | None = None
     collective: str | None = None
+    set_up: wire.SetUp | None = None
     unanswered_attempt: int | None = None
     num_frozen_polls: int = 0
 

@@ -107,10 +107,15 @@ class WorkerJoined:
 
 @dataclass(frozen=True)
 class WorkerRestored:
-    """The worker has the state of the resume point, and begins to train."""
+    """The worker has the state of the resume point, and begins to train.
+
+    set_up_s: the time from the call of the train function to `job.protect`. Only rank 0 reports it,
+    so that the events of the other ranks are equal and can be merged.
+    """
 
     worker: Worker
     generation: int
+    set_up_s: float | None = None
 
 
 @dataclass(frozen=True)

@@ -73,7 +73,7 @@ def _scale_up_to_json(scale_up: ScaleUp, start_s: float) -> dict[str, Any]:
 
 
 def _phases_to_json(phases: Phases) -> dict[str, float | None]:
-    return {name.replace(" ", "_"): span_s for name, span_s in phases.items()}
+    return {name.replace(" ", "_").replace("-", "_"): span_s for name, span_s in phases.items()}
 
 
 def _fault_to_json(fault: Fault | None) -> dict[str, Any] | None:

@@ -8,6 +8,7 @@ the phases of a recovery, so their sum is its duration:
     fence         until every rank has left the generation or is dead (COLLECTING)
     agree         until the next plan is published, and its members are told to enter
     communicate   until the last rank has its process groups
+    set-up        until the train function has come to `job.protect` on the last rank
     restore       until the last rank has the state of the resume point
     first step    until the first step is committed
 
@@ -54,6 +55,7 @@ class Phases:
     fence_s: float | None = None
     agree_s: float | None = None
     communicate_s: float | None = None
+    set_up_s: float | None = None
     restore_s: float | None = None
     first_step_s: float | None = None
 
@@ -64,6 +66,7 @@ class Phases:
             ("fence", self.fence_s),
             ("agree", self.agree_s),
             ("communicate", self.communicate_s),
+            ("set-up", self.set_up_s),
             ("restore", self.restore_s),
             ("first step", self.first_step_s),
         ]
@@ -266,6 +269,7 @@ class _Open:
     collecting_s: float | None = None
     started_s: float | None = None
     joined_s: float | None = None
+    set_up_s: float | None = None  # a duration, which rank 0 has measured
     restored_s: float | None = None
     next_generation: int | None = None
     resume_step: int | None = None
@@ -521,7 +525,7 @@ class Summarizer:
             if self.open.collecting_s is None or self.open.started_s is not None:
                 self.open.collecting_s = now_s  # the plan was made in the same decision
             self.open.started_s = now_s
-            self.open.joined_s = self.open.restored_s = None
+            self.open.joined_s = self.open.set_up_s = self.open.restored_s = None
             self.open.next_generation = self.generation
             self.open.resume_step = plan["resume_point"]["step"]
             # The steps of a lost node are unknown. The other nodes had the same number of steps.
@@ -566,6 +570,8 @@ class Summarizer:
             recovery.joined_s = record.now_s
         elif isinstance(event, ev.WorkerRestored):
             recovery.restored_s = record.now_s
+            if event.set_up_s is not None:
+                recovery.set_up_s = event.set_up_s
         elif isinstance(event, ev.WorkerStepped) or (
             isinstance(event, ev.WorkerFinished) and recovery.restored_s is not None
         ):
@@ -726,7 +732,11 @@ def _spans(opened: _Open, ended_s: float | None) -> list[float | None]:
         opened.restored_s,
         ended_s,
     ]
-    return [_span(*pair) for pair in itertools.pairwise(marks)]
+    *before, restore_s, first_step_s = (_span(*pair) for pair in itertools.pairwise(marks))
+    if restore_s is None or opened.set_up_s is None:
+        return [*before, None, restore_s, first_step_s]
+    set_up_s = min(opened.set_up_s, restore_s)  # rank 0 may have begun before the last rank
+    return [*before, set_up_s, restore_s - set_up_s, first_step_s]
 
 
 def _span(start_s: float | None, end_s: float | None) -> float | None:

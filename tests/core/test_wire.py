@@ -37,6 +37,7 @@ FROM_WORKER: list[wire.Message] = [
     wire.Ready(parallel=Parallel(tensor=(2, 1), shard_data=True, step_s=((1, 4, 2, 0.25),))),
     wire.Ready(),
     wire.Joined(1),
+    wire.SetUp(1, 0.5),
     wire.Restored(1),
     wire.Stepped(1, 41),
     wire.LeftAfterAbort(1, 40, STATE_COPIES, 30),

@@ -88,13 +88,16 @@ class Job:
             if self.state.workers[worker].status.value == "starting":
                 self.feed(now_s, ev.WorkerReady(worker, parallel=self.parallel))
 
-    def enter(self, now_s: float, *, joined_s: float, restored_s: float) -> None:
+    def enter(
+        self, now_s: float, *, joined_s: float, restored_s: float, set_up_s: float = 0.0
+    ) -> None:
         """A published generation gets to RUNNING, with a store for the next one and its spare."""
         assert self.state.phase is Phase.RESTORING, self.state.phase
         for rank in self.ranks():
             self.feed(joined_s, ev.WorkerJoined(self.worker(rank), self.generation))
         for rank in self.ranks():
-            self.feed(restored_s, ev.WorkerRestored(self.worker(rank), self.generation))
+            seconds = None if rank else set_up_s
+            self.feed(restored_s, ev.WorkerRestored(self.worker(rank), self.generation, seconds))
         self.feed(restored_s, ev.StoreOpened(self.generation + 1, "127.0.0.1", 1001))
         self.ready_all(restored_s)
 

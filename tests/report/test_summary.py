@@ -45,7 +45,7 @@ def test_killed_rank_phases_add_up(job: Job) -> None:
     job.interrupt(3.010, 0, 40)
     job.fail(3.012, 3, 40, "builtins.RuntimeError", in_collective=True)
     assert job.state.phase is Phase.RESTORING
-    job.enter(3.012, joined_s=3.030, restored_s=3.040)
+    job.enter(3.012, joined_s=3.030, restored_s=3.040, set_up_s=0.004)
     job.step_all(3.050, 41)
     job.finish(13.0, step=100)
 
@@ -56,14 +56,14 @@ def test_killed_rank_phases_add_up(job: Job) -> None:
     assert {fault.rank for fault in recovery.collateral} == {1, 3}
     assert (recovery.step, recovery.resume_step, recovery.num_redone) == (40, 40, 0)
     seconds = [span for _, span in recovery.phases.items()]
-    assert seconds == pytest.approx([0.002, 0.010, 0.0, 0.018, 0.010, 0.010])
+    assert seconds == pytest.approx([0.002, 0.010, 0.0, 0.018, 0.004, 0.006, 0.010])
     assert sum(s for s in seconds if s is not None) == pytest.approx(recovery.total_s)
     assert recovery.total_s == pytest.approx(0.050)
     assert summary.lost_s == pytest.approx(0.050)
     assert summary.effective_ratio == pytest.approx((12.0 - 0.05) / 12.0)
     text = summary_text(summary)
     assert "recovery 1: rank 2 died (SIGKILL), at step 40: 50 ms" in text
-    assert "detect 2, fence 10, agree 0, communicate 18, restore 10, first step 10" in text
+    assert "detect 2, fence 10, agree 0, communicate 18, set-up 4, restore 6, first step 10" in text
     assert "also affected: ranks 1, 3: interrupted in a collective" in text
 
 
@@ -253,7 +253,7 @@ def test_scale_up_is_told_with_its_phases_and_is_time_lost(growing_job: Job) -> 
     assert (second.old_world_size, second.world_size, second.step) == (6, 8, 42)
     assert [span_s for _, span_s in first.phases.items()] == [
         None,
-        *map(pytest.approx, (0.13, 0.0, 0.17, 0.2, 0.7)),
+        *map(pytest.approx, (0.13, 0.0, 0.17, 0.0, 0.2, 0.7)),
     ]
     assert first.total_s == pytest.approx(1.2)
     assert summary.lost_s == pytest.approx(1.2 + 0.5)
