@@ -6,6 +6,7 @@
 * `rank_state` keeps the small state of each rank. It reads the other objects with `objects`,
   `values` and `marks`, the buffers with `buffers`, and the generators with `rng`.
 * `rollback` and `snapshot` make it possible to return to a committed step.
+* `fills` puts off the initialisation of parameters that are going to be restored.
 * `transfer` sends the whole state to other ranks. `reshard` moves parts of it to a new mesh, which
   `sharding` describes and `shard_checks` checks.
 * `memory_checkpoint` and `peer_checkpoint` keep copies in host memory. `checkpoint_writer` and

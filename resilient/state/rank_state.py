@@ -31,7 +31,6 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
-import torch
 import torch.distributed as dist
 from msgspec.structs import replace
 from torch import Tensor, nn
@@ -57,6 +56,7 @@ from resilient.state.objects import (
 from resilient.state.rng import Generators, RandomState, seed_all
 from resilient.state.snapshot import RANK, StateSnapshot, Tensors, checksum, on_device
 from resilient.state.values import Converter, dump, load
+from resilient.torch_private.interception import plain_storage
 
 MAX_NAMED = 10
 """The largest number of values or ranks that one line lists."""
@@ -689,9 +689,9 @@ def _without_buffers(values: Values) -> Values:
 
 
 def _storage_of(value: Any) -> int:
-    """Return the address of the memory of a plain tensor, or 0."""
-    is_dense = type(value) in (Tensor, nn.Parameter) and value.layout is torch.strided
-    return int(value.untyped_storage().data_ptr()) if is_dense else 0
+    """Return the id of the storage of a plain tensor, or 0. Its address changes in `take_over`."""
+    storage = plain_storage(value)
+    return 0 if storage is None else id(storage)
 
 
 def _listed(items: Iterable[Any]) -> str:

@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import Node, check_tensor, pack, unpack
+from resilient.state.fills import take_over
 from resilient.state.objects import Replicated
 from resilient.state.optimizers import OptimizerEntry, names_of
 from resilient.state.snapshot import RANK, StateSnapshot, Tensors, on_device
@@ -399,9 +400,7 @@ class ProtectedObjects:
         slots = self._slots_for(snapshot.buffers)
         with torch.no_grad():
             for key, param in self.parameters.items():
-                saved = snapshot.parameters[key]
-                if saved.data_ptr() != param.data_ptr() or saved.device != param.device:
-                    param.copy_(saved)
+                take_over(param, snapshot.parameters[key])
             for key, slot in slots.items():
                 _write_buffer(slot, snapshot.buffers[key])
         for name, path, owner in self._extra:

@@ -1,0 +1,118 @@
+"""Shows the calls of torch functions to a mode, and makes tensors without memory safe to hold."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, UntypedStorage, nn, overrides
+
+_C: Any = torch._C
+
+# ---------------------------------------------------------------- the mode
+
+
+def intercept(mode: overrides.TorchFunctionMode, before_model: Callable[[], None]) -> ExitStack:
+    """Enter a mode, which also sees `trunc_normal_` as one call. Closing the result leaves it.
+
+    Args:
+        before_model: is called before this thread runs a module or compiled code. It must close the
+            result. Under a mode, attention layers choose other kernels, and the compiler would make
+            the mode a part of its code.
+    """
+    from torch._dynamo import eval_frame  # it is slow to import, but every optimizer needs it
+
+    stack, thread = ExitStack(), threading.get_ident()
+
+    def warn(*_: Any) -> None:
+        if threading.get_ident() == thread:
+            before_model()
+
+    def replace(owner: Any, name: str, new: Callable[..., Any]) -> Any:
+        old = getattr(owner, name)
+        setattr(owner, name, new)
+        stack.callback(setattr, owner, name, old)
+        return old
+
+    def enter_compiled(callback: Any) -> Any:
+        if callback is not None:  # None turns the compiler off
+            warn()
+        return from_stance(callback)
+
+    def has_hook() -> Any:  # a compiled module asks this, and would warn about the hook below
+        warn()
+        return has_any_hook()
+
+    def trunc_normal_(tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
+        if type(tensor) in (Tensor, nn.Parameter) and overrides.has_torch_function((tensor,)):
+            return overrides.handle_torch_function(trunc_normal_, [tensor], tensor, *args, **kwargs)
+        return truncated(tensor, *args, **kwargs)
+
+    from_stance = replace(eval_frame, "_callback_from_stance", enter_compiled)
+    has_any_hook = replace(nn.modules.module, "_has_any_global_hook", has_hook)
+    truncated = replace(nn.init, "_no_grad_trunc_normal_", trunc_normal_)
+    stack.enter_context(nn.modules.module.register_module_forward_pre_hook(warn))
+    _C._push_on_torch_function_stack(mode)
+    stack.callback(leave, mode)
+    return stack
+
+
+def leave(mode: overrides.TorchFunctionMode) -> None:
+    """Remove a mode if it is active. The script may have entered other modes after it."""
+    modes = [_C._pop_torch_function_stack() for _ in range(_C._len_torch_function_stack())]
+    for other in reversed(modes):
+        if other is not mode:
+            _C._push_on_torch_function_stack(other)
+
+
+def is_traced() -> bool:
+    """Return whether something records or changes the operators that this thread runs."""
+    return bool(_C._get_tracing_state() or _C._len_torch_dispatch_stack())
+
+
+@contextmanager
+def unobserved() -> Iterator[None]:
+    """Run operators so that no mode, tracer or transform sees them."""
+    tracer = _C._get_tracing_state()
+    _C._set_tracing_state(None)
+    try:
+        with _C.DisableTorchFunction(), _C._DisableTorchDispatch(), _C._DisableFuncTorch():
+            yield
+    finally:
+        _C._set_tracing_state(tracer)
+
+
+# ---------------------------------------------------------------- the memory of a storage
+
+
+def plain_storage(value: Any) -> UntypedStorage | None:
+    """Return the storage of an ordinary dense tensor, and None for any other value."""
+    if type(value) not in (Tensor, nn.Parameter) or _C._functorch.is_functorch_wrapped_tensor(
+        value
+    ):
+        return None
+    with _C.DisableTorchFunction():
+        is_dense = value.layout is torch.strided and not value.is_nested
+        return value.untyped_storage() if is_dense else None
+
+
+def remove_memory(tensor: Tensor, message: str) -> None:
+    """Free the memory of a tensor and of its views. Their shapes stay, and further views work.
+
+    Any access to the values then raises a RuntimeError, with this message if torch was built for
+    GPUs. In other builds, some operators that only read crash instead, at the address 0.
+    """
+    storage = tensor.untyped_storage()
+    nothing = _C._construct_storage_from_data_pointer(0, storage.device, storage.nbytes())
+    swap_memory(storage, nothing)
+    _C._set_throw_on_mutable_data_ptr(tensor)
+    if hasattr(_C, "_set_storage_data_ptr_access_error_msg"):
+        _C._set_storage_data_ptr_access_error_msg(storage._cdata, message)
+
+
+def swap_memory(one: UntypedStorage, other: UntypedStorage) -> None:
+    """Exchange the memory of two storages of the same size, for all tensors that use them."""
+    one._swap_data_ptr_(other)  # type: ignore[attr-defined]
