@@ -7,8 +7,9 @@ returned, and `close` in any case.
 from __future__ import annotations
 
 import operator
+import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 import torch
@@ -18,6 +19,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from resilient import wire
 from resilient.core.model import ResumeKind
 from resilient.core.parallel import Parallel
 from resilient.data.loader import FrameworkLoader, JobLoader, LoaderContext
@@ -28,6 +30,7 @@ from resilient.frameworks import accelerate
 from resilient.gradients.pipeline import Pipeline
 from resilient.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
+from resilient.state.fills import Fills
 from resilient.state.gather import make_own_group
 from resilient.state.optimizers import KeptGradients
 from resilient.state.rank_shards import RankShards
@@ -35,9 +38,10 @@ from resilient.state.sharded import ShardedState
 from resilient.stderr import say
 from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, split_axis
-from resilient.torch_private.tensors import mark_as_stepped
+from resilient.torch_private.tensors import mark_as_stepped, sharded_parameters
 from resilient.training import epochs, first_call, sections
 from resilient.training.batch_hooks import BatchHooks
+from resilient.training.build import modules_in
 from resilient.training.checks import ScriptChecks
 from resilient.training.context import ProcessContext
 from resilient.training.monitors import Monitors
@@ -62,13 +66,17 @@ class TrainCall:
         self.steps = Steps(context, generation_context, device)
         self.epochs = epochs.Epochs(context, generation_context, self.steps)
         self.monitors = Monitors(context, generation_context, self.steps)
+        self.fills = Fills(context.fill_record, puts_off=generation_context.resume_point.step > 0)
         self.before_protect: Callable[[], None] = lambda: None
         self._checks: ScriptChecks | None = None
         self._mesh: DeviceMesh | None = None
         self._data_mesh: DeviceMesh | None = None
         self._batch_hooks: list[BatchHooks] = []
         self._has_requested_batch = False
-        context.builds.begin_generation()
+        self._began_s = time.monotonic()
+        context.builds.begin_generation(
+            (generation_context.rank, generation_context.world_size, generation_context.mesh)
+        )
         ddp.begin_generation(
             may_broadcast=generation_context.resume_point.kind is ResumeKind.INITIAL,
             wrapping=self._wrapping,
@@ -122,23 +130,23 @@ class TrainCall:
             self._data_mesh = split_axis(axis, (sizes[1] // shards, shards), names)
         return self._data_mesh
 
-    def build(self, factory: Callable[[], nn.Module]) -> nn.Module:
+    def build(self, factory: Callable[[], Any]) -> Any:
         self._begin_building()
-        if self.generation_context.mesh is not None:
-            return factory().to(self.device)
-        module = self.context.builds.build(factory, self.device)
-        if ddp.unwrap(module) is not module:
+        has_mesh = self.generation_context.mesh is not None
+        result = self.context.builds.build(factory, self.device, has_mesh=has_mesh)
+        if not has_mesh and any(ddp.unwrap(module) is not module for module in modules_in(result)):
             raise ConfigError(
                 "the factory of job.build() returns a DistributedDataParallel module, which "
                 "belongs to one generation: write DDP(job.build(make)), with a factory that makes "
                 "the plain module"
             )
-        return module
+        return result
 
     def _wrapping(self) -> AbstractContextManager[None]:
         """Return the context of DDP's constructor, which may broadcast the first parameters."""
         self._begin_building()
-        return self.context.builds.allowing_changes()
+        may_broadcast = self.generation_context.resume_point.kind is ResumeKind.INITIAL
+        return self.context.builds.allowing_changes() if may_broadcast else nullcontext()
 
     def pipeline(self, *arguments: Any) -> Pipeline:
         self.steps.check()
@@ -233,10 +241,15 @@ class TrainCall:
             make_own_group()
         steps.votes.confirm()  # the set-up may have used collectives
         steps.sections.agree()
+        generation = self.generation_context.generation
+        if generation and self.generation_context.rank == 0:  # it has waited for the other ranks
+            context.client.send(wire.SetUp(generation, time.monotonic() - self._began_s))
         generators = context.random_state.read()
         if not has_mesh:
             RankShards.choose(context.protected, self.generation_context.resume_point)
+        self._end_fills(objects)
         step = self._restore_and_compare(objects)
+        self.fills.close(is_restored=True)
         RankShards.watch(context.protected)
         if self.generation_context.resume_point.kind is ResumeKind.INITIAL:
             RankShards.split(context.protected, has_ddp=steps.gradients.has_ddp)
@@ -312,9 +325,18 @@ class TrainCall:
             ShardedState.convert(context.protected)
         elif context.parallel is None and not RankShards.was_cut(context.protected, resume_point):
             return False
-        context.builds.drop()  # a sharded module belongs to one generation
+        context.builds.drop_modules()  # a sharded module belongs to one generation
         steps.gradients.add_protected(objects, self.mesh()["dp"])
         return True
+
+    def _end_fills(self, objects: dict[str, Any]) -> None:
+        """Drop the fills of the protected parameters, because all of these are restored next."""
+        modules = [its for its in objects.values() if isinstance(its, nn.Module)]
+        params = [param for module in modules for _, param in sharded_parameters(module)]
+        context = self.generation_context
+        is_source = context.rank in context.resume_point.source_ranks
+        takes_over = is_source and not isinstance(self.context.protected, ShardedState)
+        self.fills.end(params, allocates=not takes_over)
 
     def _restore_and_compare(self, objects: dict[str, Any]) -> int:
         """Call `_restore`, and say if the optimizers were built otherwise in the first call."""
@@ -389,6 +411,7 @@ class TrainCall:
         Args:
             is_interrupted: the train function will be called again.
         """
+        self.fills.close()
         ddp.end_generation()
         self.steps.close()
         self.epochs.close()

@@ -17,6 +17,7 @@ from resilient.core.parallel import Parallel
 from resilient.data.sources import ShardCache
 from resilient.errors import Interrupted
 from resilient.page import Page
+from resilient.state.fills import Record
 from resilient.state.protect import Protected
 from resilient.state.rng import Generators, RandomState
 from resilient.training.build import BuildCache
@@ -98,7 +99,8 @@ class ProcessContext:
         interrupted_section_step: the step after which an exception has interrupted a section or
             other work on this rank; -1 if there was none.
         streams: open sources of iterable data, which the next generation uses again.
-        builds: modules of `job.build`, which the next generation uses again.
+        builds: results of `job.build`, which the next generation uses again.
+        fill_record: what the last complete set-up has drawn to initialise its tensors.
     """
 
     client: AgentConnection
@@ -120,6 +122,7 @@ class ProcessContext:
     streams: ShardCache = field(default_factory=ShardCache)
     random_state: RandomState = field(default_factory=RandomState)
     builds: BuildCache = field(default_factory=BuildCache)
+    fill_record: Record = field(default_factory=dict)
 
     @property
     def page(self) -> Page:

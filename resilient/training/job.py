@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
-from torch import Tensor, nn
+from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.data.loader import JobLoader
@@ -24,7 +24,7 @@ from resilient.training.call import TrainCall
 from resilient.training.framework_loop import adapt
 from resilient.training.sections import Task
 
-Module = TypeVar("Module", bound=nn.Module)
+Result = TypeVar("Result")
 
 
 class Job:
@@ -95,22 +95,27 @@ class Job:
 
     # ------------------------------------------------------------ before the loop
 
-    def build(self, factory: Callable[[], Module]) -> Module:
-        """Call `factory()`, and return its module on `device`.
+    def build(self, factory: Callable[[], Result]) -> Result:
+        """Call `factory()`, and keep its result for the next call of the train function.
 
-        After a fault, the next call of the train function gets the same module again. This saves
-        the time to initialise a large model. `factory` is called again if the script changed the
-        module between `build` and `protect`. With `parallel=` or FSDP2, it is always called again,
-        because the module depends on the mesh.
+        After a fault, a surviving process gets the same result again. This saves the time to load a
+        pretrained model or to tokenise a data set. The random number generators continue as if
+        `factory` had run.
+
+        A module is moved to `device`, also if it is in a tuple. `factory` is called again if the
+        script has changed such a module between `build` and `protect`, and always with `parallel=`
+        or FSDP2. The script must not change any other result. Such a result is made again if `rank`
+        or `world_size` has changed.
 
         Args:
-            factory: function without arguments that returns a module. The train function must build
-                the same modules in the same order each time.
+            factory: function without arguments and without collectives. The train function must
+                build the same things in the same order each time.
 
         Raises:
-            ConfigError: the module is a `DistributedDataParallel` module.
+            ConfigError: the result is a `DistributedDataParallel` module, an optimizer, a loader of
+                the job or an iterator.
         """
-        return self._call.build(factory)  # type: ignore[return-value]
+        return self._call.build(factory)  # type: ignore[no-any-return]
 
     def loader(
         self,

@@ -53,6 +53,7 @@ from resilient.imports import import_all, script_packages
 from resilient.node_memory import NodeMemory
 from resilient.page import Activity, Page
 from resilient.process_title import set_process_title, title_of_rank
+from resilient.state import fills
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.marks import ATOMS
 from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
@@ -580,6 +581,7 @@ class _Worker:
         call = None
         try:
             call = self._join(start, predecessor)
+            call.fills.begin()
             self._function(call)
             call.finish()
         except BaseException as error:
@@ -622,11 +624,14 @@ class _Worker:
             if taker == start.rank:
                 state = ShardedState.convert(context.protected)
                 idle_rank_transfer.take(store, donor, state, check)
+        fills.offer_record(store, context.fill_record)  # before `join`, which waits for all ranks
         if self._init_process_group:
             groups.join(store, start.rank, start.world_size, device)
             check()
             if not self._has_entered and start.local_rank == 0 and start.world_size > 1:
                 groups.warn_if_not_abortable(device)
+        if start.resume_point.step and not self._has_entered:
+            context.fill_record = fills.fetch_record(store)
         client.page.act(Activity.BUILDING)
         client.send(wire.Joined(start.generation))
         generation_context = GenerationContext(

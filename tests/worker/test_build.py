@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+import pytest
 import torch
 from torch import nn
 
+from resilient.errors import ConfigError
+from resilient.state.fills import Fills, Record, pending_writes
 from resilient.training.build import BuildCache
+
+CPU = torch.device("cpu")
 
 
 def build_net() -> nn.Module:
@@ -43,3 +50,49 @@ def test_one_that_is_changed_before_protect_is_built_anew():
     cache.forget_changed()
     cache.begin_generation()
     assert len({net, again, cache.build(build_net, device)}) == 3
+
+
+def test_any_result_is_kept_at_the_same_place_and_later_random_numbers_are_the_same():
+    cache, calls = BuildCache(), []
+    for place in (0, 0, 1):
+        torch.manual_seed(0)
+        cache.begin_generation(place)
+        data = cache.build(lambda: torch.randn(3), CPU)
+        cache.drop_modules()  # as with FSDP2
+        calls.append((data, torch.randn(3)))
+    assert calls[0][0] is calls[1][0] is not calls[2][0]
+    assert torch.equal(calls[0][1], calls[1][1])
+
+
+def test_a_module_in_a_tuple_is_watched():
+    cache, results = BuildCache(), []
+    for _ in range(2):
+        cache.begin_generation()
+        results.append(cache.build(lambda: (build_net(), "tokeniser"), CPU))
+        nn.init.ones_(results[-1][0][0].weight.data)
+        cache.forget_changed()
+    assert results[0] is not results[1]
+
+
+def test_an_iterator_is_refused():
+    with pytest.raises(ConfigError, match="returns a range_iterator, which changes"):
+        BuildCache().build(lambda: iter(range(3)), CPU)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_replacement_does_not_read_weights_whose_fill_is_put_off(is_changed: bool):
+    record: Record = {}
+    for _ in range(2):
+        torch.manual_seed(0)
+        cache, fills = BuildCache(), Fills(record, puts_off=True)
+        fills.begin()
+        try:
+            net = cache.build(make := partial(nn.Linear, 512, 512), CPU)
+            if is_changed:
+                net.weight.data.normal_()
+            cache.forget_changed()
+            is_pending = bool(pending_writes(net.weight))
+        finally:
+            fills.close(is_restored=True)
+    cache.begin_generation()
+    assert is_pending and (cache.build(make, CPU) is not net) == is_changed
