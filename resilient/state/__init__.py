@@ -5,6 +5,7 @@
 * `registry` and `optimizers` read and write the objects that are equal on all replicas.
 * `rank_state` keeps the small state of each rank. It reads the other objects with `objects`,
   `values` and `marks`, the buffers with `buffers`, and the generators with `rng`.
+* `fills` puts off the initialisation of parameters that are going to be restored.
 * `committed` and `snapshot` hold the last committed step, and notice when it is overwritten.
 * `transfer` moves tensors between ranks. `reshard` uses it to fill the parts of a new mesh, which
   `sharding` describes and `shard_checks` checks.
