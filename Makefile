@@ -149,6 +149,7 @@ $(VENV)/.docs: pyproject.toml constraints.txt
 	@touch $@
 
 bench: $(VENV)/.run
+	$(BIN)/python bench/real_size.py
 	$(BIN)/python bench/recovery_time.py
 	$(BIN)/python bench/slow_ranks.py --jobs 5
 	$(BIN)/python bench/step_overhead.py

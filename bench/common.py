@@ -29,11 +29,13 @@ def command_of(launcher: str) -> list[str]:
     return [sys.executable, "-m", module, "--standalone"]
 
 
-def run(command: Sequence[str], out: Path, **more_environment: str) -> None:
+def run(
+    command: Sequence[str], out: Path, *, timeout_s: float = RUN_TIMEOUT_S, **more_environment: str
+) -> None:
     """Run a command to its end. Its output goes to a file, which is shown if the command fails.
 
     Raises:
-        SystemExit: the command failed, or took longer than RUN_TIMEOUT_S.
+        SystemExit: the command failed, or took longer than `timeout_s`.
     """
     out.mkdir(parents=True)
     log = out / "output.txt"
@@ -46,7 +48,7 @@ def run(command: Sequence[str], out: Path, **more_environment: str) -> None:
             env=environment(**more_environment),
         )
         try:
-            code: int | None = process.wait(RUN_TIMEOUT_S)
+            code: int | None = process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             process.terminate()
             try:
@@ -56,7 +58,7 @@ def run(command: Sequence[str], out: Path, **more_environment: str) -> None:
                 process.wait()
             code = None
     if code != 0:
-        how = f"took more than {RUN_TIMEOUT_S} s" if code is None else f"ended with {code}"
+        how = f"took more than {timeout_s} s" if code is None else f"ended with {code}"
         tail = "\n".join(log.read_text(errors="replace").splitlines()[-60:])
         sys.exit(f"{tail}\n{' '.join(command)}\n{how}")
 
@@ -77,6 +79,30 @@ def logged_steps(out: Path) -> list[Step]:
         for path in out.glob("steps-*.txt")
         for line in path.read_text().splitlines()
     )
+
+
+class Event(NamedTuple):
+    """A point that a rank of transformer.py has passed.
+
+    Attributes:
+        step: the number of committed steps, at the point "batch".
+        time_s: the time of CLOCK_MONOTONIC, which all processes of a machine share.
+        processor_s: the CPU time of the process so far.
+        gpu_bytes: the peak of the allocated memory of the GPU since the last event of the process.
+        host_bytes: how much the process has copied between the emulated GPU and the host so far.
+        digest, num_params: describe the final state, at the point "ended".
+    """
+
+    point: str
+    step: int
+    rank: int
+    pid: int
+    time_s: float
+    processor_s: float
+    gpu_bytes: int = 0
+    host_bytes: int = 0
+    digest: int = 0
+    num_params: int = 0
 
 
 def remove(out: Path) -> None:

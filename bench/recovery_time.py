@@ -1,5 +1,7 @@
 """Measures the recovery from SIGKILL of one of four ranks, with resilient-run and with torchrun.
 
+The model is tiny, so this is the fixed part of the cost. real_size.py measures a large model.
+
 Both run the same training, and lose rank 2 at the beginning of step 40. The time runs from just
 before the kill until a rank commits a new step. torchrun gets a checkpoint at every step, and
 restarts. It also gets a setting that keeps a restart from reading the keys of the previous attempt.
@@ -57,36 +59,6 @@ def run_torchrun(out: Path) -> float:
     return measured_s(out)
 
 
-def compare_trainers(num_runs: int) -> None:
-    """Kill one of two ranks of Hugging Face's Trainer, just after it has saved a checkpoint.
-
-    The rank waits 20 s before it dies. So the spare and the zygote have imported transformers, as
-    in a job that has run for a while.
-    """
-    times_s: dict[tuple[str, str], list[float]] = {
-        ("resilient-run", "trainer"): [],
-        ("resilient-run", "plain-trainer"): [],
-        ("torchrun", "plain-trainer"): [],
-    }
-    for launcher, mode in list(times_s) * num_runs:
-        with tempfile.TemporaryDirectory(prefix="resilient-bench-") as directory:
-            out = Path(directory, "out")
-            command = [*command_of(launcher), "--nproc-per-node=2", "--max-restarts=3"]
-            command += [
-                f"--log-dir={out / 'logs'}",
-                str(WORKLOAD),
-                f"--mode={mode}",
-                f"--out={out}",
-            ]
-            command += ["--checkpoint", f"--kill-step={KILL_STEP}", "--kill-rank=1"]
-            more = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"} if launcher == "torchrun" else {}
-            run([*command, "--kill-delay-s=20"], out, **more)
-            times_s[launcher, mode].append(measured_s(out))
-    for (launcher, mode), values in times_s.items():
-        script = "with job.adapt" if mode == "trainer" else "unmodified"
-        print(f"{launcher:14s} {script:15s} {spread(values)}")
-
-
 def spread(values: list[float]) -> str:
     low, high = min(values), max(values)
     return f"median {statistics.median(values):.3f} s (min {low:.3f}, max {high:.3f})"
@@ -95,12 +67,7 @@ def spread(values: list[float]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--runs", type=int, default=20, help="of each (default: 20)")
-    parser.add_argument("--trainer", action="store_true", help="use the Trainer of Hugging Face")
-    args = parser.parse_args()
-    num_runs = args.runs
-    if args.trainer:
-        compare_trainers(num_runs)
-        return
+    num_runs = parser.parse_args().runs
     ours: list[float] = []
     theirs: list[float] = []
     phases: dict[str, list[float]] = {}

@@ -32,9 +32,7 @@ MODES = ("ddp", "plain", "trainer", "plain-trainer")
 parser.add_argument("--mode", choices=MODES, required=True)
 parser.add_argument("--out", type=Path, required=True, help="a directory for this run")
 parser.add_argument("--steps", type=int, default=80)
-parser.add_argument("--kill-step", type=int, help="SIGKILL --kill-rank in this step, once")
-parser.add_argument("--kill-rank", type=int, default=2)
-parser.add_argument("--kill-delay-s", type=float, default=0.0, help="wait before the kill")
+parser.add_argument("--kill-step", type=int, help="SIGKILL rank 2 in this step, once")
 parser.add_argument("--checkpoint", action="store_true", help="plain: save every step, and load")
 parser.add_argument("--pause-ms", type=float, default=0.0, help="what a longer step would take")
 parser.add_argument("--pause-ms-per-sample", type=float, default=0.0, help="with --mode=ddp")
@@ -113,13 +111,12 @@ def pause(step: int, more_ms: float = 0.0) -> None:
 
 def maybe_die(rank: int, step: int) -> None:
     """Inject the fault at the beginning of its step, so that no rank can finish this step."""
-    if step != args.kill_step or rank != args.kill_rank:
+    if step != args.kill_step or rank != 2:
         return
     try:
         fd = os.open(args.out / "killed", os.O_WRONLY | os.O_CREAT | os.O_EXCL)
     except FileExistsError:
         return  # once
-    time.sleep(args.kill_delay_s)
     os.write(fd, f"{time.monotonic_ns()}\n".encode())
     os.kill(os.getpid(), signal.SIGKILL)
 
@@ -196,10 +193,8 @@ def run_plain() -> None:
 
 
 def run_trainer() -> None:
-    """Train with the Trainer of Hugging Face. With "plain-trainer", the script is unmodified,
-    and continues from the trainer's own checkpoint."""
+    """Train with the Trainer of Hugging Face. With "plain-trainer", the script is unmodified."""
     from transformers import Trainer, TrainerCallback, TrainingArguments
-    from transformers.trainer_utils import get_last_checkpoint
 
     class Model(nn.Module):
         def __init__(self) -> None:
@@ -216,14 +211,12 @@ def run_trainer() -> None:
             use_cpu=True,
             disable_tqdm=True,
             ddp_find_unused_parameters=False,
-            save_strategy="steps" if args.checkpoint else "no",
-            save_steps=args.kill_step or 1,
+            save_strategy="no",
         )
         log = Log(options.process_index)
 
         class Steps(TrainerCallback):
             def on_step_begin(self, options, state, control, **_) -> None:
-                maybe_die(options.process_index, state.global_step)
                 pause(state.global_step)
 
             def on_step_end(self, options, state, control, **_) -> None:
@@ -233,7 +226,7 @@ def run_trainer() -> None:
         trainer = Trainer(Model(), options, train_dataset=samples, callbacks=[Steps()])
         if job is not None:
             job.adapt(trainer)
-        trainer.train(get_last_checkpoint(args.out))
+        trainer.train()
 
     if args.mode == "trainer":
         import resilient

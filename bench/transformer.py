@@ -1,0 +1,229 @@
+"""The training that real_size.py measures: a transformer of the size of GPT-2, with AdamW.
+
+The same functions run under resilient-run, and as a plain script under torchrun. The plain script
+has its best case: it saves a checkpoint just before the kill, and reads it from the page cache. The
+sequences are short, because the cost of a recovery depends on the state and not on the batch.
+
+Each process appends a line to events.jsonl at each point that it passes; see `common.Event`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import os
+import signal
+import sys
+import time
+import zlib
+from collections.abc import Iterable
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from common import Event
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler, StackDataset
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--kind", choices=("ddp", "fsdp", "trainer"), required=True)
+parser.add_argument("--plain", action="store_true", help="the script for torchrun")
+parser.add_argument("--out", type=Path, required=True, help="a directory for this run")
+parser.add_argument("--layers", type=int, required=True)
+parser.add_argument("--pretrained", required=True, help="the model of the Trainer")
+parser.add_argument("--kill-step", type=int, required=True, help="the last rank dies in this step")
+parser.add_argument("--steps", type=int, required=True)
+args = parser.parse_args()
+if args.kind == "trainer":
+    from transformers import GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
+
+WIDTH, NUM_HEADS, NUM_TOKENS = 768, 12, 8
+NUM_WORDS = 50257 * min(args.layers, 12) // 12  # so a smaller model has the same proportions
+tokens = torch.randint(NUM_WORDS, (4096, NUM_TOKENS), generator=torch.Generator().manual_seed(0))
+
+
+class Transformer(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(NUM_WORDS, WIDTH)
+        self.blocks = nn.Sequential()
+        for _ in range(args.layers):
+            block = nn.TransformerEncoderLayer(WIDTH, NUM_HEADS, 4 * WIDTH, batch_first=True)
+            self.blocks.append(block)
+
+    def forward(self, words: torch.Tensor) -> torch.Tensor:
+        scores = self.blocks(self.embedding(words)) @ self.embedding.weight.T
+        return F.cross_entropy(scores.flatten(0, 1), words.roll(-1, 1).flatten())
+
+
+def log(point: str, step: int = -1, **more: int) -> None:
+    if torch.cuda.is_initialized():
+        more["gpu_bytes"] = torch.cuda.max_memory_allocated()
+        torch.cuda.reset_peak_memory_stats()
+    if emulator := sys.modules.get("gpu_emulator"):
+        own = [
+            its for pid, its in emulator.usages(os.environ["EMULATOR_DIR"]) if pid == os.getpid()
+        ]
+        more["host_bytes"] = sum(its.to_host_bytes + its.to_device_bytes for its in own)
+    rank, times = int(os.environ["RANK"]), (time.monotonic(), time.process_time())
+    with open(args.out / "events.jsonl", "a") as file:
+        file.write(json.dumps(Event(point, step, rank, os.getpid(), *times, **more)) + "\n")
+
+
+def is_first_attempt() -> bool:
+    return not (args.out / "killed").exists()
+
+
+def kill_last_rank() -> None:
+    if args.plain:
+        dist.barrier()  # the checkpoint is complete
+    if dist.get_rank() == dist.get_world_size() - 1:
+        (args.out / "killed").touch()
+        log("killed")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def log_digest(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """Log a checksum of this rank's parameters and optimizer state."""
+    digest = 0
+    for param in model.parameters():
+        for tensor in (param, *(value for _, value in sorted(optimizer.state[param].items()))):
+            local = tensor.to_local() if isinstance(tensor, DTensor) else tensor
+            digest = zlib.crc32(local.detach().cpu().contiguous().numpy(), digest)
+    log("ended", digest=digest, num_params=sum(param.numel() for param in model.parameters()))
+
+
+# ---------------------------------------------------------------- DDP and FSDP2
+
+
+def build(device: torch.device) -> tuple[nn.Module, torch.optim.Optimizer]:
+    log("entered")
+    torch.manual_seed(0)
+    model: nn.Module = Transformer()
+    if args.kind == "fsdp":
+        for module in (*model.blocks, model):
+            fully_shard(module)
+    else:
+        # Plain DDP changes its buckets after the first step of each process. With more than two
+        # ranks, this changes the order of the sums. The option keeps the buckets, and so the bits.
+        keeps_buckets = dist.get_world_size() > 2
+        model = DistributedDataParallel(model.to(device), find_unused_parameters=keeps_buckets)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
+    log("built")
+    return model, optimizer
+
+
+def train(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    batches: Iterable[tuple[int, torch.Tensor]],
+    device: torch.device,
+) -> None:
+    kills = is_first_attempt()
+    for step, words in batches:
+        log("batch", step)
+        if step == args.steps:
+            log_digest(model, optimizer)
+            return
+        if step == args.kill_step and kills:
+            if args.plain and (args.kind == "fsdp" or dist.get_rank() == 0):
+                random = torch.cuda if device.type == "cuda" else torch
+                state = model.state_dict(), optimizer.state_dict(), random.get_rng_state()
+                torch.save(state, checkpoint_path())
+            kill_last_rank()
+        loss = model(words.to(device))
+        log("forward", step)
+        loss.backward()
+        log("backward", step)
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def checkpoint_path() -> Path:
+    return args.out / f"checkpoint-{dist.get_rank() if args.kind == 'fsdp' else 0}.pt"
+
+
+def run_managed(job) -> None:
+    model, optimizer = build(job.device)
+    loader = job.loader(tokens, batch_size=1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    log("protected")
+    for _ in job.epochs(1):
+        train(model, optimizer, enumerate(loader, loader.num_done), job.device)
+        return
+
+
+def run_plain() -> None:
+    device = torch.device("cpu")
+    if torch.cuda.is_available():
+        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+        torch.cuda.set_device(device)
+    dist.init_process_group("gloo" if device.type == "cpu" else "nccl")
+    model, optimizer = build(device)
+    step = 0 if is_first_attempt() else args.kill_step
+    loader = DataLoader(tokens, sampler=DistributedSampler(tokens, shuffle=False))
+    batches = itertools.islice(enumerate(loader), step, None)
+    if step:
+        state = torch.load(checkpoint_path(), "cpu", mmap=True, weights_only=False)
+        model.load_state_dict(state[0])
+        optimizer.load_state_dict(state[1])
+        (torch.cuda if device.type == "cuda" else torch).set_rng_state(state[2])
+        del state
+    log("protected")
+    train(model, optimizer, batches, device)
+    dist.destroy_process_group()
+
+
+# ---------------------------------------------------------------- the Trainer of Hugging Face
+
+
+def run_trainer(job=None) -> None:
+    options = TrainingArguments(
+        str(args.out),
+        per_device_train_batch_size=1,
+        max_steps=args.steps + 1,
+        save_strategy="no",
+        use_cpu=not torch.cuda.is_available(),
+        disable_tqdm=True,
+        ddp_find_unused_parameters=int(os.environ["WORLD_SIZE"]) > 2,  # see `build`
+    )
+    log("entered")
+    kills = is_first_attempt()
+
+    class Points(TrainerCallback):
+        def on_train_begin(self, options, state, control, **_) -> None:
+            log("protected")
+
+        def on_step_begin(self, options, state, control, **_) -> None:
+            log("batch", state.global_step)
+            if state.global_step == args.kill_step and kills:
+                kill_last_rank()
+
+        def on_pre_optimizer_step(self, options, state, control, **_) -> None:
+            log("backward", state.global_step)
+
+        def on_step_end(self, options, state, control, **_) -> None:
+            control.should_save = args.plain and state.global_step == args.kill_step
+
+    model = GPT2LMHeadModel.from_pretrained(args.pretrained, n_layer=args.layers)
+    model.register_forward_hook(lambda *_: log("forward"))
+    samples = StackDataset(input_ids=tokens, labels=tokens)
+    trainer = Trainer(model, options, train_dataset=samples, callbacks=[Points()])
+    log("built")
+    if job is not None:
+        job.adapt(trainer)
+    trainer.train(resume_from_checkpoint=args.plain and not kills)
+    log_digest(model, trainer.optimizer)
+
+
+if args.plain:
+    (run_trainer if args.kind == "trainer" else run_plain)()
+else:
+    import resilient
+
+    resilient.train(run_trainer if args.kind == "trainer" else run_managed)()
