@@ -30,6 +30,9 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, StackDataset
 
+import resilient
+from resilient.worker.heap import keep_freed_memory
+
 parser = argparse.ArgumentParser()
 parser.add_argument("--kind", choices=("ddp", "fsdp", "trainer"), required=True)
 parser.add_argument("--plain", action="store_true", help="the script for torchrun")
@@ -222,8 +225,8 @@ def run_trainer(job=None) -> None:
 
 
 if args.plain:
+    if not torch.cuda.is_available():
+        keep_freed_memory()  # as resilient-run does
     (run_trainer if args.kind == "trainer" else run_plain)()
 else:
-    import resilient
-
     resilient.train(run_trainer if args.kind == "trainer" else run_managed)()

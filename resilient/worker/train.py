@@ -67,7 +67,7 @@ from resilient.training.epochs import AlreadyReturned
 from resilient.training.injector import Injector
 from resilient.training.job import Job
 from resilient.training.metrics import MetricsLog
-from resilient.worker import failure, idle_rank_transfer, new_process
+from resilient.worker import failure, heap, idle_rank_transfer, new_process
 from resilient.worker.agent_client import AgentClient
 
 CHECKPOINT_VARIABLE = "RESILIENT_CHECKPOINT"
@@ -645,6 +645,8 @@ class _Worker:
         is_aborting = self._client.is_aborting
         device = self._context.device = groups.pick_device(local_rank)
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
+        if device.type == "cpu":
+            heap.keep_freed_memory()
         if device.type == "cuda":
             nccl.set_up()
             nccl.take_over_groups(device, is_aborting)
