@@ -56,9 +56,13 @@ class Ready(Message, frozen=True):
 
 
 class Joined(Message, frozen=True):
-    """The worker has created the process groups of the generation."""
+    """The worker has created the process groups of the generation.
+
+    can_rehearse: a spare could run this train function with a fake process group.
+    """
 
     generation: int
+    can_rehearse: bool = True
 
 
 class Restored(Message, frozen=True):
@@ -239,10 +243,19 @@ class MayPersist(Message, frozen=True):
     allowed: bool
 
 
+class Rehearsal(msgspec.Struct, frozen=True):
+    """The rank that a spare pretends to be. The attributes are those of `Start`."""
+
+    generation: int
+    first_world_size: int
+    environment: dict[str, str]
+
+
 class Import(Message, frozen=True):
-    """Import these modules while you wait. The train function needs them."""
+    """Import these modules while you wait, because the train function needs them. Then rehearse."""
 
     modules: tuple[str, ...]
+    rehearsal: Rehearsal | None = None
 
 
 class ReturnFromMain(Message, frozen=True):

@@ -174,6 +174,8 @@ def make_parser() -> argparse.ArgumentParser:
 
     add("spares", type=int, default=1, metavar="N", help="processes to keep ready on each node, "
         "which replace failed ones (default: 1)")  # fmt: skip
+    add("rehearse", action=check_env, help="let each spare run the train function for one step "
+        "that is thrown away, so that a replacement need not compile the model")  # fmt: skip
     add("replace", choices=["yes", "no"], default="yes", help="whether to replace a dead rank; "
         "no: the other ranks continue without it (default: yes)")  # fmt: skip
     add("min-world-size", type=int, default=None, metavar="N", help="allow the job to continue on "
@@ -449,6 +451,7 @@ def make_options(args: argparse.Namespace, argv: tuple[str, ...] = ()) -> Any:
         kubeflow=_read_kubeflow(),
         slow_ranks=args.slow_ranks,
         verify_every=args.verify_every,
+        rehearse=args.rehearse,
     )
 
 

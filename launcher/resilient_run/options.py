@@ -108,6 +108,7 @@ class Options:
     tensorboard: str = ""
     kubeflow: KubeflowOptions | None = None
     slow_ranks: str = "report"
+    rehearse: bool = False
 
     @property
     def node_config(self) -> NodeConfig:

@@ -130,6 +130,10 @@ class WorkerPool:
         self._enters_once = False  # a process can call the train function only once
         self._reentry_errors: set[tuple[str, str]] = set()  # the type and the frame of each error
         self._imports: tuple[str, ...] = ()  # modules that the train function needs
+        self._rehearses = options.rehearse
+        # The order for spares. It exists from the first step of a generation until the next fault.
+        self._rehearsal: wire.Rehearsal | None = None
+        self._aborted_generation = -1
         self._has_zygote = True
         self._is_closed = False
         self._all_gone: asyncio.Future[None] | None = None
@@ -417,6 +421,7 @@ class WorkerPool:
 
     def _abort(self, generation: int, workers: tuple[Worker, ...], reason: str) -> None:
         abort = wire.Abort(generation, reason)
+        self._rehearsal, self._aborted_generation = None, generation
         for worker in workers:
             self._send(worker, abort)
         self.detector.stop()
@@ -515,6 +520,7 @@ class WorkerPool:
         process = self.processes[worker]
         self._on_worker(process)  # first handle the messages that the worker sent before it ended
         del self.processes[worker]
+        self._rehearsal = None  # if a rehearsal has killed a spare, it would kill the next one, too
         timer = self._zygote_timers.pop(worker, None)
         if timer is not None:
             timer.cancel()
@@ -580,16 +586,24 @@ class WorkerPool:
                 if self.options.checkpoint_every or may_send:
                     self.writer.start()
             self._see(ev.WorkerReady(worker, message.persisted_step, message.parallel))
-            if self._imports and not self._is_member(worker):
-                process.send(wire.Import(self._imports))
+            if (self._imports or self._rehearsal) and not self._is_member(worker):
+                process.send(wire.Import(self._imports, self._rehearsal))
         elif isinstance(message, wire.Joined):
             process.unanswered_attempt = None  # it has joined a generation, so it writes no more
             self._see(ev.WorkerJoined(worker, message.generation))
+            if self._rehearses and not message.can_rehearse:
+                self._rehearses = False
+                self._say(
+                    "--rehearse has no effect, because it does not support GPUs, parallel=, FSDP2 "
+                    "or init_process_group=False"
+                )
         elif isinstance(message, wire.Restored):
             self.rank_pages.restored(worker)
             self._see(ev.WorkerRestored(worker, message.generation))
         elif isinstance(message, wire.Stepped):
             self._see(ev.WorkerStepped(worker, message.generation, message.step))
+            if self._rehearses and message.generation > self._aborted_generation:
+                self._begin_rehearsals()
         elif isinstance(message, wire.CheckpointOnDisk):
             if message.attempt == process.unanswered_attempt:
                 process.unanswered_attempt = None
@@ -604,9 +618,7 @@ class WorkerPool:
                 self._see(ev.DrainRequested(message.signum))
         elif isinstance(message, wire.Imported):
             self._imports = max(self._imports, message.modules, key=len)
-            for other in self.processes.values():
-                if other.ready and not self._is_member(other.worker):
-                    other.send(wire.Import(message.modules))
+            self._tell_spares(wire.Import(message.modules))
             known = tuple(m for m in message.modules if m.partition(".")[0] in IMPORTED_AHEAD)
             if self.options.launch.forks and len(known) >= MIN_MODULES:
                 self.loop.call_later(
@@ -624,6 +636,22 @@ class WorkerPool:
             if not isinstance(report, ev.WorkerFinished):
                 report = replace(report, persisted_step=self._newest_on_disk(report.persisted_step))
             self._see(report)
+
+    def _tell_spares(self, order: wire.Import) -> None:
+        for process in self.processes.values():
+            if process.ready and not self._is_member(process.worker):
+                process.send(order)
+
+    def _begin_rehearsals(self) -> None:
+        """Let the spares rehearse, because the recovery is over and torch's caches are filled."""
+        plan = self.plan
+        if plan is not None and self._rehearsal is None:
+            last = plan.members[-1]
+            values = environment.of_member(self.options, plan, last, self.roles, self.restart_count)
+            del values["MASTER_PORT"]  # a rehearsal must not reach the store of the ranks
+            size = plan.first_world_size or plan.world_size
+            self._rehearsal = wire.Rehearsal(plan.generation + 1, size, values)
+            self._tell_spares(wire.Import((), self._rehearsal))
 
     def _newest_on_disk(self, known: int | None) -> int | None:
         """Return `known`, or a newer step that the writer process has published."""

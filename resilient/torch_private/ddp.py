@@ -18,7 +18,7 @@ import functools
 import inspect
 import weakref
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any, NoReturn
 
 import torch
@@ -100,6 +100,19 @@ def end_generation() -> None:
             "this DistributedDataParallel module belongs to an earlier call of the train function. "
             "Create it inside the train function",
         )
+
+
+def exchange_nothing() -> None:
+    """Let the reducers keep their own gradients, because a fake process group returns no result."""
+
+    def keep(state: None, bucket: Any) -> Any:
+        future: Any = torch.futures.Future()
+        future.set_result(bucket.buffer())
+        return future
+
+    for module in _with_reducer:
+        with suppress(RuntimeError):  # the script has registered a hook
+            torch.distributed._register_comm_hook(module.reducer, None, keep)
 
 
 def bypass_reducer(module: DistributedDataParallel) -> None:

@@ -55,6 +55,8 @@ class TrainCall:
         before_protect: is called at the beginning of `protect`.
     """
 
+    is_rehearsal = False
+
     def __init__(
         self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
     ) -> None:

@@ -61,6 +61,7 @@ class PlainJob:
         self.world_size = self.first_world_size = int(os.environ["WORLD_SIZE"])
         self.device = groups.pick_device(self.local_rank)
         self.step = self.generation = 0
+        self.is_rehearsal = False
         self._trial, self._is_made, self._num_records = trial, False, 0
         self._epoch, self._max_steps = -1, sys.maxsize
         self._samplers: list[Any] = []

@@ -69,6 +69,7 @@ from resilient.training.job import Job
 from resilient.training.metrics import MetricsLog
 from resilient.worker import failure, heap, idle_rank_transfer, new_process
 from resilient.worker.agent_client import AgentClient
+from resilient.worker.rehearsal import rehearse
 
 CHECKPOINT_VARIABLE = "RESILIENT_CHECKPOINT"
 METRICS_VARIABLE = "RESILIENT_METRICS"
@@ -542,6 +543,10 @@ class _Worker:
                 self._report_checkpoint()
             elif isinstance(order, wire.Import):
                 import_all(order.modules, stop=client.has_order)
+                if order.rehearsal and not self._has_entered and not client.has_order():
+                    self._has_entered, exact = True, self._context.exact
+                    state = functools.partial(_state, exact=exact, parallel=None)
+                    rehearse(self._function, order.rehearsal, client.has_order, state, exact)
             else:
                 client.page.act(Activity.STARTING)  # the rest of the script may take any time
                 try:
@@ -628,7 +633,8 @@ class _Worker:
             if not self._has_entered and start.local_rank == 0 and start.world_size > 1:
                 groups.warn_if_not_abortable(device)
         client.page.act(Activity.BUILDING)
-        client.send(wire.Joined(start.generation))
+        can_rehearse = device.type == "cpu" and self._init_process_group and start.mesh is None
+        client.send(wire.Joined(start.generation, can_rehearse))
         generation_context = GenerationContext(
             start.generation,
             start.rank,
