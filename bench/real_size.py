@@ -13,7 +13,7 @@ prints a table with these columns:
 * On GPUs, a table has the peak of the memory that torch has allocated. The emulator also counts the
   bytes that all ranks copy to or from the host in the recovery. Its times are never printed.
 
-The values of torchrun are in their own row. The factors in brackets compare with this row.
+The factors in brackets compare with torchrun, which has the same settings of `malloc`.
 """
 
 from __future__ import annotations

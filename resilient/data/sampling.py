@@ -133,7 +133,7 @@ class Shuffler:
             )
         self._is_checked = True
         if dist.is_initialized() and dist.get_world_size() > 1:
-            first = gather(b"" if dist.get_rank() else msgspec.msgpack.encode(used), None)[0]
+            first = gather(msgspec.msgpack.encode(used), None)[0]
             start = start._replace(generators=msgspec.msgpack.decode(first, type=Generators))
             drawn = drawn if start.generators == used else self.repeat(start)
             self._check_ranks_agree(drawn if self.is_whole else start.attributes)

@@ -1,6 +1,6 @@
-"""A compiled model with dropout. Rank 1 dies in step 3, when a spare has begun to rehearse.
+"""A compiled model with dropout. With --kill, rank 1 dies in step 3, when the file `go` exists.
 
-Each call of the train function notes in calls.jsonl how many graphs its process has compiled.
+Each call of the train function notes in calls.jsonl how many graphs it has compiled.
 """
 
 import argparse
@@ -59,7 +59,10 @@ def train(job):
     else:
         model = forward = DDP(torch.compile(net, backend=backend))
     optimizer = torch.optim.AdamW(model.parameters())
-    loader = job.loader(data, 4, shuffle=True)
+    if args.habit == "stream":
+        loader = job.loader(lambda shard, num_shards, epoch: iter(data[shard::num_shards]), 4)
+    else:  # the ranks exchange the random numbers of this sampler
+        loader = job.loader(data, 4, sampler=torch.utils.data.RandomSampler(data))
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(1):
         for x in loader:

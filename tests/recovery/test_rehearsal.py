@@ -37,7 +37,7 @@ def kill_after_rehearsal(launch, habit: str) -> Run:
     return run
 
 
-@pytest.mark.parametrize("habit", ["inside", slow("outside"), slow("exact")])
+@pytest.mark.parametrize("habit", ["inside", slow("outside"), slow("exact"), slow("stream")])
 def test_the_replacement_compiles_nothing(launch, habit):
     run = kill_after_rehearsal(launch, habit)
     rehearsal, *later = calls_of(run)
