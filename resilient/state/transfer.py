@@ -24,6 +24,7 @@ from torch import Tensor
 from resilient.core import reshard as core
 from resilient.core.reshard import Box, Even, Grid, Holders, ReshardPlan, TensorLayout, Transfer
 from resilient.state.encoding import decode, dtype_name, dtype_of, encode
+from resilient.state.fills import take_over
 from resilient.state.gather import group_of
 from resilient.state.snapshot import StateSnapshot, Tensors, local_of
 from resilient.torch_private import gloo
@@ -201,8 +202,9 @@ class Boxes:
         if is_hollow(now) and is_alike and was.untyped_storage().resizable():
             now.set_(was)
             return 0
-        self._target(name).copy_(was)
-        return int(now.nbytes)
+        target = self._target(name)
+        take_over(target, was)
+        return 0 if target.data_ptr() == was.data_ptr() else target.nbytes
 
     def release(self, name: str) -> None:
         """Forget an old tensor, which frees its memory if the caller has forgotten it, too."""

@@ -66,8 +66,9 @@ from resilient.training.epochs import AlreadyReturned
 from resilient.training.injector import Injector
 from resilient.training.job import Job
 from resilient.training.metrics import MetricsLog
-from resilient.worker import failure, idle_rank_transfer, new_process
+from resilient.worker import failure, heap, idle_rank_transfer, new_process
 from resilient.worker.agent_client import AgentClient
+from resilient.worker.rehearsal import rehearse
 
 CHECKPOINT_VARIABLE = "RESILIENT_CHECKPOINT"
 METRICS_VARIABLE = "RESILIENT_METRICS"
@@ -541,6 +542,10 @@ class _Worker:
                 self._report_checkpoint()
             elif isinstance(order, wire.Import):
                 import_all(order.modules, stop=client.has_order)
+                if order.rehearsal and not self._has_entered and not client.has_order():
+                    self._has_entered, exact = True, self._context.exact
+                    state = functools.partial(_state, exact=exact, parallel=None)
+                    rehearse(self._function, order.rehearsal, client.has_order, state, exact)
             else:
                 client.page.act(Activity.STARTING)  # the rest of the script may take any time
                 try:
@@ -631,7 +636,8 @@ class _Worker:
         if start.resume_point.step and not self._has_entered:
             context.fill_record = fills.fetch_record(store)
         client.page.act(Activity.BUILDING)
-        client.send(wire.Joined(start.generation))
+        can_rehearse = device.type == "cpu" and self._init_process_group and start.mesh is None
+        client.send(wire.Joined(start.generation, can_rehearse))
         generation_context = GenerationContext(
             start.generation,
             start.rank,
@@ -648,6 +654,8 @@ class _Worker:
         is_aborting = self._client.is_aborting
         device = self._context.device = groups.pick_device(local_rank)
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
+        if device.type == "cpu":
+            heap.keep_freed_memory()
         if device.type == "cuda":
             nccl.set_up()
             nccl.take_over_groups(device, is_aborting)
