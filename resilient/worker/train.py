@@ -618,6 +618,7 @@ class _Worker:
         set_process_title(title_of_rank(start.rank))
         context.first_world_size = start.first_world_size or start.world_size
         self._prepare(start)
+        is_new = context.device is None
         device = context.device or self._take_device(start.local_rank)
         context.injector.reached("joining", context.step)
         check = functools.partial(context.check, start.generation)
@@ -633,7 +634,7 @@ class _Worker:
             check()
             if not self._has_entered and start.local_rank == 0 and start.world_size > 1:
                 groups.warn_if_not_abortable(device)
-        if start.resume_point.step and not self._has_entered:
+        if start.resume_point.step and is_new:
             context.fill_record = fills.fetch_record(store)
         client.page.act(Activity.BUILDING)
         can_rehearse = device.type == "cpu" and self._init_process_group and start.mesh is None
