@@ -141,8 +141,13 @@ _ByStep = dict[_StepKey, dict[int, Ranks]]
 
 
 def _by_step(held: Iterable[Group]) -> _ByStep:
-    """Return the ranks that have each shard of each step."""
+    """Return the ranks that have each shard of each step.
+
+    Without a mesh, a memory checkpoint counts only if no worker has the same step. It may lack a
+    section that the state of the worker includes. The ranks of a mesh take care of this themselves.
+    """
     there: _ByStep = {}
+    in_memory: _ByStep = {}
     for ranks, state_copies in held:
         for state_copy in state_copies:
             if not 0 <= state_copy.shard < state_copy.num_shards:
@@ -150,9 +155,10 @@ def _by_step(held: Iterable[Group]) -> _ByStep:
             if state_copy.source == BEGINNING:
                 continue
             key = _StepKey(state_copy.sharding_id, state_copy.num_shards, state_copy.step)
-            shards = there.setdefault(key, {})
+            is_second = state_copy.source == "memory" and not state_copy.sharding_id
+            shards = (in_memory if is_second else there).setdefault(key, {})
             shards[state_copy.shard] = shards.get(state_copy.shard, 0) | ranks
-    return there
+    return in_memory | there
 
 
 # ---------------------------------------------------------------- who gives it to whom

@@ -100,6 +100,7 @@ class _RankConfig(NamedTuple):
         order: a checksum of the order of the parameters in the optimizers.
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         rebalances, verify_every: the options with which the process was started.
+        is_young: the job has begun at step 0, and has no memory checkpoint yet.
     """
 
     shard: int
@@ -110,6 +111,7 @@ class _RankConfig(NamedTuple):
     copy_every: int
     rebalances: int
     verify_every: int
+    is_young: int
 
 
 class Protected:
@@ -165,7 +167,7 @@ class Protected:
         # The state, which is kept between two generations.
         self._live: CommittedState | None = None
         self._known_writes = KnownWrites()
-        self._is_young = False  # the job has begun at step 0, and has no memory checkpoint yet
+        self._is_young = False  # see `_RankConfig`
         self._generation = -1  # the generation that has restored the state
         self._shard = Shard()  # the shard of this state
         self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
@@ -304,6 +306,7 @@ class Protected:
             0 if checkpoints is None else copy_every,
             int(self._wants_to_rebalance),
             self.verify_every,
+            int(self._is_young),
         )
         return [_RankConfig(*its) for its in _all_gather([*own], self._group(), self._world_size)]
 
@@ -880,6 +883,7 @@ class Protected:
         The nodes may have been started with different options. Memory checkpoints and rebalancing
         are on only if every rank has them. The largest `verify_every` applies to all ranks.
         """
+        self._is_young = any(its.is_young for its in configs)
         self.rebalances = all(its.rebalances for its in configs)
         self.verify_every = max(its.verify_every for its in configs)
         checkpoints = self._memory_checkpoints
@@ -934,7 +938,7 @@ class Protected:
             Readiness(*its) for its in _all_gather([*words], self._group(), self._world_size)
         ]
         begins = checkpoints.agree(live.step, reports, is_extra=is_extra)
-        self._is_young = self._is_young and not checkpoints.steps()
+        self._is_young = self._is_young and checkpoints.is_on and not checkpoints.steps()
         # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of
         # another step could displace the copy of that step.
         if begins and live.step % (self.verify_every or 1) == 0:

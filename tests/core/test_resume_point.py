@@ -70,6 +70,13 @@ def test_a_shard_that_is_a_step_behind_is_not_lost() -> None:
     assert resume_point.lost_shards(held("0/3:39", "1/3:41", "2/3:41,40")) == ((0,), 3)
 
 
+def test_the_state_of_a_worker_is_never_mixed_with_a_memory_checkpoint() -> None:
+    for live_step, expected in ((7, (8, (0,))), (8, (8, (1,)))):
+        groups = [(bit(0), (StateCopy(8, "memory"),)), (bit(1), (StateCopy(live_step),))]
+        point = resume_point.newest_resume_point(groups, committed_step=8, persisted_step=None)
+        assert point == ResumePoint(ResumeKind.MEMORY, *expected)
+
+
 def test_a_job_without_its_first_checkpoint_begins_again_as_the_last_resort() -> None:
     young = held("0/1:0?", "0/1:")
     point = resume_point.newest_resume_point(young, committed_step=3, persisted_step=None)
