@@ -43,6 +43,7 @@ from resilient.state.gather import gather, group_of
 from resilient.state.rng import RandomState, set_seed
 from resilient.torch_private import gloo
 from resilient.torch_private.data_loader import keeping_child_handler
+from resilient.torch_private.process_groups import is_group_fake
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True):
@@ -277,7 +278,7 @@ class Stream:
                 encoded = msgspec.msgpack.encode(records if self._is_first_of_replica else {})
                 found = map(_decoder.decode, gather(encoded, None))
                 records = {number: record for its in found for number, record in its.items()}
-        if sums.mismatch:
+        if sums.mismatch and not is_group_fake():  # a rehearsal has only its own part of the sum
             raise ConfigError(
                 "the iterable data of job.loader() gives other samples each time, or on each rank. "
                 "Give its shuffling a fixed seed, and create its generators in __iter__. Pass all "

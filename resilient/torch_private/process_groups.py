@@ -36,6 +36,10 @@ def join_fake_group(rank: int, world_size: int) -> None:
     distributed_c10d.init_process_group("fake", store=FakeStore(), rank=rank, world_size=world_size)
 
 
+def is_group_fake() -> bool:
+    return distributed_c10d.is_initialized() and distributed_c10d.get_backend() == "fake"
+
+
 def forget_process_groups() -> None:
     """Remove all process groups from torch's tables, also half-made ones.
 
