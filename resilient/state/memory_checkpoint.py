@@ -463,9 +463,8 @@ class MemoryCheckpoints:
         if self._num_bytes < _SMALL_BYTES:
             self._reserve_pair(*arguments)
         else:  # this takes about 1 s for each GiB
-            self._reserving = threading.Thread(
-                target=self._reserve_pair, args=arguments, daemon=True
-            )
+            # A daemon thread that is still in torch when Python exits would abort the process.
+            self._reserving = threading.Thread(target=self._reserve_pair, args=arguments)
             self._reserving.start()
 
     # ------------------------------------------------------------ memory
