@@ -87,7 +87,7 @@ def is_capturing(device: torch.device) -> bool:
     return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
 
 
-def free_memory(device: torch.device | None, *, all_of_it: bool) -> None:
+def free_memory(device: torch.device | None, *, all_of_it: bool, has_cycles: bool = False) -> None:
     """Free the device memory of the old generation, if the next one could need it.
 
     Most of this memory is already free for new tensors of this process. There are two exceptions:
@@ -100,11 +100,12 @@ def free_memory(device: torch.device | None, *, all_of_it: bool) -> None:
 
     Args:
         all_of_it: do both in any case, because the device has run out of memory.
+        has_cycles: collect the garbage in any case. The modules of FSDP2 are in cycles.
     """
     if device is None or device.type == "cpu":
         return
     used_bytes = torch.accelerator.memory_allocated(device)
-    if all_of_it or used_bytes > _used_bytes.get(device, 0) + TOLERATED_BYTES:
+    if all_of_it or has_cycles or used_bytes > _used_bytes.get(device, 0) + TOLERATED_BYTES:
         gc.collect()
         used_bytes = torch.accelerator.memory_allocated(device)
     _used_bytes[device] = used_bytes

@@ -808,7 +808,8 @@ class _Worker:
         if self._error is None:
             error.__traceback__ = None
         self._leave_groups()
-        free_memory(self._context.device, all_of_it=harm is Harm.MEMORY)
+        device, has_mesh = self._context.device, self._context.protected.HAS_MESH
+        free_memory(device, all_of_it=harm is Harm.MEMORY, has_cycles=has_mesh)
         self._client.leave()
 
     def _leave_groups(self) -> None:

@@ -20,10 +20,19 @@ from tests.gpu import IS_EMULATED, emulator
 WIDTH, NUM_LAYERS, NUM_EPOCHS, NUM_STEPS = 512, 8, 2, 4
 
 
+def bytes_through_host() -> int:
+    if not IS_EMULATED:
+        return 0
+    usage = dict(emulator.usages(os.environ["EMULATOR_DIR"]))[os.getpid()]
+    return usage.to_host_bytes + usage.to_device_bytes
+
+
 def train(job: resilient.Job | None) -> None:
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
     torch.cuda.set_device(device)
     torch.manual_seed(0)
+    torch.ones(1, device=device)  # now the emulator has counters for this process
+    counts = [bytes_through_host()]
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(NUM_LAYERS)))
     if "fsdp" in sys.argv:
         for layer in [*model, model]:
@@ -41,16 +50,13 @@ def train(job: resilient.Job | None) -> None:
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
+            counts.append(bytes_through_host())
             dist.all_reduce(loss.detach())
             with job.section("log") if job else contextlib.nullcontext():
                 loss.item()
     state_bytes = 3 * 4 * NUM_LAYERS * WIDTH * (WIDTH + 1)
     used = {"peak": torch.cuda.max_memory_allocated(), "loss": loss.item()}
-    if IS_EMULATED:
-        usage = dict(emulator.usages(os.environ["EMULATOR_DIR"]))[os.getpid()]
-        used |= {
-            name: getattr(usage, f"{name}_bytes") / state_bytes for name in ("to_host", "to_device")
-        }
+    used["states_through_host"] = (counts[1] - counts[0]) / state_bytes  # up to the first step
     print(f"{json.dumps(used)}\n", end="", flush=True)
 
 

@@ -28,8 +28,8 @@ def test_a_replica_is_replaced_without_a_second_copy_and_without_the_host(launch
     plain = used(launch, arguments=("plain",))
     ours = used(launch, KILL, "--memory-checkpoint-every=0", arguments=())
     assert ours["loss"] == plain["loss"] and ours["peak"] <= 1.05 * plain["peak"]
-    if IS_EMULATED:  # only the script's first weights have come from the host
-        assert ours["to_host"] < 0.05 and ours["to_device"] < plain["to_device"] + 0.05, ours
+    if IS_EMULATED:  # a restart loads at least the first weights, and a recovery small tensors only
+        assert ours["states_through_host"] < 0.01 < 1 / 3 < plain["states_through_host"]
 
 
 @pytest.mark.parametrize(

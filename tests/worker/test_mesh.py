@@ -67,7 +67,8 @@ class Job:
     def __init__(self, agent: Agent, out: Path, parallel: str, **environment: str) -> None:
         self.agent, self.out = agent, out
         self.environment = {"OUT": str(out), "PARALLEL": parallel, **environment}
-        self.environment |= agent.checkpoints(int(parallel == REPLICAS))  # others have copy_every
+        # The toy has a collective after its optimizer step, so replicas need checkpoints, too.
+        self.environment |= agent.checkpoints(int(parallel in (REPLICAS, HYBRID)))
         self.generation = -1
         self.ranks: list[Worker] = []
         self.layout: MeshLayout | None = None
