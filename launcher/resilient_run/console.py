@@ -124,8 +124,9 @@ class Console:
             self._has_told_set_up = True
             self.say(
                 f"the script's set-up before job.protect() took {self._set_up_s:.1f} s of this "
-                "recovery. Load data before the train function is called, keep other slow results "
-                "with job.build(lambda: ...), and create the model with the same seed on all ranks"
+                "recovery. Import modules and load data before the train function is called, keep "
+                "other slow results with job.build(lambda: ...), and create the model with the "
+                "same seed on all ranks"
             )
 
     def _tell_error(self, who: str, error: ErrorInfo, step: int) -> None:
