@@ -871,6 +871,11 @@ class Protected:
 
     # ------------------------------------------------------------ the memory of the node
 
+    @property
+    def has_memory_checkpoints(self) -> bool:
+        """Whether this generation makes memory checkpoints."""
+        return self._memory_checkpoints is not None and self._memory_checkpoints.is_on
+
     def _agree_on_options(
         self,
         configs: Sequence[_RankConfig],

@@ -135,7 +135,7 @@ class BatchHooks:
         steps = self._steps
         if not self.protected:
             steps.begin_call()
-            steps.check()
+            steps.check_in_evaluation()
             self._check_unprotected()
             return True
         steps.end_step()
@@ -196,7 +196,10 @@ class BatchHooks:
             self._steps.clock.add_data(began_ns, num_samples)
 
     def check_interrupted(self) -> None:
-        self._steps.check()
+        if self.protected:
+            self._steps.check()
+        else:
+            self._steps.check_in_evaluation()
 
     def progress(self) -> None:
         self._page.progress()

@@ -234,6 +234,17 @@ class Steps:
             raise Interrupted(f"generation {generation} has ended")
         self._context.check(generation)
 
+    def check_in_evaluation(self) -> None:
+        """Raise Interrupted like `check`, unless the job could then lose its state.
+
+        An evaluation may run between `optimizer.step()` and the request for the next training
+        batch, which commits the step. If there are no memory checkpoints, the rank completes this
+        evaluation, and is interrupted after the commit.
+        """
+        is_uncommitted = self.phase is StepPhase.STEPPING and self.is_made
+        if not is_uncommitted or self._protected.has_memory_checkpoints:
+            self.check()
+
     def reached(self, point: str) -> None:
         """Cause the faults that are to be injected at this point."""
         self._context.injector.reached(point, self.step, self._protected)

@@ -47,7 +47,7 @@ def logged(run: Run, kind: str) -> list[list[str]]:
     ],
     ids=" ".join,
 )
-def test_killed_ranks_change_neither_the_model_nor_the_log(launch, tmp_path, device, arguments):
+def test_killed_ranks_change_neither_the_model_nor_the_log(launch, tmp_path, arguments):
     """Ranks die between batches, in a validation within an epoch, and in the code after one."""
     unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=RANKS).wait()
     assert unbroken.code == 0 and unbroken.generations == 1, unbroken.text()
@@ -64,13 +64,6 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, tmp_path, dev
     export(str(checkpoints), str(tmp_path / "model.pt"))
     exported, last = torch.load(tmp_path / "model.pt"), final_state(unbroken.out)["net"]
     assert all(torch.equal(exported[name], last[name]) for name in last)  # the best weights
-    if "--validate" in arguments:
-        # The first validation is not repeated, unless a rank still had the state before the step.
-        said = ("a fault interrupted the code after step 3", "3 ranks continue from step 2 ")
-        if device == "cuda":  # no vote has confirmed the step, so an older copy may be needed
-            said = ("3 ranks continue from step 2 ", "3 ranks continue from step 1 ")
-        assert any(text in run.stderr for text in said), run.text()
-        return
     assert logged(run, "batch") == logged(unbroken, "batch")
     both = zip(logged(run, "after"), logged(unbroken, "after"), strict=True)
     missing = [set(expected).difference(lines) for lines, expected in both]

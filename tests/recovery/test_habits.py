@@ -49,7 +49,7 @@ def test_it_goes_on_as_if_nothing_had_happened(launch, habit, exact):
 def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(launch):
     """The evaluation comes before the commit. Rank 1 has committed the step, and is killed.
 
-    The first time rank 0 has no copy of the state before the step: it finishes the evaluation.
+    The job has no checkpoint to return to, so rank 0 finishes the evaluation.
     """
     arguments = ("--habit", "evaluated")
     unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()
@@ -62,7 +62,8 @@ def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(lau
     run = launch(*faults, script=SCRIPT, arguments=(*arguments, *lingers), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 3, run.text()
     assert len(list(run.out.glob("lingered-*"))) == 2, run.text()
-    assert run.stderr.count("an evaluation ran between optimizer.step() and the next batch") >= 1
+    steps = [its["plan"]["resume_point"]["step"] for its in run.effects("PublishPlan")[1:]]
+    assert steps == [5, 9], run.text()
     assert_same_state(run, unbroken)
 
 
