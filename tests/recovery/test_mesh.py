@@ -318,7 +318,7 @@ def test_more_is_lost_than_the_copies_cover_and_it_goes_on_from_disk(launcher, w
 def test_a_lost_shard_without_a_checkpoint_ends_the_job_with_a_clear_word(launcher, tmp_path):
     job = alone(
         launcher, tmp_path / "out", (1, 3, 1), "shard_data=True, copy_every=0",
-        TOY="kill:before:1:2",
+        "--memory-checkpoint-every=0", TOY="kill:before:1:2",
     )  # fmt: skip
     assert job.wait() == 70
     told = "shard 1 of 3 (pp 0, dp 1, tp 0 of pp 1 x dp 3 x tp 1) is lost"
@@ -380,13 +380,13 @@ def resume_points(job: Run) -> list[tuple[str, int]]:
 def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, tmp_path):
     """The second fault comes before a new checkpoint. Each replica has its own random numbers."""
     ranks = range(mesh[0] * mesh[1] * mesh[2])
-    for name, toy in (("unbroken", ""), ("out", f"{kills(ranks, 7)} {kills(ranks, 8)}")):
+    for name, toy in (("unbroken", ""), ("out", f"{kills(ranks, 13)} {kills(ranks, 14)}")):
         job = alone(
             launcher, tmp_path / name, mesh, parallel, "--memory-checkpoint-every=3",
-            TOY=toy, STEPS="12", NOISE="1",
+            TOY=toy, STEPS="16", NOISE="1",
         )  # fmt: skip
         assert job.wait() == 0, job.stderr
-    assert set(resume_points(job)) == {("memory", 6)}, job.stderr
+    assert set(resume_points(job)) == {("memory", 12)}, job.stderr
     compare(tmp_path / "out", tmp_path / "unbroken", exactly=True)
 
 

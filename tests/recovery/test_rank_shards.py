@@ -65,8 +65,9 @@ def test_a_later_comparison_finds_a_difference(launch) -> None:
 
 @pytest.mark.parametrize("kind", [slow("owner"), slow("stateless")])
 def test_a_kill_between_the_collectives_of_the_optimizer(launch, kind: str) -> None:
-    """Without optimizer state, the ranks are replicas, and need no memory checkpoint."""
-    run = run_job(launch, f"{kind} --strike", "--memory-checkpoint-every=0")
+    """Without optimizer state, the ranks are replicas. Shards always have memory checkpoints."""
+    every = f"--memory-checkpoint-every={2 * (kind == 'stateless')}"
+    run = run_job(launch, f"{kind} --strike", every)
     assert run.generations == 2, run.text()
     assert ("is a shard" in run.stderr) == (kind == "owner"), run.text()
     assert_models(run, expected(kind))
