@@ -115,7 +115,7 @@ def main(job: resilient.Job) -> None:
     optimizer = Momentum(model.parameters(), lr=0.05)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.8)
     loader = job.loader(torch.randn(NUM_STEPS * BATCH_SIZE * job.world_size, WIDTH), BATCH_SIZE)
-    if job.generation == 0:
+    if job.step == 0:
         torch.manual_seed(50 + job.rank)
     job.protect(**modules, optimizer=optimizer, scheduler=scheduler, loader=loader)
     optimizer.register_step_pre_hook(lambda *_: fault(job, "copied"))

@@ -380,13 +380,14 @@ def resume_points(job: Run) -> list[tuple[str, int]]:
 def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, tmp_path):
     """The second fault comes before a new checkpoint. Each replica has its own random numbers."""
     ranks = range(mesh[0] * mesh[1] * mesh[2])
-    for name, toy in (("unbroken", ""), ("out", f"{kills(ranks, 13)} {kills(ranks, 14)}")):
+    later = kills(ranks, 7).replace("before", "after")
+    for name, toy in (("unbroken", ""), ("out", f"{kills(ranks, 7)} {later}")):
         job = alone(
             launcher, tmp_path / name, mesh, parallel, "--memory-checkpoint-every=3",
-            TOY=toy, STEPS="16", NOISE="1",
+            TOY=toy, STEPS="12", NOISE="1",
         )  # fmt: skip
         assert job.wait() == 0, job.stderr
-    assert set(resume_points(job)) == {("memory", 12)}, job.stderr
+    assert len(resume_points(job)) >= 2 and set(resume_points(job)) == {("memory", 6)}, job.stderr
     compare(tmp_path / "out", tmp_path / "unbroken", exactly=True)
 
 
@@ -425,7 +426,8 @@ def test_all_ranks_of_two_nodes_die_and_continue_from_memory(launcher, etcd, who
 def held_job(launcher: Launcher, etcd, out: Path, *options: str, toy: str = "") -> MeshJob:
     """Start two nodes with one shard each, which stop in step 6.
 
-    The copies of step 6 have begun by then, so those of step 4 have arrived.
+    The copies of step 6 have begun by then, so those before the last step of the second epoch have
+    arrived, which are of step 5.
     """
     environment = {
         "OUT": str(out), "STEPS": "15", "PARALLEL": f"{SHARDED}, min_world_size=2", "NOISE": "1",
@@ -444,8 +446,9 @@ def held_job(launcher: Launcher, etcd, out: Path, *options: str, toy: str = "") 
 def wait_held(job: MeshJob, step: int) -> None:
     wait_until(lambda: len(list(job.out.glob(f"struck-hold-*-{step}"))) == 2, "the step", job.seen)
     status = min(job.alive, key=job.rank_of).ask_status()
-    assert status["copies"]["memory"] == status["copies"].get("peer") == step - 2, job.seen()
-    assert status["setbacks"]["a node is lost"] == "2 steps back (peer)"
+    arrived, setback = {6: (5, "1 step"), 10: (8, "2 steps")}[step]
+    assert status["copies"]["memory"] == status["copies"].get("peer") == arrived, job.seen()
+    assert status["setbacks"]["a node is lost"] == f"{setback} back (peer)"
 
 
 def release(job: MeshJob, step: int) -> None:
@@ -523,7 +526,7 @@ def test_a_job_that_stops_writes_the_shard_of_a_lost_node(launcher, etcd, with_n
     left.signal(signal.SIGTERM)
     assert left.wait() == 75, job.seen()
     (written,) = scan(tmp_path / "disk")
-    assert written.step in (4, 6)
+    assert written.step in (5, 6)
     again = alone(launcher, tmp_path / "again", (1, 2, 1), SHARDED, disk, STEPS="15", NOISE="1")
     assert again.wait() == 0, again.stderr
     assert min(losses_of(tmp_path / "again")) == written.step

@@ -83,7 +83,8 @@ def test_the_next_start_trains_on_the_batches_that_the_script_has_left(
 ):
     option = f"--checkpoint-dir={tmp_path / 'checkpoints'}"
     unbroken = launch(script=script_with(launcher), num_ranks=2).wait()
-    first = launch(option, script=script_with(launcher, after=line), num_ranks=2).wait()
+    more = ["--memory-checkpoint-every=1"] if code else []  # an exit commits no step
+    first = launch(option, *more, script=script_with(launcher, after=line), num_ranks=2).wait()
     assert (first.code, first.stdout) == (code, ""), first.text()
     second = launch(option, script=script_with(launcher), num_ranks=2).wait()
     assert re.search("continuing from step [56], from disk", second.stderr), second.text()
