@@ -41,7 +41,8 @@ MIXED = {
 )
 def test_killed_ranks_change_no_bit(launch, name, arguments):
     unbroken = finish(launch, name, "--fsdp", *arguments)
-    assert "the state has 2 shards" in unbroken.stderr, unbroken.text()
+    held = [its for event in unbroken.events("WorkerFinished") for its in event["state_copies"]]
+    assert sorted((its["shard"], its["num_shards"]) for its in held) == [(0, 2), (1, 2)], held
     faults = ["--inject=kill:rank=0,step=18"]
     run = finish(launch, name, "--fsdp", *arguments, *dies(*PLACES[name]), faults=faults)
     assert run.generations == 2 + len(PLACES[name]), run.text()
