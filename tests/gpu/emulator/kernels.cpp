@@ -131,9 +131,8 @@ bool needs_values(const OperatorHandle& op, const Stack& arguments) {
 
 // Only scalars and indices may be on the CPU. They are copied, because the script may change them.
 Tensor for_kernel(const Tensor& tensor, const OperatorHandle& op, size_t index, at::Device device) {
-  bool writes = is_written(op.schema().arguments()[index]), is_scalar = !tensor.dim() && !writes;
-  if (writes) tensor.mutable_data_ptr();  // this ends copy-on-write, as a real kernel does
-  if (tensor.is_cpu() && (is_scalar || (takes_indices(op) && index == 1)))
+  if (is_written(op.schema().arguments()[index])) tensor.mutable_data_ptr();  // ends copy-on-write
+  else if (tensor.is_cpu() && (tensor.dim() == 0 || (takes_indices(op) && index == 1)))
     return tensor.unsafeGetTensorImpl()->is_wrapped_number() ? tensor : tensor.clone();
   if (tensor.device() != device) {
     TORCH_CHECK(op.schema().name() == "aten::copy_", "Expected all tensors to be on the same ",
