@@ -30,11 +30,11 @@ from torch.distributed.tensor import DTensor, Shard
 from resilient.core.reshard import Even, Grid, Holders, TensorLayout, World, plan, whole
 from resilient.state import reshard
 from resilient.state.sharding import exchange, layouts_of
-from resilient.state.transfer import CHUNK_BYTES
 
 # ---------------------------------------------------------------- the transfer
 
 WIDTH = 1024
+CHUNK_BYTES = 64 << 20  # of the baseline
 
 
 def shapes_of(num_bytes: int) -> dict[str, tuple[int, ...]]:
@@ -118,7 +118,6 @@ def compare(
     rank = dist.get_rank()
     before, after = laid_out(shapes, *old), laid_out(shapes, *new)
     tables = exchange(before)
-    held = reshard.Held(rank, before) if rank in old[0] else None
     where = {r: (r,) for r in old[0]}
     sends, receives = between(
         plan(
@@ -135,7 +134,8 @@ def compare(
         theirs_s = plain(sends, receives, num_copied)
         dist.barrier()
         start_s = time.perf_counter()
-        moved, _ = reshard.reshard(layouts_of(tables), held, after)
+        held = {rank: dict(before)} if rank in old[0] else {}
+        moved = reshard.reshard(layouts_of(tables), held, after)
         dist.barrier()
         ours_s = time.perf_counter() - start_s
         num_copied = moved.copied_bytes

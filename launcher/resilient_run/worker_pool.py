@@ -443,14 +443,9 @@ class WorkerPool:
         function. Without a report, the job would kill it, although it may have the only copy of the
         state.
         """
-        assert process.left is not None and self.plan is not None
-        copies, wanted = process.left.state_copies, self.plan.resume_point
-        # The same choice as in `take_out` of `Protected` and of `ShardedState`.
-        same_mesh = [copy for copy in copies if copy.sharding_id == wanted.sharding_id]
-        taken = [copy for copy in same_mesh if copy.step == wanted.step]
-        state_copies = tuple(taken if taken or wanted.sharding_id else same_mesh[:1])
-        persisted_step = process.left.persisted_step
-        report = wire.LeftAfterAbort(generation, process.left.step, state_copies, persisted_step)
+        left = process.left
+        assert left is not None
+        report = wire.LeftAfterAbort(generation, left.step, left.state_copies, left.persisted_step)
         self._see(_report_of(process.worker, report))
 
     def _dump_stacks(self, effect: ev.DumpStacks) -> None:

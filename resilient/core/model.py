@@ -228,7 +228,7 @@ class ResumePoint:
         step: number of committed steps.
         source_ranks: ranks of the new generation that have the state of this step in memory,
             ascending. Empty unless kind is MEMORY. All other ranks receive the state from them;
-            `resume_point.sources` says who sends to whom.
+            `resume_point.rounds_of` says who sends to whom.
         lost: shards that no rank has any more. This is why an older step has to do.
         num_shards: the number of shards that `lost` counts in.
         sharding_id: the sharding metadata of the copies; see StateCopy. If it is set, a rank that

@@ -1,7 +1,8 @@
 """The training state of a worker: how it is kept, copied, sent to other ranks and written to disk.
 
-* `protect` keeps the state of a process, so that the training can continue after a fault. `sharded`
-  does the same in jobs with a mesh, and `rank_shards` if whole tensors differ between the ranks.
+* `protect` keeps the state of a process, so that the training can continue after a fault.
+* `restore` gives each rank of a new generation its share of the state, which `parts` defines.
+  `rank_shards` finds whole tensors that differ between the ranks.
 * `registry` and `optimizers` read and write the objects that are equal on all replicas.
 * `rank_state` keeps the small state of each rank. It reads the other objects with `objects`,
   `values` and `marks`, the buffers with `buffers`, and the generators with `rng`.

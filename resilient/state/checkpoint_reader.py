@@ -39,7 +39,8 @@ from resilient.state.checkpoint_files import (
     step_dir,
 )
 from resilient.state.encoding import decode, dtype_of
-from resilient.state.snapshot import PLACEMENT_KEY, StateSnapshot, Tensors
+from resilient.state.parts import Placement, placement_of
+from resilient.state.snapshot import StateSnapshot, Tensors
 
 METADATA_KEY = "resilient.small"  # existing checkpoints have this key
 """The name of the tensor with all values of the state that are not tensors."""
@@ -263,16 +264,13 @@ def load(directory: str | os.PathLike[str], step: int, shard: int = 0) -> StateS
     return _snapshot_of(part, step, read_tensors(part))
 
 
-def load_placement(directory: str | os.PathLike[str], step: int) -> tuple[Any, int]:
-    """Return how the state of a checkpoint was sharded, and its number of shards.
-
-    The first value is None if each rank had the whole state. Raises the same errors as `load`.
-    """
+def load_placement(directory: str | os.PathLike[str], step: int) -> Placement:
+    """Return the placement of shard 0 of a checkpoint. Raises the same errors as `load`."""
     path = step_dir(directory, step)
     if not path.is_dir():
         raise CheckpointMissing(f"there is no checkpoint {path}", step=step)
     num_shards = check(path, thorough=False).num_shards
-    return read_tree(shard_dir(path, 0, num_shards)).get(PLACEMENT_KEY), num_shards
+    return placement_of(read_tree(shard_dir(path, 0, num_shards)))
 
 
 def saved_batch_size(directory: str | os.PathLike[str], wanted: dict[str, Any]) -> int | None:

@@ -32,14 +32,13 @@ class CommittedState:
 
     Attributes:
         snapshot: the tensor state by reference, and copies of the metadata.
-        generation: the generation that restored or committed this state.
         is_dirty: the tensors may have been changed, although their version counters are the same.
         before_sections: the step as it was committed, if sections have ended since. The second
             value says whether they have changed the tensor state.
     """
 
-    def __init__(self, snapshot: StateSnapshot, generation: int) -> None:
-        self.snapshot, self.generation = snapshot, generation
+    def __init__(self, snapshot: StateSnapshot) -> None:
+        self.snapshot = snapshot
         self.is_dirty = False
         self.before_sections: tuple[StateSnapshot, bool] | None = None
         self._versions = self._read_versions()

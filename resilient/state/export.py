@@ -21,9 +21,9 @@ from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from resilient.state.checkpoint_files import STEP_DIR, shard_dir, step_dir
 from resilient.state.checkpoint_reader import check, newest_complete, read_tensors, read_tree
 from resilient.state.encoding import dtype_of
-from resilient.state.shard_snapshot import read_placement, size_of
+from resilient.state.parts import Placement, placement_of
 from resilient.state.sharding import classes_of, layouts_of
-from resilient.state.snapshot import NAMES, PLACEMENT_KEY, Tensors
+from resilient.state.snapshot import NAMES, Tensors
 from resilient.stderr import say
 
 
@@ -91,28 +91,25 @@ def read_module(path: Path, name: str = "") -> tuple[str, Tensors]:
         raise ConfigError(f"choose a module of {path} with --object. Its modules: {known}")
     name = name or next(iter(modules))
     wanted = set(modules[name].values())
-    if PLACEMENT_KEY in trees[0]:
-        tensors = _join(shards, trees[0][PLACEMENT_KEY], wanted)
-    else:
-        tensors = read_tensors(path, wanted)
+    placement = placement_of(trees[0])
+    # If each rank had whole tensors, a script would save those of rank 0.
+    tensors = (
+        _join(shards, placement, wanted) if placement.tables else read_tensors(shards[0], wanted)
+    )
     if missing := sorted(wanted - tensors.keys()):
         raise CheckpointCorrupt(f"{missing[0]} is missing")
     return name, {key: tensors[source] for key, source in modules[name].items()}
 
 
-def _join(shards: list[Path], metadata: Any, wanted: set[str]) -> Tensors:
+def _join(shards: list[Path], placement: Placement, wanted: set[str]) -> Tensors:
     """Join the parts of tensors that the ranks of a mesh had.
 
     Args:
         shards: the directory of each shard.
-        metadata: the sharding metadata in the checkpoint.
         wanted: the names of the tensors.
     """
-    placement = read_placement(metadata, 0)
-    if not placement.tables:  # each rank had whole tensors, and a script would save those of rank 0
-        return read_tensors(shards[0], wanted)
     layouts = layouts_of(placement.tables)
-    shard_of = classes_of(layouts, size_of(placement.mesh))
+    shard_of = classes_of(layouts, placement.world_size)
     tensors: Tensors = {}
     for shard, path in enumerate(shards):
         for key, part in read_tensors(path, wanted).items():

@@ -299,6 +299,13 @@ def take_over(new: Tensor, old: Tensor) -> None:
         new.detach().copy_(old.detach())
 
 
+def allocate(tensor: Tensor) -> Tensor:
+    """Give a parameter its memory, if `Fills.end` has left this to `take_over`, and return it."""
+    if (storage := plain_storage(tensor)) is not None:
+        _make_up(storage)
+    return tensor
+
+
 def offer_record(store: Store, record: Record) -> None:
     """Put the record into the store of a generation, unless another rank does so."""
     if record and store.add("fills/offers", 1) == 1:

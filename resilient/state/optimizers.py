@@ -11,7 +11,7 @@ tensors. They are copied only if they do not fit.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, islice
 from operator import is_, methodcaller
 from typing import Any
@@ -23,7 +23,8 @@ from torch.optim import Optimizer
 from resilient.errors import ConfigError
 from resilient.state.encoding import Node, pack, unpack
 from resilient.state.objects import Replicated
-from resilient.state.snapshot import Tensors
+from resilient.state.snapshot import StateSnapshot, Tensors
+from resilient.torch_private.tensors import is_dtensor, local_tensor
 
 OTHER_ORDER = (
     "has its parameters in another order than on another rank or before the fault: pass them to "
@@ -75,10 +76,6 @@ class OptimizerEntry:
     def order(self) -> int:
         """A checksum of `names`."""
         return _order_of(self.names)
-
-    def forget(self) -> None:
-        """Make the next `read` encode the whole state again, because other code has changed it."""
-        self._values = None
 
     def has_new_groups(self) -> bool:
         """Return whether parameter groups were added or removed since `protect`."""
@@ -165,7 +162,8 @@ class OptimizerEntry:
     def place(
         self, key: str, tensor: Tensor | None, dtype: torch.dtype, shape: Any, kind: str
     ) -> Tensor:
-        """Return a state tensor on the right device and with the right strides.
+        """Return the local part of a state tensor, on the right device and with the right
+        strides.
 
         The result is `tensor` itself if it fits, or else a copy. It has the device and the memory
         format of its parameter. But as in `Optimizer.load_state_dict`, a `step` counter that was on
@@ -180,7 +178,7 @@ class OptimizerEntry:
         index = int(parts[0]) if parts[0].isdigit() else -1
         if not 0 <= index < len(self.params):
             return tensor if tensor is not None else torch.empty(shape, dtype=dtype)
-        param = self.params[index]
+        param = local_tensor(self.params[index])
         device = param.device
         if kind == "cpu" and parts[-1] == "step" and not self._steps_on_device(index):
             device = torch.device("cpu")
@@ -220,14 +218,26 @@ class OptimizerEntry:
                 else:
                     group[key] = value
 
-    def write_state(self, node: Node, states: Tensors) -> None:
-        """Restore the optimizer state. The optimizer uses the tensors in `states` themselves if
-        they fit."""
+    def write_state(self, node: Node, states: Tensors, shapes: Mapping[str, Any]) -> None:
+        """Restore the optimizer state. The optimizer uses the memory of the tensors in `states`
+        itself if it fits.
+
+        Args:
+            shapes: see `Placement.shapes`. With the shape of its parameter, a tensor is sharded
+                like this parameter.
+        """
 
         def get(key: str, kind: str) -> Tensor:
-            tensor = states[key]
-            return self.place(key, tensor, tensor.dtype, tensor.shape, kind)
+            if is_dtensor(tensor := states[key]):
+                return tensor
+            local = self.place(key, tensor, tensor.dtype, tensor.shape, kind)
+            if key not in shapes or shapes[key] != tuple(owner.shape):
+                return local
+            sharded = torch.empty_like(owner, dtype=local.dtype)
+            local_tensor(sharded).set_(local)
+            return sharded
 
+        owner: Any
         self.keeper.state.clear()
         for index_node, state in node[1]:
             index = unpack(index_node, _no_tensor)
@@ -260,6 +270,22 @@ def groups_of(node: Node) -> list[Node]:
     """Return the hyperparameters of each parameter group from the result of
     `OptimizerEntry.read`."""
     return node[0][0]  # type: ignore[no-any-return]
+
+
+def labels_of(snapshot: StateSnapshot) -> dict[str, str]:
+    """Return a name for each tensor of the optimizer state that does not depend on positions.
+
+    For "optimizer.state.3.exp_avg", this may be "model.layers.0.weight/exp_avg".
+    """
+    params: dict[str, list[str]] = {}
+    labels = {}
+    for key in snapshot.states:
+        name, _, rest = key.partition(".state.")
+        index, _, slot = rest.partition(".")
+        if name not in params:
+            params[name] = list(chain.from_iterable(names_of(snapshot.tree[name])))
+        labels[key] = f"{params[name][int(index)]}/{slot}"
+    return labels
 
 
 def names_of(node: Node) -> list[list[str]]:

@@ -4,9 +4,8 @@ There is one `Protected` object in each process. After a fault, the train functi
 and creates new modules and optimizers. `Protected` restores the state of the last committed step
 into them.
 
-Every rank has the whole state, and a rank that lacks it receives it from another one. In a job with
-a mesh, each rank has only one *shard* of the state. The subclass in sharded.py restores such a
-state, and uses this class to keep it and to copy it.
+restore.py moves the state to the ranks that need it. A rank may have the whole state, or only one
+*shard* of it; see parts.py. A step is useful only if all of its shards exist.
 
 The tensor state (parameters and optimizer state) is kept by reference; see committed.py. Its only
 copy is the memory checkpoint. The metadata, such as buffers, schedulers and the position in the
@@ -22,24 +21,27 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 from operator import is_
-from typing import Any, NamedTuple
+from typing import Any
 
-import torch
-from torch import Tensor, nn
+import msgspec
+from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.core.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
-from resilient.core.resume_point import senders_for
+from resilient.core.resume_point import Offer
 from resilient.errors import CheckpointMissing, ConfigError
+from resilient.node_memory import MemoryCheckpoint
 from resilient.page import Activity, Page
+from resilient.state import rank_shards, shard_checks
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.committed import EVERYTHING, NOTHING, PARAMETERS, CommittedState, KnownWrites
 from resilient.state.encoding import Node
-from resilient.state.gather import gather_words
-from resilient.state.memory_checkpoint import MemoryCheckpoints, Readiness
-from resilient.state.optimizers import OTHER_ORDER
+from resilient.state.gather import gather, gather_words
+from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints, Readiness
+from resilient.state.parts import Mesh, Placement, as_part, placement_of
 from resilient.state.rank_state import (
     EpochStart,
     RankState,
@@ -48,16 +50,9 @@ from resilient.state.rank_state import (
     record_of,
 )
 from resilient.state.registry import ProtectedObjects
-from resilient.state.snapshot import (
-    NAMES,
-    PLACEMENT_KEY,
-    RANK,
-    BufferCopies,
-    StateSnapshot,
-    Tensors,
-    local_of,
-)
-from resilient.state.transfer import Link, copy_snapshot
+from resilient.state.restore import Holdings, Options, Restoration, offer_of
+from resilient.state.snapshot import RANK, BufferCopies, StateSnapshot, Tensors, local_of
+from resilient.state.transfer import Link
 from resilient.torch_private.tensors import local_tensor, scale_of, version_of
 from resilient.wire import WriteCheckpoint
 
@@ -70,55 +65,15 @@ FIRST_STEPS = 2
 """For this number of steps, the runtime looks closely at what a script does. Optimizers and lazy
 modules create their tensors in these steps."""
 
-# Key of a further value that a rank sends with the metadata. The record that is sent already has
-# the new layout, so the receiver cannot find this value out itself.
-_MUST_COMPARE = ".must_compare"
-
-
-@dataclass(frozen=True)
-class Shard:
-    """The part of the state that a rank has. Ranks with the same shard are replicas of each other.
-    Without a mesh, the whole state is the only shard.
-
-    Attributes:
-        sharding_id: identifies the sharding metadata of a mesh; see `StateCopy`.
-    """
-
-    index: int = 0
-    num_shards: int = 1
-    sharding_id: int = 0
-
-    def state_copy(self, step: int, source: str, generation: int) -> StateCopy:
-        """Return the description of a copy of this shard."""
-        return StateCopy(step, source, generation, self.index, self.num_shards, self.sharding_id)
-
-
-class _RankConfig(NamedTuple):
-    """The values that each rank sends to all other ranks when a generation begins.
-
-    Attributes:
-        order: a checksum of the order of the parameters in the optimizers.
-        checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
-        rebalances, verify_every: the options with which the process was started.
-        is_young: the job has begun at step 0, and has no memory checkpoint yet.
-    """
-
-    shard: int
-    num_optimizers: int
-    order: int
-    node: int
-    checkpoint_every: int
-    copy_every: int
-    rebalances: int
-    verify_every: int
-    is_young: int
-
 
 class Protected:
     """The state of one process. Its methods are called from the training thread.
 
     Attributes:
         rank_state: the small state of this rank.
+        placement: that of the state with which this process has trained last.
+        borrowed: parts that idle processes, or the program before this one, have given to this
+            process. They are kept until the next restore.
         must_compare: the tensors of the ranks may begin to differ in this step, so the ranks
             compare them before its commit; see rank_shards.py.
         rebalances: whether slow ranks get fewer samples (`--slow-ranks rebalance`). It is the same
@@ -136,8 +91,6 @@ class Protected:
         checkpoint_directory: the directory of the checkpoints on disk. Each rank also leaves its
             small state there, for the rank that writes a checkpoint. It may be set later.
     """
-
-    HAS_MESH = False
 
     def __init__(
         self,
@@ -167,20 +120,19 @@ class Protected:
         # The state, which is kept between two generations.
         self._live: CommittedState | None = None
         self._known_writes = KnownWrites()
-        self._is_young = False  # see `_RankConfig`
-        self._generation = -1  # the generation that has restored the state
-        self._shard = Shard()  # the shard of this state
+        self._is_young = False  # see `Options`
+        self.placement = Placement()
+        self.borrowed: list[StateSnapshot] = []
         self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
         # The current generation.
         self._resume_point = ResumePoint(ResumeKind.INITIAL, 0)
+        self._options: list[Options] = []  # of each rank
         self._num_commits = 0
         self._saved: tuple[int, Tensors] = NOTHING, {}  # see `expect_repetition`
         self._num_stepped = 0  # optimizer steps since the last commit
         self._scalers_seen: list[Any] = []
         self.must_compare = False
-        # For each parameter whose optimizer state this rank may not need: the optimizer, the
-        # parameter, and the checksums of the parameter and of the state. See rank_shards.py.
-        self._unused: list[Any] = []
+        self._unused: rank_shards.UnusedStates | None = None
         self._writes = False  # this rank writes its shard of each checkpoint
         self._publishes = False  # this rank publishes the complete checkpoints
         self._states: Tensors = {}  # of all optimizers
@@ -201,6 +153,8 @@ class Protected:
         world_size: int,
         generation: int = -1,
         group: Any = None,
+        mesh: Mesh | None = None,
+        copy_every: int | None = None,
         predecessor: Page | None = None,
         confirm: Callable[[], None] = lambda: None,
     ) -> int:
@@ -212,6 +166,8 @@ class Protected:
             resume_point: the resume point.
             generation: the new generation. The state that is kept from now on belongs to it.
             group: the process group of all ranks, or None if there is only one rank.
+            mesh: None: no tensor is cut, and there are no stages.
+            copy_every: see `Parallel`.
             predecessor: the progress page of the process that had this rank before.
             confirm: see `Link`.
 
@@ -224,7 +180,7 @@ class Protected:
                 damaged.
         """
         own = {KnownWrites.NAME: self._known_writes}
-        registry = ProtectedObjects({**objects, **own}, sharded=self.HAS_MESH)
+        registry = ProtectedObjects({**objects, **own}, sharded=mesh is not None)
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.stop()  # the tensors are about to be overwritten
         self.release()
@@ -235,13 +191,73 @@ class Protected:
         for param in registry.parameters.values():
             param.grad = None
         modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
-        self.rank_state.attach(
-            modules | registry.of_rank, registry.replicated(), rank, self._layout
-        )
+        layout, step = mesh or (1, world_size, 1), resume_point.step
+        self.rank_state.attach(modules | registry.of_rank, registry.replicated(), rank, layout)
         link = Link(None) if group is None else Link.of(group)
-        link = link._replace(confirm=confirm, progress=self._progress)
-        self._restore(registry, resume_point, generation, predecessor, link)
-        return resume_point.step
+        link = link._replace(confirm=confirm, progress=self.progress)
+        is_initial, old_id = resume_point.kind is ResumeKind.INITIAL, self._old_id(resume_point)
+        if resume_point.kind is not ResumeKind.MEMORY:
+            self._give_up()
+        if is_initial:  # other ranks have step 0 after the next collective
+            self.rank_state.begin()
+        place = Placement(layout, generation=generation)
+        restoration = Restoration(registry, place, old_id, rank, group, link, has_tables=bool(mesh))
+        holdings = self._holdings(resume_point, restoration)
+        restoration.describe(self._own_options(copy_every), holdings)
+        self._options = restoration.options
+        self._is_young = any(its.is_young for its in self._options)
+        self._agree_on_options(restoration.placement, restoration.shards, step, predecessor)
+        if is_initial:
+            restoration.begin()
+        else:
+            snapshot, own_record = restoration.load(step, holdings, self._note), None
+            if resume_point.kind is ResumeKind.MEMORY:
+                own_record = self.rank_state.find(step, predecessor, num_sections_in(snapshot.tree))
+            own_record = own_record or self._record_on_disk(step)
+            restoration.restore_rank(self.rank_state, snapshot, own_record)
+        self._adopt(registry, restoration.placement, step)
+        self._prepare_disk(resume_point, restoration.shards)
+        # The tensors of a single rank could not differ.
+        is_whole = not self.placement.sharding_id
+        self.must_compare = restoration.was_alone and world_size > 1 and is_whole
+        if self.must_compare or self.placement.was_resized:
+            self._unused = rank_shards.UnusedStates(registry)
+        self._settle(resume_point)
+        self._begin_copies((step, old_id or 0) if restoration.reads_memory else None)
+        return step
+
+    def _old_id(self, resume_point: ResumePoint) -> int | None:
+        """Return the `Placement.sharding_id` of a resume point, or None at the beginning."""
+        if resume_point.kind is ResumeKind.DISK:
+            return self._placement_on_disk(resume_point.step).sharding_id
+        return None if resume_point.kind is ResumeKind.INITIAL else resume_point.sharding_id
+
+    def _placement_on_disk(self, step: int) -> Placement:
+        if self.checkpoint_directory is None:
+            raise CheckpointMissing("resuming from disk needs a checkpoint directory", step=step)
+        placement: Placement = disk_module().load_placement(self.checkpoint_directory, step)
+        return placement
+
+    def _holdings(self, resume_point: ResumePoint, restoration: Restoration) -> Holdings:
+        """Return the parts of the resume point that this rank can give."""
+        holdings, step = Holdings(self._give_up), resume_point.step
+        if resume_point.kind is ResumeKind.DISK:
+            for shard in restoration.shards_to_read(self._placement_on_disk(step).num_shards):
+                part = disk_module().load(self.checkpoint_directory, step, shard)
+                holdings.parts[offer_of(part)._replace(generation=0, num_sections=0)] = part
+                self.progress()
+        # Without shards, the leader has chosen the ranks whose copies are valid.
+        elif resume_point.sharding_id or self._rank in resume_point.source_ranks:
+            if self.placement.sharding_id == resume_point.sharding_id:
+                holdings.shard = self.placement.shard
+            holdings.parts = self._parts_of(step, resume_point.sharding_id)
+            for its in self._in_memory(step, resume_point.sharding_id):
+                offer = Offer(its.shard, its.num_shards, its.generation, is_in_memory=True)
+                holdings.in_memory.setdefault(offer, partial(self._read_memory, its))
+        return holdings
+
+    def _give_up(self) -> None:
+        self._live, self.borrowed = None, []
 
     def _settle(self, resume_point: ResumePoint) -> None:
         """Complete the restore of the small state, when every rank has the step. Collective."""
@@ -251,69 +267,18 @@ class Protected:
             tree = self._snapshot(resume_point.step).tree
             tree[RANK] = [self.rank_state.settle(self._peers()), tree[RANK][1]]
 
-    @property
-    def _layout(self) -> tuple[int, ...]:
-        """See `RankRecord.layout`."""
-        return (self._world_size,)
-
     def _peers(self) -> Any:
         """Return the process group of all ranks, or None if this rank is alone."""
         return self._group() if self._world_size > 1 else None
 
-    def _restore(
-        self,
-        registry: ProtectedObjects,
-        resume_point: ResumePoint,
-        generation: int,
-        predecessor: Page | None,
-        link: Link,
-    ) -> None:
-        """Restore the state: from this rank's own memory, from other ranks or from the disk."""
-        step = resume_point.step
-        if resume_point.kind is ResumeKind.INITIAL:
-            # No tensor is sent: DDP has made the modules equal that the script wants to be equal.
-            # The small state is kept at once, because others have step 0 after the next collective.
-            self._live = None
-            self.rank_state.begin()
-        configs = self._gather_configs(registry)
-        _check_optimizers(configs)
-        self._agree_on_options(configs, step, generation, predecessor)
-        restored: StateSnapshot | None = None
-        if resume_point.kind is ResumeKind.DISK:
-            restored = self._load(registry, step)
-        elif resume_point.kind is ResumeKind.MEMORY:
-            nodes = [its.node for its in configs]
-            restored = self._share(registry, resume_point, nodes, link)
-        if restored is not None:
-            own, layout = None, record_of(restored.tree[RANK][0]).layout
-            self.must_compare |= layout == (1,) != self._layout  # one rank could not differ
-            if resume_point.kind is ResumeKind.MEMORY:
-                own = self.rank_state.find(step, predecessor, num_sections_in(restored.tree))
-            self.rank_state.restore(restored, own or self._record_on_disk(step))
-        self._generation = generation
-        self._adopt(registry, resume_point, [0] * self._world_size)
-        self._settle(resume_point)
-
-    def _gather_configs(self, registry: ProtectedObjects, copy_every: int = 0) -> list[_RankConfig]:
-        """Return the configs of all ranks, in the order of the ranks. Collective."""
-        checkpoints = self._memory_checkpoints
-        own = _RankConfig(
-            self._shard.index,
-            len(registry.hooked),
-            sum(entry.order for entry in registry.optimizers),
-            self._node,
-            0 if checkpoints is None else checkpoints.every,
-            0 if checkpoints is None else copy_every,
-            int(self._wants_to_rebalance),
-            self.verify_every,
-            int(self._is_young),
-        )
-        return [_RankConfig(*its) for its in _all_gather([*own], self._group(), self._world_size)]
-
-    @property
-    def _node(self) -> int:
-        """The number of this node in the current generation."""
-        return int(os.environ.get("GROUP_RANK", "0"))
+    def _own_options(self, copy_every: int | None) -> Options:
+        """Return the options of this process, for the other ranks."""
+        node, checkpoints = int(os.environ.get("GROUP_RANK", "0")), self._memory_checkpoints
+        intervals = 0, 0
+        if checkpoints is not None:
+            intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
+        wishes = self._wants_to_rebalance, self.verify_every
+        return Options(node, *intervals, *wishes, self._is_young)
 
     def release(self) -> None:
         """Release the user's objects at the end of a generation. The state of the last commit is
@@ -322,25 +287,10 @@ class Protected:
             hook.remove()
         if self._live is not None:
             self._undo_writes(self._live)
-        self._hooks, self._unused, self.must_compare = [], [], False
+        self._hooks, self._unused, self.must_compare = [], None, False
         self._registry = None
         self._group = _no_group
         self._states, self._state_sources, self._saved = {}, [], (NOTHING, {})
-
-    def _load(self, registry: ProtectedObjects, step: int) -> StateSnapshot:
-        """Restore the objects from a checkpoint on disk, and return its snapshot."""
-        if self.checkpoint_directory is None:
-            raise CheckpointMissing("resuming from disk needs a checkpoint directory", step=step)
-        self._live = None
-        snapshot: StateSnapshot = disk_module().load(self.checkpoint_directory, step)
-        if PLACEMENT_KEY in snapshot.tree:
-            raise ConfigError(
-                f"the checkpoint of step {step} was written by a job with parallel= or FSDP2: use "
-                "them again, or choose another --checkpoint-dir"
-            )
-        snapshot.tree.pop(NAMES, None)
-        registry.restore(snapshot)
-        return snapshot
 
     def _record_on_disk(self, step: int) -> bytes | None:
         """Return this rank's `RankRecord` from the checkpoint on disk, or None.
@@ -359,7 +309,7 @@ class Protected:
         Args:
             shards: the shard of each rank. The first rank of each shard writes it.
         """
-        self._writes = self._rank == shards.index(self._shard.index)
+        self._writes = self._rank == shards.index(self.placement.shard)
         self._publishes = self._rank == shards.index(0)
         if (directory := self.checkpoint_directory) is None:
             return
@@ -370,74 +320,47 @@ class Protected:
             self.wait_for_writer(disk_module().RANKS_TIMEOUT_S)
             disk_module().clear_pending(directory)
 
-    def _share(
-        self, registry: ProtectedObjects, resume_point: ResumePoint, nodes: list[int], link: Link
-    ) -> StateSnapshot:
-        """Restore the objects on all ranks from those that have the state, and return its snapshot.
-        Collective.
+    # ------------------------------------------------------------ the parts that this process has
+
+    def _own_part(self, step: int) -> StateSnapshot:
+        """Return the state with which this process has trained, as a part; see `_snapshot`."""
+        return as_part(self._final or self._snapshot(step), self.placement, self._names)
+
+    def parts(self) -> list[StateSnapshot]:
+        """Return the borrowed parts and then the own one, if it is intact. No tensor is copied."""
+        live = self._live
+        own = [self._own_part(live.step)] if live is not None and live.is_intact() else []
+        return self.borrowed + own
+
+    def _parts_of(self, step: int, sharding_id: int) -> dict[Offer, StateSnapshot]:
+        """Return the parts of a step that are in this process."""
+        return {
+            offer_of(part, is_own=number == len(self.borrowed)): part
+            for number, part in enumerate(self.parts())
+            if (part.step, placement_of(part.tree).sharding_id) == (step, sharding_id)
+        }
+
+    def _in_memory(self, step: int, sharding_id: int) -> list[MemoryCheckpoint]:
+        checkpoints = self._memory_checkpoints
+        return [] if checkpoints is None else checkpoints.find(step, sharding_id)
+
+    def _read_memory(self, checkpoint: MemoryCheckpoint) -> StateSnapshot:
+        assert self._memory_checkpoints is not None
+        return self._memory_checkpoints.read(checkpoint).snapshot
+
+    def newest_parts(
+        self, step: int, sharding_id: int, *, from_memory: bool = False
+    ) -> dict[int, StateSnapshot]:
+        """Return the newest part for each shard of a step that this process or its node has.
 
         Args:
-            nodes: the node of each rank.
+            from_memory: of two parts from the same generation, prefer the memory checkpoint.
         """
-
-        def memory(section: str, key: str, dtype: torch.dtype, shape: Any, kind: str) -> Tensor:
-            self._live = None  # this frees the old state, or says that it will be overwritten
-            return registry.memory_for(section, key, dtype, shape, kind)
-
-        step, (senders, receivers) = resume_point.step, senders_for(resume_point, nodes)
-        snapshot = None if self._rank in receivers else self._own_snapshot(step)
-        is_checkpoint = snapshot is not None and not self.has_step(step)
-        if snapshot is None:
-            snapshot = copy_snapshot(None, senders, receivers, link, memory, nodes=nodes)
-            self.must_compare = snapshot.tree.pop(_MUST_COMPARE)
-        elif self._rank in senders:  # this comes first, because the receivers wait for it
-            sent = replace(snapshot, tree={**snapshot.tree, _MUST_COMPARE: self.must_compare})
-            copy_snapshot(sent, senders, receivers, link, nodes=nodes)
-        if receivers:
-            link.confirm()
-        if is_checkpoint:  # the optimizers would keep its tensors, so they get others
-            self._live = None
-            for key, its in snapshot.states.items():
-                snapshot.states[key] = memory("states", key, its.dtype, its.shape, "cpu").copy_(its)
-        registry.restore(snapshot)
-        return snapshot
-
-    def _own_snapshot(self, step: int) -> StateSnapshot:
-        """Return the state of a step, from this process or else from the memory of its node."""
-        if self.has_step(step):
-            return self._snapshot(step)
-        checkpoints = self._memory_checkpoints
-        if checkpoints is None or not (found := checkpoints.find(step)):
-            raise CheckpointMissing(
-                f"this process had the state of step {step}, but the train function has changed it "
-                "before job.protect(): create modules with job.build(), and initialise them in its "
-                "factory",
-                rank=self._rank,
-                step=step,
-            )
-        snapshot = checkpoints.read(found[0]).snapshot
-        self._names = snapshot.tree.pop(NAMES)
-        return snapshot
-
-    # ------------------------------------------------------------ continuing in a new process
-
-    def take_out(self, resume_point: ResumePoint) -> tuple[Node, Tensors]:
-        """Return the state that this process has, for `put_in` in another process."""
-        live = self._live
-        if live is None or not live.is_intact():
-            return None, {}
-        node = [live.step, live.snapshot.tree, live.generation]
-        tensors = {key: tensor.detach().cpu() for key, tensor in live.snapshot.flatten().items()}
-        return [*node, self.rank_state.by_step.get(live.step)], tensors
-
-    def put_in(self, node: Node, tensors: Tensors) -> None:
-        """Keep the state that `take_out` has returned in another process."""
-        if not node:
-            return
-        step, tree, generation, record = node
-        self._live = CommittedState(StateSnapshot.unflatten(step, tree, tensors), generation)
-        if record is not None:
-            self.rank_state.by_step[step] = record
+        own = list(self._parts_of(step, sharding_id).values())
+        in_memory = [self._read_memory(its) for its in reversed(self._in_memory(step, sharding_id))]
+        parts = own + in_memory if from_memory else in_memory + own
+        parts.sort(key=lambda part: placement_of(part.tree).generation)
+        return {placement_of(part.tree).shard: part for part in parts}
 
     # ------------------------------------------------------------ code that runs again
 
@@ -537,15 +460,10 @@ class Protected:
         assert self._registry is not None
         self._registry.write_schedules(self.rank_state.repeat_epoch(start))
 
-    def _adopt(
-        self, registry: ProtectedObjects, resume_point: ResumePoint, shards: list[int]
-    ) -> None:
-        """Begin to watch the objects, which now have the state of the resume point.
-
-        Args:
-            shards: the shard of each rank.
-        """
-        self._prepare_disk(resume_point, shards)
+    def _adopt(self, registry: ProtectedObjects, placement: Placement, step: int) -> None:
+        """Begin to watch the objects, which now have the state of the resume point."""
+        self._give_up()
+        self.placement = placement
         self._registry = registry
         self._keep_names()
         registry.begin_scales()
@@ -555,7 +473,7 @@ class Protected:
         if registry.parameters and not registry.hooked:
             self._known_writes.learn(early=PARAMETERS)  # no hook shows the steps
         self._num_commits = 0
-        self._record(resume_point.step, self.rank_state.read_restored())
+        self._record(step, self.rank_state.read_restored())
 
     # ------------------------------------------------------------ stepping
 
@@ -573,8 +491,11 @@ class Protected:
     @property
     def needs_votes(self) -> bool:
         """Whether the ranks have different parts of a mesh, which are of use only at the same step.
-        They must not begin their optimizer steps before all of them can."""
-        return False
+        They must not begin their optimizer steps before all of them can.
+
+        Ranks with whole tensors may make local steps, which must not wait for each other.
+        """
+        return bool(self.placement.tables) and self.placement.num_shards > 1
 
     def is_untouched(self) -> bool:
         """Return whether the parameters and the optimizer state still have the restored values."""
@@ -620,10 +541,12 @@ class Protected:
                 changing their version counters.
 
         Raises:
-            ConfigError: a value in the metadata cannot be kept. The message names it.
+            ConfigError: a value cannot be kept, or cannot follow a mesh. The message names it.
         """
         if self._registry is None:
             raise ConfigError("nothing is protected: call job.protect() before the first step")
+        if self._unused is not None and self.placement.sharding_id:
+            self._unused.drop()
         self._before_step()  # a gradient scaler may have skipped the optimizer step
         self.begin_batches()  # an epoch may have no batches
         if self._num_commits < FIRST_STEPS or any(
@@ -631,16 +554,60 @@ class Protected:
         ):
             self._look_again()
         self._num_commits += 1
-        self._record(step, self.rank_state.commit(step), is_wary=is_wary)
+        snapshot = self._record(step, self.rank_state.commit(step), is_wary=is_wary).snapshot
+        if self.placement.tables:
+            shard_checks.check_others(snapshot.others)
+            if self._num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
+                shard_checks.values_of(self._registry, snapshot.tree)
 
     def compare_ranks(self) -> None:
         """Compare the small values of all ranks, and share their known writes. Collective."""
         self.rank_state.compare(self._peers())
         known = self._known_writes
-        for words in _all_gather(
-            [known.early, known.before_batches], self._group(), self._world_size
-        ):
+        for words in _all_gather([known.early, known.before_batches], self._peers()):
             known.learn(*words)
+
+    def compare_tensors(self, *, has_ddp: bool) -> None:
+        """Compare the tensors of all replicas, and make them shards if they differ. Collective.
+
+        Args:
+            has_ddp: the script has a DDP module.
+
+        Raises:
+            ConfigError: the script has forgotten DDP, or the job verifies its replicas.
+        """
+        registry, live, group = self._registry, self._live, self._peers()
+        is_first, self.must_compare = self.must_compare, False
+        if self.placement.sharding_id or registry is None or live is None or group is None:
+            return
+        if live.step and self.verify_every:
+            return  # a difference is then a fault of the hardware, which the verifier finds
+        unused, self._unused = self._unused, None
+        is_first |= live.step == 0
+        line = rank_shards.find_difference(
+            registry, group, unused, is_first=is_first, has_ddp=has_ddp
+        )
+        if not line:
+            return
+        size, step, self._unused = self._world_size, live.step, unused
+        placement = msgspec.structs.replace(
+            self.placement,
+            sharding_id=size,
+            shard=self._rank,
+            num_shards=size,
+            was_resized=unused is not None,
+        )
+        if (checkpoints := self._memory_checkpoints) is not None:
+            for old in checkpoints.steps():  # they would give all ranks the state of one
+                checkpoints.erase_unsharded(old)
+        self.placement = placement
+        self._prepare_disk(ResumePoint(ResumeKind.MEMORY, step), list(range(size)))
+        # If the step in progress has overwritten the committed one, the copies begin after it.
+        (first,) = max(gather_words([step if self.has_step(step) else step + 1], group))
+        self._agree_on_options(placement, range(size), first, None)
+        if self._rank == 0:
+            self._note(line)
+        self.checkpoint_in_memory()
 
     def has_step(self, step: int) -> bool:
         """Return whether this process has the state of a step."""
@@ -687,7 +654,7 @@ class Protected:
         tree[RANK], fields = of_rank
         others |= of_fields.take(step, fields, set(), compare=compare)
         snapshot = StateSnapshot(step, tree, registry.parameters, buffers, states, others)
-        self._live = CommittedState(snapshot, self._generation)
+        self._live = CommittedState(snapshot)
         if self._is_watched(step):
             self._live.take_checksums(PARAMETERS)
         if not ends_section:
@@ -735,8 +702,8 @@ class Protected:
 
     def num_sections(self, step: int) -> int:
         """Return how many sections have ended after this step, or -1 if this process lacks it."""
-        live = self._live
-        return num_sections_in(live.snapshot.tree) if live and self.has_step(step) else -1
+        trees = [part.tree for part in self.parts() if part.step == step]
+        return min(map(num_sections_in, trees), default=-1)
 
     def drop_sections(self, step: int) -> None:
         """Remove the changes of the sections that this generation has made after this step, because
@@ -761,7 +728,7 @@ class Protected:
                 step=step,
             )
         if was_intact:
-            self._live = CommittedState(before, live.generation)
+            self._live = CommittedState(before)
 
     def end_function(self) -> None:
         """Add the changes that the train function has made after the last step to this step.
@@ -774,9 +741,11 @@ class Protected:
             return
         live.take_marks()  # there are some if no epoch was left
         live.look()
-        if live.is_intact() and not (live.before_sections and live.before_sections[1]):
-            return
+        has_written = not live.is_intact() or (live.before_sections and live.before_sections[1])
         live.accept()
+        # Only some shards may have changed, so a checkpoint with shards is not written again.
+        if self.placement.sharding_id or not has_written:
+            return
         buffers = {key: tensor.clone() for key, tensor in registry.read_buffers().items()}
         self._final = replace(live.snapshot, buffers=buffers)
         if self._publishes and self.page is not None:
@@ -835,18 +804,19 @@ class Protected:
             if not live.is_dirty:
                 live.look()
             if live.is_intact():
-                found.append(self._shard.state_copy(live.step, "live", live.generation))
+                found.append(self.placement.state_copy(live.step, "live"))
+        found += [placement_of(its.tree).state_copy(its.step, "copy") for its in self.borrowed]
         in_memory: list[int] = []
-        if checkpoints is not None and (not found or self._shard.num_shards > 1):
+        if checkpoints is not None and (not found or self.placement.num_shards > 1):
             # The leader knows the shards in the memory of each node, and chooses their readers.
-            if not self._shard.sharding_id and (whole := checkpoints.newest_whole()):
+            if not self.placement.sharding_id and (whole := checkpoints.newest_whole()):
                 found.append(StateCopy(whole.step, "memory", whole.generation))
             if not (in_memory := checkpoints.steps()) and self._is_young and checkpoints.is_on:
                 found.append(StateCopy(0, BEGINNING))
         if self.checkpoint_directory is not None and (found or in_memory):
             self.rank_state.leave(disk_module(), self.checkpoint_directory, in_memory)
         self.release()
-        return tuple(found)
+        return tuple(dict.fromkeys(found))
 
     def has_gradients(self) -> bool:
         """Return whether a parameter of an optimizer has a gradient."""
@@ -877,37 +847,55 @@ class Protected:
         return self._memory_checkpoints is not None and self._memory_checkpoints.is_on
 
     def _agree_on_options(
-        self,
-        configs: Sequence[_RankConfig],
-        step: int,
-        generation: int,
-        predecessor: Page | None,
+        self, placement: Placement, shards: Sequence[int], step: int, predecessor: Page | None
     ) -> None:
         """Choose the options of this generation, and prepare its memory checkpoints.
 
         The nodes may have been started with different options. Memory checkpoints and rebalancing
         are on only if every rank has them. The largest `verify_every` applies to all ranks.
+
+        Args:
+            shards: the shard of each rank.
+
+        Raises:
+            ConfigError: the job must verify its replicas, but has shards.
         """
-        self._is_young = any(its.is_young for its in configs)
-        self.rebalances = all(its.rebalances for its in configs)
-        self.verify_every = max(its.verify_every for its in configs)
+        options, generation = self._options, placement.generation
+        self.rebalances = all(its.rebalances for its in options) and not placement.sharding_id
+        self.verify_every = max(its.verify_every for its in options)
+        if self.verify_every and placement.sharding_id:
+            raise ConfigError(
+                "--verify-every does not support FSDP2, or other state that differs between the "
+                "ranks: remove the option"
+            )
         checkpoints = self._memory_checkpoints
         if checkpoints is None:
             return
         checkpoints.erase_after(step)
-        places = [(its.node, its.shard) for its in configs]
-        every = _common_interval([its.checkpoint_every for its in configs])
+        places = [(its.node, shard) for its, shard in zip(options, shards, strict=True)]
+        every = _common_interval([its.checkpoint_every for its in options])
         if self.verify_every and every:
             # With an interval of 1, each call of `checkpoint_in_memory` makes a checkpoint.
             checkpoints.enter(step - 1, 1, self._rank, places, generation)
         else:
-            copy_every = _common_interval([its.copy_every for its in configs])
+            copy_every = _common_interval([its.copy_every for its in options])
             checkpoints.enter(step, every, self._rank, places, generation, copy_every)
         self._pinned_step = -1
         if predecessor is not None and self.page is not None:
             for other in checkpoints.steps():
                 if record := predecessor.kept(other):
                     self.page.pin(other, record)
+
+    def _begin_copies(self, needed: tuple[int, int] | None) -> None:
+        """Make a memory checkpoint now if a single fault would lose a shard. Collective.
+
+        Args:
+            needed: see `MemoryCheckpoints.keep_best`.
+        """
+        checkpoints, group = self._memory_checkpoints, self._group()
+        if self.placement.num_shards > 1 and checkpoints is not None and checkpoints.is_on:
+            checkpoints.keep_best(partial(gather, group=group), needed, self.placement.sharding_id)
+            self.checkpoint_in_memory()
 
     def checkpoint_in_memory(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""
@@ -917,7 +905,7 @@ class Protected:
         checkpoints.pace.add(live.step, time.monotonic())
         while checkpoints.is_due(live.step):
             if not self._agree_on_checkpoint(checkpoints, live) and checkpoints.is_due(live.step):
-                self._progress()
+                self.progress()
                 time.sleep(_POLL_S)
 
     def checkpoint_before_last_step(self) -> None:
@@ -938,22 +926,18 @@ class Protected:
     ) -> bool:
         """Begin a memory checkpoint if all ranks are ready, and return whether they are."""
         began_s = time.thread_time()
-        words = checkpoints.report(live.step, self._num_bytes_to_copy(live.snapshot))
-        reports = [
-            Readiness(*its) for its in _all_gather([*words], self._group(), self._world_size)
-        ]
+        num_bytes = sum(local_tensor(its).nbytes for its in live.snapshot.flatten().values())
+        words = checkpoints.report(live.step, num_bytes + len(self.placement.tables))
+        reports = [Readiness(*its) for its in _all_gather([*words], self._peers())]
         begins = checkpoints.agree(live.step, reports, is_extra=is_extra)
         self._is_young = self._is_young and checkpoints.is_on and not checkpoints.steps()
         # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of
         # another step could displace the copy of that step.
         if begins and live.step % (self.verify_every or 1) == 0:
             self._copy_to_memory(live.step)
-        if begins or self._shard.num_shards == 1:
+        if begins or self.placement.num_shards == 1:
             checkpoints.training_thread_s = time.thread_time() - began_s
         return begins
-
-    def _num_bytes_to_copy(self, snapshot: StateSnapshot) -> int:
-        return sum(local_tensor(tensor).nbytes for tensor in snapshot.flatten().values())
 
     def _copy_to_memory(self, step: int, request: DiskRequest | None = None) -> bool:
         """Write a step to the memory of the node. All ranks call this at the same step.
@@ -966,25 +950,21 @@ class Protected:
         Returns:
             Whether this rank has begun a copy.
         """
-        checkpoints, live = self._memory_checkpoints, self._live
+        checkpoints = self._memory_checkpoints
         if checkpoints is None:
             return False
-        is_new = self._pinned_step != step or self._shard.num_shards > 1  # see `ShardSlots.disk`
+        is_new = self._pinned_step != step or self.placement.num_shards > 1  # see `ShardSlots.disk`
         if is_new:
             self._pinned_step = step
             self.rank_state.pin(step, checkpoints.steps())
         is_wanted = request or (is_new and checkpoints.can_write)
-        if live is None or not is_wanted or not self.has_step(step):
+        if not is_wanted or not self.has_step(step):
             return False
-        label = self._shard.state_copy(step, "memory", live.generation)
-        has_begun = checkpoints.begin(label, self._snapshot_to_write(step), self._extra(), request)
+        label = self.placement.state_copy(step, "memory")
+        has_begun = checkpoints.begin(label, self._own_part(step), request=request)
         if self._known_writes.early or self._resume_point.step + FIRST_STEPS > step:
             self.wait_for_copies()  # the script may change parameters before its optimizer step
         return has_begun
-
-    def _extra(self) -> Node:
-        """Return what a process needs besides the snapshot of a memory checkpoint."""
-        return None
 
     def _copy_section_to_memory(self, step: int) -> None:
         """Write the step again, if a section has changed it and it is in a memory checkpoint.
@@ -992,7 +972,7 @@ class Protected:
         Shards are not written again. A fault could leave some of them with the changes of the
         section, and others without.
         """
-        if self._pinned_step == step and self._shard.num_shards == 1:
+        if self._pinned_step == step and self.placement.num_shards == 1:
             self._pinned_step = -1
             self._copy_to_memory(step)
 
@@ -1022,9 +1002,9 @@ class Protected:
         request = DiskRequest(
             directory,
             self._world_size,
-            self._shard.index,
-            self._shard.num_shards,
-            attempt=str(self._generation),
+            self.placement.shard,
+            self.placement.num_shards,
+            attempt=str(self.placement.generation),
             keep=keep,
             keep_every=keep_every,
             compress=compress,
@@ -1033,7 +1013,7 @@ class Protected:
             self._note(
                 f"checkpoint of step {step} is skipped: the one before is still being written"
             )
-            if self._shard.num_shards == 1:  # for shards, see `ShardSlots.disk`
+            if self.placement.num_shards == 1:  # for shards, see `ShardSlots.disk`
                 self._copy_to_memory(step)
             self._pinned_step = step
             return
@@ -1041,7 +1021,7 @@ class Protected:
         if self._writes:
             if not self._copy_to_memory(step, request):
                 self._write_without_copy(request, step)
-        elif self._shard.num_shards == 1:
+        elif self.placement.num_shards == 1:
             self._copy_to_memory(step)
         elif checkpoints is not None:
             self.rank_state.pin(step, checkpoints.steps())
@@ -1080,7 +1060,7 @@ class Protected:
 
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""
-        checkpoints, snapshot = self._memory_checkpoints, self._snapshot_to_write(step)
+        checkpoints, snapshot = self._memory_checkpoints, self._own_part(step)
 
         def is_stale() -> bool:
             return checkpoints is not None and checkpoints.is_aborted()
@@ -1101,34 +1081,29 @@ class Protected:
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.wait_for_writer(timeout_s)
 
-    def _snapshot_to_write(self, step: int) -> StateSnapshot:
-        """Return the snapshot that the first rank of a shard writes."""
-        snapshot = self._final or self._own_snapshot(step)
-        return replace(snapshot, tree={**snapshot.tree, NAMES: self._names})
-
     def _last_shards(
         self, order: WriteCheckpoint, request: DiskRequest
     ) -> Iterator[tuple[DiskRequest, StateSnapshot]]:
-        """Yield the request and the snapshot for each shard that `persist_last` must write."""
-        yield request._replace(world_size=self._world_size), self._snapshot_to_write(order.step)
+        """Yield the request and the part for each shard that `persist_last` must write.
 
-    def _progress(self) -> None:
+        Shard 0 comes last, because the publisher waits for all other shards.
+        """
+        step = order.step
+        parts = self.newest_parts(step, order.sharding_id, from_memory=order.from_memory)
+        for shard in sorted(order.shards, reverse=True):
+            if shard not in parts:
+                raise CheckpointMissing(
+                    f"this process does not have shard {shard} of step {step}", step=step
+                )
+            placement, record = placement_of(parts[shard].tree), parts[shard].tree[RANK][0]
+            disk_module().write_record(request.directory, step, record_of(record).rank, record)
+            sizes = {"world_size": placement.world_size, "num_shards": placement.num_shards}
+            yield request._replace(shard=shard, **sizes), parts[shard]  # type: ignore[arg-type]
+
+    def progress(self) -> None:
         """Tell the agent that this rank still makes progress."""
         if self.page is not None:
             self.page.progress()
-
-
-def _check_optimizers(configs: Sequence[_RankConfig]) -> None:
-    """Raise ConfigError if the optimizers of the ranks differ in their number or their order."""
-    num_optimizers = configs[0].num_optimizers
-    for rank, its in enumerate(configs):
-        if its.num_optimizers != num_optimizers:
-            raise ConfigError(
-                f"the number of protected optimizers is {num_optimizers} on rank 0 and "
-                f"{its.num_optimizers} on rank {rank}: protect the same objects on every rank"
-            )
-        if its.order != configs[0].order:
-            raise ConfigError(f"an optimizer {OTHER_ORDER}")
 
 
 def _common_interval(intervals: Sequence[int]) -> int:
@@ -1143,11 +1118,9 @@ def _scaler_marks(registry: ProtectedObjects) -> list[Any]:
     return [None if scale is None else (id(scale), version_of(scale)) for scale in scales]
 
 
-def _all_gather(words: list[int], group: Any, world_size: int) -> list[list[int]]:
-    """Return the numbers of every rank, in the order of the ranks."""
-    if group is None or world_size == 1:
-        return [words]
-    return gather_words(words, group)
+def _all_gather(words: list[int], group: Any) -> list[list[int]]:
+    """Return the numbers of every rank, in the order of the ranks. None: this rank is alone."""
+    return [words] if group is None else gather_words(words, group)
 
 
 def _no_group() -> None:

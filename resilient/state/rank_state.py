@@ -94,13 +94,14 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     """The small state of one rank, after or within a step.
 
     Attributes:
-        layout: the sizes of the mesh, or else the number of ranks.
+        layout: the sizes of the mesh; see `Mesh`.
         differing: the keys of the values that have differed between the ranks.
         is_complete: False: the rank was still in the step.
         earlier: for each value or generator that has changed after the rank sent its gradients, the
             checksums that it had before. An incomplete record has those of the step before.
         num_sections: the number of sections that the rank has ended after the step.
         epoch_start: None outside of the batches of `job.epochs`.
+        rank: the place on this mesh for which the record was made.
     """
 
     generators: Generators = Generators()
@@ -111,6 +112,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     earlier: dict[str, list[int]] = {}
     num_sections: int = 0
     epoch_start: EpochStart | None = None
+    rank: int = 0
 
 
 class _Summary(msgspec.Struct, frozen=True, array_like=True):
@@ -364,7 +366,7 @@ class RankState:
             earlier = _changes_since(self._within_step, generators, values)
         return RankRecord(
             generators, values, self._layout, self._differing, is_complete, earlier, 0,
-            self.epoch_start,
+            self.epoch_start, self._rank,
         )  # fmt: skip
 
     def _read_generators(self) -> Generators:
@@ -536,6 +538,7 @@ class RankState:
             generators=self._read_generators(),
             layout=self._layout,
             differing=self._differing,
+            rank=self._rank,
         )
 
     def _restore_generators(self, generators: Generators, rank: int, step: int) -> None:

@@ -19,13 +19,14 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import Node, check_tensor, pack, unpack
-from resilient.state.fills import take_over
+from resilient.state.fills import allocate, take_over
 from resilient.state.objects import Replicated
 from resilient.state.optimizers import OptimizerEntry, names_of
-from resilient.state.snapshot import RANK, StateSnapshot, Tensors, on_device
+from resilient.state.snapshot import RANK, StateSnapshot, Tensors, local_of, on_device
 from resilient.torch_private.tensors import (
     init_scale,
     is_saved,
+    local_tensor,
     module_buffers,
     scaler_state,
     sharded_parameters,
@@ -300,7 +301,7 @@ class ProtectedObjects:
         """Raise a ConfigError that names the differences, if the snapshot does not fit the
         objects."""
         for key, tensor in snapshot.parameters.items():
-            self.check_parameter(key, tensor.dtype, tensor.shape)
+            self.check_parameter(key, tensor.dtype, local_tensor(tensor).shape)
         for key in self.parameters:
             if key not in snapshot.parameters:
                 raise ConfigError(
@@ -340,12 +341,14 @@ class ProtectedObjects:
         self._name_trained()
 
     def check_parameter(self, key: str, dtype: torch.dtype, shape: Any) -> Tensor:
+        """Return the local tensor of a parameter. Raise ConfigError if it has another form."""
         param = self.parameters.get(key)
         if param is None:
             raise ConfigError(
                 f"the state to be restored holds {key}, which the protected objects lack: build "
                 "the same model at each entry"
             )
+        param = local_tensor(param)
         if tuple(param.shape) != tuple(shape) or param.dtype != dtype:
             raise ConfigError(
                 f"{key} is {tuple(param.shape)} of {param.dtype}, in the state to be restored "
@@ -362,19 +365,22 @@ class ProtectedObjects:
         `restore` passes to the optimizer.
         """
         if section == "parameters":
-            return self.check_parameter(key, dtype, shape).detach()
+            return allocate(self.check_parameter(key, dtype, shape)).detach()
         if section == "buffers":
-            mine = self.read_buffers().get(key)
+            mine = local_tensor(self.read_buffers().get(key))
             if mine is not None and mine.shape == tuple(shape) and mine.dtype == dtype:
-                return mine.detach()
+                return local_of(mine)
         if section == "states":
             for entry in self.optimizers:
                 if key.startswith(f"{entry.name}.state."):
                     return entry.place(key, None, dtype, shape, kind)
         return torch.empty(shape, dtype=dtype)
 
-    def restore(self, snapshot: StateSnapshot) -> None:
+    def restore(self, snapshot: StateSnapshot, shapes: Mapping[str, Any] | None = None) -> None:
         """Load the snapshot into the objects. Tensors that are already in place are not copied.
+
+        Args:
+            shapes: see `Placement.shapes`, if the snapshot has local tensors.
 
         Raises:
             ConfigError: the snapshot belongs to other objects. Nothing was written.
@@ -391,7 +397,7 @@ class ProtectedObjects:
         for entry in self.optimizers:
             node = snapshot.tree[entry.name]
             entry.write_groups(node)
-            entry.write_state(node, snapshot.states)
+            entry.write_state(node, snapshot.states, shapes or {})
         self.restore_others(snapshot)
 
     def restore_others(self, snapshot: StateSnapshot) -> None:
@@ -461,7 +467,7 @@ def _state_dict_names(
 
 def _write_buffer(slot: _Buffer, saved: Tensor) -> None:
     buffers = module_buffers(slot.owner)
-    mine = buffers.get(slot.attribute)
+    mine = local_tensor(buffers.get(slot.attribute))
     if mine is None or mine.shape != saved.shape or mine.dtype != saved.dtype:
         like = next(slot.owner.parameters(), saved) if mine is None else mine
         buffers[slot.attribute] = saved.detach().to(like.device, copy=True)

@@ -9,7 +9,7 @@ An entry in the optimizer state of a parameter, such as "exp_avg", is called a *
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, TypeAlias
 
 import torch
@@ -18,12 +18,14 @@ from torch import Tensor
 
 from resilient.core.reshard import show, size_of
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.state.encoding import Node, decode, encode, pack, unpack
+from resilient.state.encoding import Node, decode, dtype_name, encode, pack, unpack
 from resilient.state.fingerprint import checksums_of, sample_of
 from resilient.state.gather import gather_distinct, group_of
-from resilient.state.optimizers import groups_of
+from resilient.state.optimizers import groups_of, labels_of, names_of
+from resilient.state.parts import Mesh, Placement
 from resilient.state.registry import ProtectedObjects
-from resilient.state.sharding import Layouts, Mesh, slots_in
+from resilient.state.sharding import Layouts, StateTensor, layouts_of, with_states
+from resilient.state.snapshot import StateSnapshot
 
 Values: TypeAlias = dict[str, dict[str, Node]]
 """Optimizer state that is not a tensor: parameter name -> slot -> encoded value."""
@@ -46,7 +48,7 @@ def state_of(registry: ProtectedObjects, *, with_optimizers: bool = False) -> di
 def slots_of(registry: ProtectedObjects) -> Iterator[tuple[str, str, Tensor]]:
     """Yield the parameter name, the slot and the tensor of each tensor in the optimizer state."""
     for entry in registry.optimizers:
-        for name, param in zip(registry.param_names(entry), entry.params, strict=True):
+        for name, param in zip(entry.names, entry.params, strict=True):
             for slot, value in entry.optimizer.state.get(param, {}).items():
                 if isinstance(value, Tensor):
                     yield name, str(slot), value
@@ -137,7 +139,7 @@ def difference_of(first: Groups, other: Groups) -> str:
     return ""
 
 
-def check_stages(registry: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> None:
+def _check_stages(registry: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> None:
     """Raise ConfigError if several pipeline stages have a parameter with the same name.
 
     Parameters with the same name count as replicas of each other (see sharding.py). So if each
@@ -163,30 +165,25 @@ def check_stages(registry: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> No
             )
 
 
-def values_of(tree: Mapping[str, Node], param_names: Mapping[str, Sequence[str]]) -> Values:
+def values_of(registry: ProtectedObjects, tree: Mapping[str, Node]) -> Values:
     """Return the optimizer state that is not a tensor, for example a step counter that is a number.
 
     Args:
-        tree: the metadata.
-        param_names: for each optimizer, the names of its parameters.
+        tree: the metadata of any part.
 
     Raises:
         ConfigError: a value cannot follow its parameter to another rank. The message names it.
     """
     a_tensor = torch.empty(0)
     found: Values = {}
-    for name, params in param_names.items():
+    for name in (entry.name for entry in registry.optimizers):
+        params = [param for group in names_of(tree[name]) for param in group]
         for index, node in tree[name][1]:
             state = unpack(node, lambda key, kind: a_tensor)
             if type(index) is not int or not isinstance(state, dict):
                 raise ConfigError(
                     f"{name} has state that belongs to no parameter ({index!r}) and cannot be "
                     "resharded: use another optimizer, or leave parallel= out"
-                )
-            if index >= len(params):
-                raise ConfigError(
-                    f"{name} got new parameters after job.protect(): with parallel=, add all "
-                    "parameters before it"
                 )
             for slot, value in state.items():
                 if value is not a_tensor:
@@ -208,56 +205,57 @@ def no_tensor(key: str, kind: str) -> Tensor:
     raise CheckpointCorrupt(f"{key} must not be a tensor")
 
 
-def find_inconsistency(
-    registry: ProtectedObjects, layouts: Layouts, old: Layouts, group: Any
-) -> str:
-    """Return what is wrong with the state that the ranks have restored, or "". Collective.
+def check_restored(
+    registry: ProtectedObjects, placement: Placement, part: StateSnapshot, group: Any
+) -> None:
+    """Check the state that the ranks of a mesh have restored. Collective.
 
     Some rank must have each element of each tensor. Each parameter must have the optimizer state
-    that it had before. Replicas must have the same parameters and the same optimizer state, but
-    their buffers may differ. Only samples are compared, so that a recovery does not read the whole
-    state. All ranks get the same result.
+    of the part that was loaded. Replicas must have the same parameters and the same optimizer
+    state, but their buffers may differ. Only samples are compared, so that a recovery does not read
+    the whole state.
+
+    Raises:
+        ConfigError: see `_check_stages`.
+        CheckpointCorrupt: something is wrong. All ranks raise this error.
+    """
+    states = {f"{name}/{slot}": tensor for name, slot, tensor in slots_of(registry)}
+    described = [StateTensor(name, dtype_name(t.dtype), (*t.shape,)) for name, t in states.items()]
+    layouts = with_states(layouts_of(placement.tables), described)
+    _check_stages(registry, layouts, placement.mesh)
+    lost = [label for label in labels_of(part).values() if label not in states]
+    if problem := _find_inconsistency(registry.parameters | states, layouts, lost, group):
+        raise CheckpointCorrupt(f"the state is inconsistent: {problem}", step=part.step)
+
+
+def _find_inconsistency(
+    tensors: Mapping[str, Tensor], layouts: Layouts, lost: list[str], group: Any
+) -> str:
+    """Return what is wrong with the tensors of all ranks, or "". Collective.
 
     Args:
-        layouts, old: the sharding after and before the restore.
+        lost: the names of the optimizer state that this rank lacks.
     """
     rank = dist.get_rank(group_of(group))
-    tensors = {**registry.parameters, **{f"{n}/{slot}": t for n, slot, t in slots_of(registry)}}
-    replicated = {}
+    samples, cells = {}, {}
     for name, tensor in tensors.items():
-        if (listed := layouts.find(name)) is not None:
-            holders = layouts.tensors[listed].grid.holders
-            if any(len(holders.cells[cell]) > 1 for cell in holders.cells_of(rank)):
-                replicated[listed] = sample_of(tensor)
-    own = encode([_lost_optimizer_state(registry, old), checksums_of(replicated)])
-    (gathered,) = gather_distinct([own], group)
-    reports = {data: decode(data) for data in set(gathered)}
-    ranks_by_checksum: dict[tuple[str, tuple[int, ...]], dict[int, list[int]]] = {}
-    for other, data in enumerate(gathered):
-        lost, checksums = reports[data]
+        listed = layouts.find(name) or name
+        holders = layouts.tensors[listed].grid.holders
+        if any(len(holders.cells[cell]) > 1 for cell in holders.cells_of(rank)):
+            samples[listed], cells[listed] = sample_of(tensor), [*holders.cells_of(rank)]
+    own = [[name, cells[name], checksum] for name, checksum in checksums_of(samples).items()]
+    (gathered,) = gather_distinct([encode([lost, own])], group)
+    first: dict[tuple[str, tuple[int, ...]], tuple[int, int]] = {}
+    for data in dict.fromkeys(gathered):
+        other, (lost, checksums) = gathered.index(data), decode(data)
         if lost:
-            return f"rank {other} lacks the optimizer state {lost}"
-        for name, checksum in checksums.items():
-            cells = tuple(layouts.tensors[name].grid.holders.cells_of(other))
-            ranks_by_checksum.setdefault((name, cells), {}).setdefault(checksum, []).append(other)
-    for (name, _), by_checksum in ranks_by_checksum.items():
-        if len(by_checksum) > 1:
-            first, second, *_ = by_checksum.values()
-            return f"{name} differs between the replicas on rank {first[0]} and rank {second[0]}"
+            return f"rank {other} lacks the optimizer state {lost[0]}"
+        for name, its_cells, checksum in checksums:
+            expected, one = first.setdefault((name, tuple(its_cells)), (checksum, other))
+            if checksum != expected:
+                return f"{name} differs between the replicas on rank {one} and rank {other}"
     for name, layout in layouts.tensors.items():
         for cell, ranks in enumerate(layout.grid.holders.cells):
             if not ranks and size_of(box := layout.grid.box(cell)):
                 return f"no rank has {name}{show(box)}"
-    return ""
-
-
-def _lost_optimizer_state(registry: ProtectedObjects, old: Layouts) -> str:
-    """Return the name of a tensor that the optimizers of this rank should have but lack, or ""."""
-    present = {f"{name}/{slot}" for name, slot, _ in slots_of(registry)}
-    expected = slots_in(old)
-    for entry in registry.optimizers:
-        for name in registry.param_names(entry):
-            for slot in expected.get(name, ()):
-                if f"{name}/{slot}" not in present:
-                    return f"{name}/{slot}"
     return ""

@@ -2,9 +2,9 @@
 
 Each rank describes its tensors in a *table*, with the name, shape and dtype of each tensor. For a
 DTensor, the table also refers to the mesh and the placements, from which every rank can compute all
-parts. The ranks exchange their tables once in each generation (`exchange`). So after a fault, the
-parts of dead ranks are still known. New ranks receive the tables from the others (`share`). The
-tables of all ranks are encoded together as bytes.
+parts. The ranks exchange their tables once in each generation (`exchange`). Each part of the state
+includes the tables of all ranks, as bytes. So after a fault, the parts of dead ranks are still
+known.
 
 Plain tensors with the same name are replicas of each other. The caller chooses the names. If they
 are the names in the whole model ("layers.7.weight", "layers.7.weight/exp_avg"), parameters and
@@ -13,9 +13,7 @@ their optimizer state can move to another pipeline stage.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import product
 from math import prod
 from typing import Any, NamedTuple, TypeAlias
@@ -28,20 +26,14 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from resilient.core import reshard as core
 from resilient.core.reshard import Edges, Even, Grid, Holders, Span, Split, TensorLayout
-from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
-from resilient.state.encoding import Node, check_tensor, dtype_name, dtype_of
+from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.state.encoding import check_tensor, dtype_name, dtype_of
 from resilient.state.gather import gather_distinct, group_of
-from resilient.state.snapshot import Tensors, local_of
+from resilient.state.snapshot import local_of
 from resilient.torch_private.tensors import strided_split_factor
 
 State: TypeAlias = Mapping[str, Tensor]
 """Plain tensors and DTensors by name."""
-
-Mesh: TypeAlias = tuple[int, int, int]
-"""Sizes of the axes (pp, dp, tp)."""
-
-MIN_NAME_OF_TABLES = 1 << 32
-"""A smaller `ShardPlacement.name` says that there are no tables."""
 
 
 class _Tensor(msgspec.Struct, frozen=True, array_like=True):
@@ -68,11 +60,13 @@ class _Table(msgspec.Struct, frozen=True, array_like=True):
         placements: (dim, split factor) for each mesh axis. The dim is -1 for Replicate. The split
             factor is 0, except for the placements that FSDP creates for tensor-parallel parameters.
         aliases: name -> the name under which the same memory is listed.
+        orders: see `exchange`.
     """
 
     tensors: list[_Tensor]
     placements: list[tuple[tuple[int, int], ...]]
     aliases: dict[str, str]
+    orders: tuple[int, ...] = ()
 
 
 class _Mesh(msgspec.Struct, frozen=True, array_like=True):
@@ -122,11 +116,15 @@ class Layouts(NamedTuple):
         return found if found in self.tensors else None
 
 
-def exchange(state: State, group: Any = None) -> bytes:
+def exchange(state: State, group: Any = None, orders: Sequence[int] = ()) -> bytes:
     """Return the tables of all ranks in the group. The result is the same on each of them.
     Collective.
 
     Equal tables are sent only once.
+
+    Args:
+        orders: for each optimizer, a checksum of the order of its parameters. A part refers to them
+            by position. So it can be used as a whole only if these are the same, too.
 
     Raises:
         ConfigError: a tensor of some rank cannot be described. All ranks raise this error, and the
@@ -134,7 +132,7 @@ def exchange(state: State, group: Any = None) -> bytes:
     """
     table, meshes, problem = b"", b"", ""
     try:
-        table, meshes = _describe(state, group)
+        table, meshes = _describe(state, group, tuple(orders))
     except ConfigError as error:
         problem = str(error)
     problems, all_tables, all_meshes = gather_distinct([problem.encode(), table, meshes], group)
@@ -157,25 +155,6 @@ def exchange(state: State, group: Any = None) -> bytes:
     )
 
 
-def share(tables: bytes | None, group: Any = None) -> bytes:
-    """Return the tables of the old generation, also on new ranks, which pass None. Collective.
-
-    Raises:
-        CheckpointMissing: no rank has tables.
-        CheckpointCorrupt: ranks have different tables.
-    """
-    (gathered,) = gather_distinct([tables or b""], group)
-    found = sorted({data for data in gathered if data})
-    if not found:
-        raise CheckpointMissing("no rank that is left has state of the generation before")
-    if len(found) > 1:
-        first = {data: gathered.index(data) for data in found}
-        raise CheckpointCorrupt(
-            f"ranks {sorted(first.values())} hold state of different generations"
-        )
-    return found[0]
-
-
 def layouts_of(tables: bytes) -> Layouts:
     """Return the sharding of all tensors that the tables describe.
 
@@ -191,7 +170,7 @@ def layouts_of(tables: bytes) -> Layouts:
         raise CheckpointCorrupt(f"the sharding metadata cannot be read: {error}") from None
 
 
-def _describe(state: State, group: Any) -> tuple[bytes, bytes]:
+def _describe(state: State, group: Any, orders: tuple[int, ...]) -> tuple[bytes, bytes]:
     """Return the encoded table and the encoded meshes of this rank."""
     group_ranks = {r: i for i, r in enumerate(dist.get_process_group_ranks(group_of(group)))}
     meshes: dict[_Mesh, int] = {}
@@ -230,7 +209,7 @@ def _describe(state: State, group: Any) -> tuple[bytes, bytes]:
                 f"{name} has a local tensor of shape {tuple(local.shape)}, but its placements "
                 f"{tensor.placements} require {expected}: it cannot be resharded"
             )
-    table = msgspec.msgpack.encode(_Table(tensors, list(placements), aliases))
+    table = msgspec.msgpack.encode(_Table(tensors, list(placements), aliases, orders))
     return table, msgspec.msgpack.encode(own_meshes)
 
 
@@ -539,56 +518,8 @@ def classes_of(layouts: Layouts, world_size: int) -> list[int]:
 
 
 def shards_in(tables: bytes, world_size: int) -> list[int]:
-    """Return the shard of each rank. Without tables, each rank has its own; see rank_shards.py."""
-    return classes_of(layouts_of(tables), world_size) if tables else list(range(world_size))
-
-
-# ---------------------------------------------------------------- the state of one rank
-
-
-@dataclass(frozen=True)
-class ShardPlacement:
-    """The sharding of a generation's state, and the place of one rank in it.
-
-    Attributes:
-        tables: the tables of all ranks; see `exchange`.
-        name: a number that identifies the tables; see `StateCopy.sharding_id`. Without tables, it
-            is the number of ranks.
-        rank: the rank in this generation.
-        shard, num_shards: the part of the state that the rank has. Replicas have the same shard.
-    """
-
-    tables: bytes
-    name: int
-    mesh: Mesh
-    rank: int
-    shard: int
-    num_shards: int
-
-    @classmethod
-    def of(cls, tables: bytes, mesh: Mesh, rank: int, shards: Sequence[int]) -> ShardPlacement:
-        """Return the placement of a rank, given the shard of each rank; see `classes_of`."""
-        digest = hashlib.blake2b(tables, digest_size=8, person=str(mesh).encode()[:16]).digest()
-        name = int.from_bytes(digest, "big") >> 1 | MIN_NAME_OF_TABLES if tables else len(shards)
-        return cls(tables, name, mesh, rank, shards[rank], max(shards) + 1)
-
-
-class Part(NamedTuple):
-    """The part of the state that one rank has at some step.
-
-    Attributes:
-        tensors: parameters, buffers and optimizer state by name. Instead of a DTensor, this may be
-            its local tensor.
-        states: describes those tensors that are optimizer state, with their whole shapes.
-        tree, others: the metadata; see `StateSnapshot`.
-        record: the small state of the rank. None: not known.
-    """
-
-    tensors: Tensors
-    states: tuple[StateTensor, ...]
-    tree: Mapping[str, Node]
-    others: Tensors
-    record: bytes | None
+    """Return the shard of each rank; see `classes_of`."""
+    return classes_of(layouts_of(tables), world_size)
 
 
 # ---------------------------------------------------------------- memory for optimizer state

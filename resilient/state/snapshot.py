@@ -20,12 +20,11 @@ from resilient.state.encoding import Node
 from resilient.torch_private.tensors import local_tensor, version_of
 
 SECTIONS = ("parameters", "buffers", "states", "others")
-PLACEMENT_KEY = ".lying"  # existing checkpoints have this key
-"""Key in the tree of a snapshot whose state is sharded over a mesh. The value is the sharding
-metadata; see shard_snapshot.py."""
+PLACEMENT_KEY = ".placement"
+"""Key in the tree of a part, for its `Placement`; see parts.py."""
 NAMES = ".names"
-"""Key in the tree of a snapshot that is written to disk. For each protected module, the value has
-the keys of its `state_dict()`, and the names of these tensors in the snapshot."""
+"""Key in the tree of a part, if the job has a checkpoint directory. For each protected module, the
+value has the keys of its `state_dict()`, and the names of these tensors in the part."""
 
 RANK = ".rank"
 """Key in the tree of every snapshot. The value has the `RankRecord` of the rank that has made the

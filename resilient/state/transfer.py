@@ -1,8 +1,8 @@
 """Moves tensors between ranks, in bounded memory. Every state that a rank receives comes this way.
 
 `carry_out` follows a plan of core/reshard.py, which says which boxes of which tensors a rank sends,
-receives and copies. `copy_snapshot` is the case in which nothing has to be cut: some ranks have the
-whole state, and others get it from them. reshard.py has the general case.
+receives and copies. `copy_parts` makes the plan if nothing has to be cut: some ranks have a part of
+the state, and others get it as a whole. reshard.py makes the plan for a new mesh.
 
 All messages of a plan have one common order. Every rank starts its messages in this order, and
 waits for the oldest one first. So the oldest unfinished message has always been started by both of
@@ -23,6 +23,7 @@ from torch import Tensor
 
 from resilient.core import reshard as core
 from resilient.core.reshard import Box, Even, Grid, Holders, ReshardPlan, TensorLayout, Transfer
+from resilient.core.resume_point import Route
 from resilient.state.encoding import decode, dtype_name, dtype_of, encode
 from resilient.state.fills import take_over
 from resilient.state.gather import group_of
@@ -78,52 +79,56 @@ class Moved(NamedTuple):
     copied_bytes: int
 
 
-def copy_snapshot(
-    snapshot: StateSnapshot | None,
-    senders: Sequence[int],
-    receivers: Sequence[int],
+def copy_parts(
+    parts: Mapping[int, StateSnapshot],
+    routes: Mapping[int, Route],
     link: Link,
     memory: Memory = new_memory,
-    *,
     nodes: Sequence[int] = (),
-) -> StateSnapshot:
-    """Give the snapshot that the senders have to the receivers. Only these ranks call this.
+) -> dict[int, StateSnapshot]:
+    """Send whole parts on their routes, all at once. Return those that this rank has received.
 
     The senders share the work for the parameters and the optimizer state. Everything else may
     differ between them, so it comes from the first one. Call `link.confirm` afterwards.
 
     Args:
-        snapshot: None on a receiver. Nobody may write to its tensors until this returns.
+        parts, routes: by shard. Nobody may write to the tensors of the parts until this returns.
         memory: returns the place of each tensor on a receiver. It is called for all tensors before
             the first one is overwritten, and its errors are raised here.
         nodes: the node of each rank. A rank prefers to receive from its own node.
     """
-    rank, first = link.host.rank(), senders[0]
-    entries: list[Any]
-    if rank == first:
-        assert snapshot is not None
-        entries = [
-            [name, dtype_name(its.dtype), list(its.shape), its.device.type]
-            for name, its in snapshot.flatten().items()
-        ]
-        step, tree = snapshot.step, snapshot.tree
-        _send_bytes(encode([step, tree, entries]), [*senders[1:], *receivers], link.host)
-    else:
-        step, tree, entries = decode(_receive_bytes(first, link.host))
-    of_all, of_first, wanting = (Holders([sorted(its)]) for its in (senders, [first], receivers))
-    old, new, targets = {}, {}, {}
-    for name, dtype, shape, kind in entries:
-        section, _, key = name.partition(" ")
-        splits, itemsize = [Even(size, 1) for size in shape], dtype_of(dtype).itemsize
-        holders = of_all if section in ("parameters", "states") else of_first
-        old[name] = TensorLayout(dtype, itemsize, Grid(splits, holders))
-        new[name] = TensorLayout(dtype, itemsize, Grid(splits, wanting))
-        if snapshot is None:
-            targets[name] = memory(section, key, dtype_of(dtype), shape, kind)
-    world = core.World(nodes or [0] * link.host.size(), {its: [its] for its in senders})
-    held = {} if snapshot is None else {rank: snapshot.flatten()}
-    carry_out(core.plan(old, new, world, rank), Boxes(old, new, held, targets, rank), link)
-    return snapshot or StateSnapshot.unflatten(step, tree, targets)
+    rank, received = link.host.rank(), {}
+    old, new, held, targets = {}, {}, {}, {}
+    for shard, (senders, receivers) in sorted(routes.items()):
+        if rank not in senders and rank not in receivers:
+            continue
+        tensors = {} if rank in receivers else parts[shard].flatten()
+        entries: list[Any]
+        if rank == senders[0]:
+            locals_ = ((name, local_tensor(its)) for name, its in tensors.items())
+            entries = [[n, dtype_name(t.dtype), [*t.shape], t.device.type] for n, t in locals_]
+            description = encode([parts[shard].step, parts[shard].tree, entries])
+            _send_bytes(description, [*senders[1:], *receivers], link.host)
+        else:
+            step, tree, entries = decode(_receive_bytes(senders[0], link.host))
+        if rank in receivers:
+            received[shard] = StateSnapshot(step, tree)
+        of_all, of_first, wanting = (Holders([its]) for its in (senders, senders[:1], receivers))
+        for name, dtype, shape, kind in entries:
+            (section, _, key), label = name.partition(" "), f"{name} {shard}"
+            splits, itemsize = [Even(size, 1) for size in shape], dtype_of(dtype).itemsize
+            holders = of_all if section in ("parameters", "states") else of_first
+            old[label] = TensorLayout(dtype, itemsize, Grid(splits, holders))
+            new[label] = TensorLayout(dtype, itemsize, Grid(splits, wanting))
+            if rank in receivers:
+                target = memory(section, key, dtype_of(dtype), shape, kind)
+                targets[label] = received[shard].section(section)[key] = target
+            elif name in tensors:
+                held[label] = tensors[name]
+    where = {its: [its] for senders, _ in routes.values() for its in senders}
+    plan = core.plan(old, new, core.World(nodes or [0] * link.host.size(), where), rank)
+    carry_out(plan, Boxes(old, new, {rank: held}, targets, rank), link)
+    return received
 
 
 def _send_bytes(data: bytes, ranks: Sequence[int], backend: Any) -> None:

@@ -33,8 +33,7 @@ from resilient.state.checkpoint_reader import newest_tree
 from resilient.state.fills import Fills
 from resilient.state.gather import make_own_group
 from resilient.state.optimizers import KeptGradients
-from resilient.state.rank_shards import RankShards
-from resilient.state.sharded import ShardedState
+from resilient.state.parts import MIN_ID_OF_TABLES, Mesh
 from resilient.stderr import say
 from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, split_axis
@@ -230,8 +229,8 @@ class TrainCall:
         self._check_protectable(objects, has_unnamed)
         self.before_protect()
         objects = self._with_own_objects(objects)
-        has_mesh = self._find_shards(objects)
-        if not has_mesh:
+        mesh = self._find_mesh(objects)
+        if mesh is None:
             steps.gradients.check_covers(objects)
             steps.gradients.add_unwrapped(objects)
         steps.watch([value for value in objects.values() if isinstance(value, Optimizer)])
@@ -247,14 +246,11 @@ class TrainCall:
         if generation and self.generation_context.rank == 0:  # it has waited for the other ranks
             context.client.send(wire.SetUp(generation, time.monotonic() - self._began_s))
         generators = context.random_state.read()
-        if not has_mesh:
-            RankShards.choose(context.protected, self.generation_context.resume_point)
-        self._end_fills(objects)
-        step = self._restore_and_compare(objects)
+        self._end_fills(objects, mesh)
+        step = self._restore_and_compare(objects, mesh)
         self.fills.close(is_restored=True)
-        RankShards.watch(context.protected)
         if self.generation_context.resume_point.kind is ResumeKind.INITIAL:
-            RankShards.split(context.protected, has_ddp=steps.gradients.has_ddp)
+            context.protected.compare_tensors(has_ddp=steps.gradients.has_ddp)
         if self.epochs.are_restored:
             # The code between `protect` and `job.epochs` runs again, and may draw a fixed random
             # tensor. `job.epochs` then sets the generators to those of the restored step.
@@ -319,55 +315,52 @@ class TrainCall:
             objects[epochs.NAME] = self.epochs
         return objects
 
-    def _find_shards(self, objects: dict[str, Any]) -> bool:
-        """Return whether the job has a mesh or the script has used FSDP2, and prepare for it."""
-        context, steps = self.context, self.steps
-        resume_point = self.generation_context.resume_point
-        if is_fully_sharded(objects.values(), self.generation_context.world_size):
+    def _find_mesh(self, objects: dict[str, Any]) -> Mesh | None:
+        """Return the mesh if the job has one or the script has used FSDP2, and prepare for it."""
+        context, steps, generation_context = self.context, self.steps, self.generation_context
+        if is_fully_sharded(objects.values(), generation_context.world_size):
             if context.exact:
                 raise ConfigError("exact=True does not support FSDP2: use DistributedDataParallel")
-            ShardedState.convert(context.protected)
-        elif context.parallel is None and not RankShards.was_cut(context.protected, resume_point):
-            return False
+        elif context.parallel is None:
+            # A script may leave FSDP2 out if only a single rank is left.
+            old = generation_context.resume_point, context.protected.placement
+            if all(its.sharding_id < MIN_ID_OF_TABLES for its in old):
+                return None
         context.builds.drop_modules()  # a sharded module belongs to one generation
         steps.gradients.add_protected(objects, self.mesh()["dp"])
-        return True
+        return generation_context.mesh or (1, generation_context.world_size, 1)
 
-    def _end_fills(self, objects: dict[str, Any]) -> None:
+    def _end_fills(self, objects: dict[str, Any], mesh: Mesh | None) -> None:
         """Drop the fills of the protected parameters, because all of these are restored next."""
         modules = [its for its in objects.values() if isinstance(its, nn.Module)]
         params = [param for module in modules for _, param in sharded_parameters(module)]
         context = self.generation_context
         is_source = context.rank in context.resume_point.source_ranks
-        takes_over = is_source and not isinstance(self.context.protected, ShardedState)
-        self.fills.end(params, allocates=not takes_over)
+        self.fills.end(params, allocates=mesh is not None or not is_source)
 
-    def _restore_and_compare(self, objects: dict[str, Any]) -> int:
+    def _restore_and_compare(self, objects: dict[str, Any], mesh: Mesh | None) -> int:
         """Call `_restore`, and say if the optimizers were built otherwise in the first call."""
         first = self.context.first_call
         built = first_call.hyperparameters_of(objects, has_stages=self._has_stages)
         if not first.world_size and not self.step:  # a later step comes with the first values
             first.world_size, first.hyperparameters = self.context.first_world_size, built
-        step = self._restore(objects)
+        step = self._restore(objects, mesh)
         if self.generation_context.rank == 0 and (changes := first.describe_changes(built)):
             say(changes)
         return step
 
-    def _restore(self, objects: dict[str, Any]) -> int:
+    def _restore(self, objects: dict[str, Any], mesh: Mesh | None) -> int:
         """Restore the state of the objects, and return the number of committed steps."""
-        generation_context, protected = self.generation_context, self.context.protected
-        if isinstance(protected, ShardedState):
-            parallel = self.context.parallel
-            copy_every = None if parallel is None else parallel.copy_every
-            mesh = generation_context.mesh or (1, generation_context.world_size, 1)
-            protected.enter(mesh, copy_every)
-        return protected.protect(
+        generation_context, parallel = self.generation_context, self.context.parallel
+        return self.context.protected.protect(
             objects,
             resume_point=generation_context.resume_point,
             rank=generation_context.rank,
             world_size=generation_context.world_size,
             generation=generation_context.generation,
             group=dist.group.WORLD if dist.is_initialized() else None,
+            mesh=mesh,
+            copy_every=None if parallel is None else parallel.copy_every,
             predecessor=generation_context.predecessor,
             confirm=self.steps.votes.confirm,
         )

@@ -56,7 +56,6 @@ from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.gradients.averaging import Gradients
 from resilient.page import Activity
-from resilient.state.rank_shards import RankShards
 from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
 from resilient.training.context import ProcessContext
@@ -510,7 +509,7 @@ class Steps:
 
     def compare_ranks(self) -> None:
         """Find out which small values and which tensors differ between the ranks. Collective."""
-        RankShards.split(self._protected, has_ddp=self.gradients.has_ddp)
+        self._protected.compare_tensors(has_ddp=self.gradients.has_ddp)
         self._protected.compare_ranks()
 
     def _close_step(self) -> None:

@@ -10,37 +10,44 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from resilient.core.model import ResumePoint
-from resilient.state.sharded import ShardedState
+from resilient.core.resume_point import Route
+from resilient.state.protect import Protected
+from resilient.state.snapshot import StateSnapshot
+from resilient.state.transfer import Link, copy_parts
 
 _TIMEOUT = timedelta(minutes=30)
 """Timeout of the process group. If there is a fault, an abort ends the transfer much earlier."""
 
 
-def _pair(store: dist.Store, donor: int, rank: int) -> Any:
-    """Return the group of a donor, which is rank 0, and its receiver."""
+_ROUTES = {0: Route([0], [1])}
+
+
+def _pair(store: dist.Store, donor: int, rank: int, state: Protected) -> Link:
+    """Return the link of a donor, which is rank 0, and its receiver."""
     prefixed = dist.PrefixStore(f"resilient/donor{donor}", store)
-    return dist.ProcessGroupGloo(prefixed, rank, 2, _TIMEOUT)
+    return Link(dist.ProcessGroupGloo(prefixed, rank, 2, _TIMEOUT), progress=state.progress)
 
 
-def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: ShardedState) -> None:
+def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: Protected) -> None:
     """Send the state of this donor. Return when the receiver has everything.
 
     Args:
         donor: number of this donor in this generation.
         resume_point: the resume point of the generation.
     """
-    pair = _pair(store, donor, 0)
-    state.give(resume_point, pair)
-    pair.recv([torch.zeros(1, dtype=torch.uint8)], 1, 1).wait()
+    pair = _pair(store, donor, 0, state)
+    parts = state.newest_parts(resume_point.step, resume_point.sharding_id)
+    for part in [*parts.values(), StateSnapshot(0)]:  # the empty one marks the end
+        copy_parts({0: part}, _ROUTES, pair)
+    pair.host.recv([torch.zeros(1, dtype=torch.uint8)], 1, 1).wait()
 
 
-def take(store: dist.Store, donor: int, state: ShardedState, check: Callable[[], None]) -> None:
+def take(store: dist.Store, donor: int, state: Protected, check: Callable[[], None]) -> None:
     """Receive the state of a donor, as a rank.
 
     Args:
@@ -48,7 +55,8 @@ def take(store: dist.Store, donor: int, state: ShardedState, check: Callable[[],
         check: raises an exception if the generation was aborted.
     """
     check()
-    pair = _pair(store, donor, 1)
-    state.take(pair)
-    pair.send([torch.ones(1, dtype=torch.uint8)], 0, 1).wait()
+    pair = _pair(store, donor, 1, state)
+    while (part := copy_parts({}, _ROUTES, pair)[0]).tree:
+        state.borrowed.append(part)
+    pair.host.send([torch.ones(1, dtype=torch.uint8)], 0, 1).wait()
     check()

@@ -26,7 +26,7 @@ from resilient.errors import ConfigError
 from resilient.page import Activity, Page
 from resilient.state.encoding import decode, encode
 from resilient.state.rng import Generators
-from resilient.state.sharded import ShardedState
+from resilient.state.snapshot import StateSnapshot
 from resilient.stderr import say
 from resilient.training.context import ProcessContext
 from resilient.worker.agent_client import FDS_VARIABLE, AgentClient
@@ -35,7 +35,6 @@ VARIABLE = "RESILIENT_NEW_PROCESS"
 """Environment variable in which the launcher passes a `Program` as JSON."""
 
 _FILE_VARIABLE = "RESILIENT_STATE_FILE"
-_META = "meta"
 
 
 @dataclass(frozen=True)
@@ -85,9 +84,10 @@ def start_again(
     page_fd = -1 if predecessor is None else predecessor.fd
     meta: list[Any] = [wire.encode(order), page_fd, context.step, context.first_random_state]
     try:
-        held, tensors = context.protected.take_out(order.resume_point)
-        data = torch.frombuffer(bytearray(encode([*meta, held])), dtype=torch.uint8)
-        torch.save({_META: data, **tensors}, path)
+        parts = context.protected.parts()  # also those of older steps, which may still be needed
+        meta.append([[part.step, part.tree] for part in parts])
+        tensors = [{key: its.detach().cpu() for key, its in p.flatten().items()} for p in parts]
+        torch.save([torch.frombuffer(bytearray(encode(meta)), dtype=torch.uint8), *tensors], path)
     except Exception as error:
         path.unlink(missing_ok=True)
         say(f"the state cannot be written for a new process: {error}")
@@ -125,15 +125,15 @@ def continue_order(context: ProcessContext) -> tuple[wire.Start, Page | None] | 
     path = os.environ.pop(_FILE_VARIABLE, "")
     if not path:
         return None
-    tensors = torch.load(path, mmap=True, weights_only=True)
+    data, *tensors = torch.load(path, mmap=True, weights_only=True)
     os.unlink(path)
-    data = bytes(tensors.pop(_META).numpy())
-    order, page_fd, context.step, generators, held = decode(data)
+    order, page_fd, context.step, generators, parts = decode(bytes(data.numpy()))
     context.first_random_state = generators and Generators(*generators)
     start = wire.decode_from_agent(order)
     if not isinstance(start, wire.Start):
         raise ConfigError(f"{path} is not a file of this worker")
-    if start.resume_point.sharding_id:
-        ShardedState.convert(context.protected)
-    context.protected.put_in(held, tensors)
+    context.protected.borrowed = [
+        StateSnapshot.unflatten(step, tree, its)
+        for (step, tree), its in zip(parts, tensors, strict=True)
+    ]
     return start, Page(page_fd) if page_fd >= 0 else None

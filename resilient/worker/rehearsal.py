@@ -70,7 +70,7 @@ class _RehearsedCall(TrainCall):
         ddp.exchange_nothing()
         self.steps.after_commit.insert(0, self.end)  # a step may have no optimizer step
 
-    def _restore(self, objects: dict[str, Any]) -> int:
+    def _restore(self, objects: dict[str, Any], mesh: Any) -> int:
         point = self.generation_context.resume_point
         return self.context.protected.protect(objects, resume_point=point, rank=0, world_size=1)
 

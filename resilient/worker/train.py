@@ -57,7 +57,6 @@ from resilient.state.marks import ATOMS
 from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.protect import Protected
 from resilient.state.rng import set_seed
-from resilient.state.sharded import ShardedState
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
 from resilient.training.call import TrainCall
@@ -463,8 +462,6 @@ def _state(
         except OSError as error:  # a security policy may hide the files of the agent
             if parallel is not None and parallel.copy_every != 0:
                 say(f"shards are not copied, because the node's memory cannot be opened: {error}")
-    if parallel is not None:
-        return ShardedState(page, note=say, derived_random=exact, memory_checkpoints=checkpoints)
     return Protected(
         page,
         note=say,
@@ -569,8 +566,6 @@ class _Worker:
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Call the train function once, and answer the order with exactly one report."""
         client, context = self._client, self._context
-        if start.resume_point.sharding_id:
-            ShardedState.convert(context.protected)
         if start.in_new_process and self._has_entered and self._program is not None:
             may_retry = new_process.start_again(self._program, client, context, start, predecessor)
             if not may_retry:  # the error of the train function ends the job
@@ -626,8 +621,7 @@ class _Worker:
         store = self._connect(start, check)
         for donor, taker in enumerate(start.donors):
             if taker == start.rank:
-                state = ShardedState.convert(context.protected)
-                idle_rank_transfer.take(store, donor, state, check)
+                idle_rank_transfer.take(store, donor, context.protected, check)
         fills.offer_record(store, context.fill_record)  # before `join`, which waits for all ranks
         if self._init_process_group:
             groups.join(store, start.rank, start.world_size, device)
@@ -685,8 +679,7 @@ class _Worker:
         try:
             check()
             store = self._connect(order, check)
-            state = ShardedState.convert(self._context.protected)
-            idle_rank_transfer.give(store, order.donor, order.resume_point, state)
+            idle_rank_transfer.give(store, order.donor, order.resume_point, self._context.protected)
         except (RuntimeError, Interrupted, ResilientError) as error:
             if not client.is_aborted(order.generation):
                 say(f"this idle process could not send its part of the state to a rank: {error}")
@@ -808,7 +801,7 @@ class _Worker:
         if self._error is None:
             error.__traceback__ = None
         self._leave_groups()
-        device, has_mesh = self._context.device, self._context.protected.HAS_MESH
+        device, has_mesh = self._context.device, bool(self._context.protected.placement.tables)
         free_memory(device, all_of_it=harm is Harm.MEMORY, has_cycles=has_mesh)
         self._client.leave()
 
@@ -906,8 +899,6 @@ class _Worker:
                 keep_every=checkpoints.keep_every,
                 compress=bool(checkpoints.compress),
             )
-            if order.sharding_id:
-                ShardedState.convert(self._context.protected)
             self._context.protected.persist_last(order, request, client.has_order)
         except Exception as error:
             if not client.has_order():  # else the leader has already decided what comes next

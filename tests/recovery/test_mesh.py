@@ -186,7 +186,7 @@ def run_chain(chain: Chain, launcher: Launcher, etcd, out: Path, toy: str) -> Me
 def test_nodes_are_lost_and_come_back(name, launcher, etcd, whole, tmp_path):
     chain = CHAINS[name]
     out = tmp_path / "out"
-    run_chain(chain, launcher, etcd, out, "raise:_check_consistency:0:FROM")
+    run_chain(chain, launcher, etcd, out, "raise:check_restored:0:FROM")
     assert list(out.glob("struck-*")), "the second fault never struck"
     compare(out, whole(chain), num_untold=len(chain.events))
 
@@ -547,7 +547,7 @@ def test_a_state_that_is_not_whole_is_never_trained_on(kind, launcher, whole, tm
     """A rank's part is wrong just before the ranks compare what they have. Once: the next attempt
     is right, and ends as an unbroken run. Always: the job ends, and names what is wrong."""
     parallel, mesh, name = MISTAKES[kind]
-    toy, num_steps = f"raise:before:0:3 {kind}:_check_consistency:1:FROM", 6
+    toy, num_steps = f"raise:before:0:3 {kind}:check_restored:1:FROM", 6
     job = alone(launcher, tmp_path / "once", mesh, parallel, TOY=toy, STEPS=str(num_steps))
     assert job.wait() == 0, job.stderr
     assert len(job.effects("PublishPlan")) == 3, job.stderr

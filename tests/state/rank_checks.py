@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import resource
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -16,12 +18,14 @@ from torch import nn
 
 from resilient.core import reshard as core_reshard
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.resume_point import Route
 from resilient.errors import ConfigError, Interrupted
 from resilient.page import Page
 from resilient.state import checkpoint_writer, transfer
 from resilient.state.protect import Protected
+from resilient.state.restore import Restoration
 from resilient.state.snapshot import StateSnapshot
-from resilient.state.transfer import Link, copy_snapshot
+from resilient.state.transfer import Link, copy_parts
 from resilient.torch_private import gloo
 from tests.state.passes import Passes
 from tests.waiting import wait_until
@@ -68,17 +72,18 @@ def every_kind_of_tensor(rank: int, world_size: int, directory: Path) -> None:
     """Two holders, five receivers, pieces of 100 kB: each tensor arrives bit by bit."""
     core_reshard.PIECE_BYTES, transfer.ALONE_BYTES = 100_000, 10_000
     senders, receivers = [1, 4], [0, 2, 3, 5, 6]
+    routes = {0: Route(senders, receivers)}
     tensors = _odd_tensors()
     progress = []
     link = Link.of(dist.group.WORLD)._replace(progress=lambda: progress.append(1))
     if rank in senders:
         buffers = {"own": torch.full((100_000,), float(rank))}
         snapshot = StateSnapshot(5, {"cursor": {"consumed": rank}}, tensors, buffers)
-        copy_snapshot(snapshot, senders, receivers, link)
+        copy_parts({0: snapshot}, routes, link)
     else:
         memory = {key: torch.empty_like(t) for key, t in tensors.items()}  # strides kept
         memory["own"] = torch.empty(100_000)
-        snapshot = copy_snapshot(None, senders, receivers, link, lambda _, key, *r: memory[key])
+        snapshot = copy_parts({}, routes, link, lambda _, key, *r: memory[key])[0]
         assert snapshot.step == 5 and snapshot.tree == {"cursor": {"consumed": 1}}
         assert (snapshot.buffers["own"] == 1).all(), "buffers may differ, and must not be mixed"
         for key, tensor in tensors.items():
@@ -94,14 +99,13 @@ def memory_is_bounded(rank: int, world_size: int, directory: Path) -> None:
     num = 25_000_000
     state = {str(i): torch.full((num,), float(i)) for i in range(4)}
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    routes, link = {0: Route([0], [1, 2])}, Link.of(dist.group.WORLD)
     if rank == 0:
-        copy_snapshot(StateSnapshot(1, parameters=state), [0], [1, 2], Link.of(dist.group.WORLD))
+        copy_parts({0: StateSnapshot(1, parameters=state)}, routes, link)
     else:
         for tensor in state.values():
             tensor.zero_()
-        snapshot = copy_snapshot(
-            None, [0], [1, 2], Link.of(dist.group.WORLD), lambda s, key, *rest: state[key]
-        )
+        snapshot = copy_parts({}, routes, link, lambda s, key, *rest: state[key])[0]
         assert all(torch.all(snapshot.parameters[str(i)] == i) for i in range(4))
     grown = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
     assert grown < 64 + 60, f"grew by {grown:.0f} MiB"
@@ -242,12 +246,54 @@ def behind_by_one(rank: int, world_size: int, directory: Path) -> None:
     assert protected.state_copies()[0] == StateCopy(3, "live")
 
 
+def interrupted_in_the_first_collective(rank: int, world_size: int, directory: Path) -> None:
+    """Others may hold step 0 by then; this rank receives it, and nobody has its random numbers."""
+    beginning = ResumePoint(ResumeKind.INITIAL, 0)
+    for victim, is_replaced in product(range(2), (False, True)):
+        page = Page.create()
+        protected, objects = Protected(page), _build()
+        torch.manual_seed(5 + rank)
+        expected = torch.rand(3)
+        torch.manual_seed(5 + rank)
+        if rank == victim:
+            place = {"rank": rank, "world_size": 2, "group": dist.group.WORLD}
+            severed = patch.object(Restoration, "describe", side_effect=RuntimeError("severed"))
+            with severed, pytest.raises(RuntimeError, match="severed"):
+                protected.protect(objects, resume_point=beginning, **place)
+            assert protected.state_copies() == ()
+        else:
+            protected.protect(objects, resume_point=beginning, rank=rank, world_size=2)
+        torch.manual_seed(99)
+        again, predecessor = (
+            (Protected(), page) if rank == victim and is_replaced else (protected, None)
+        )
+        _enter(again, ResumePoint(ResumeKind.MEMORY, 0, (1 - victim,)), rank, 2, predecessor)
+        assert torch.equal(torch.rand(3), expected)
+        page.close()
+
+
+def records_follow_their_ranks(rank: int, world_size: int, directory: Path) -> None:
+    """The processes change places. Each rank goes on with the random numbers of its place."""
+    torch.manual_seed(rank)
+    protected = Protected()
+    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
+    _step(objects, protected, 1, world_size)
+    states: list = [None] * world_size
+    dist.all_gather_object(states, torch.get_rng_state())
+    protected.state_copies()
+    group = dist.new_group([1, 0], sort_ranks=False)
+    place = {"rank": 1 - rank, "world_size": 2, "group": group}
+    protected.protect(_build(), resume_point=ResumePoint(ResumeKind.MEMORY, 1, (0, 1)), **place)
+    assert torch.equal(torch.get_rng_state(), states[1 - rank])
+
+
 def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None:
     """A ConfigError that names the tensor, on the rank whose model differs, and intact state."""
     protected = Protected()
     _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     if rank == 0:
-        protected._settle = lambda resume_point: None  # the other rank will not take part
+        # The other rank will take part in nothing after the transfer.
+        protected._settle = Restoration.restore_rank = lambda *arguments: None
         _enter(protected, ResumePoint(ResumeKind.MEMORY, 0, (0,)), rank, world_size)
         return
     model = Net()
@@ -372,7 +418,7 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
             if len(calls) == 2:
                 raise Gone
 
-        protected._progress = progress  # type: ignore[method-assign]
+        protected.progress = progress  # type: ignore[method-assign]
         try:
             protected.protect(
                 objects,

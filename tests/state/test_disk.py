@@ -33,6 +33,7 @@ from resilient.errors import CheckpointCorrupt, CheckpointMissing
 from resilient.node_memory import NodeMemory
 from resilient.state import checkpoint_reader, checkpoint_writer
 from resilient.state.checkpoint_files import DiskRequest, step_dir
+from resilient.state.parts import Placement
 from resilient.state.protect import Protected
 from resilient.state.snapshot import SECTIONS, StateSnapshot
 from resilient.stderr import say
@@ -225,7 +226,7 @@ def test_a_malicious_metadata_file_is_never_unpickled(tmp_path):
     replace_file(path, ".metadata", pickle.dumps(RunsCode(touched)))
     assert checkpoint_writer.newest_complete(tmp_path / "c") == 20
     snapshot = checkpoint_writer.load(tmp_path / "c", 20)
-    assert checkpoint_writer.load_placement(tmp_path / "c", 20) == (None, 1)
+    assert checkpoint_writer.load_placement(tmp_path / "c", 20) == Placement()
     assert torch.equal(snapshot.parameters["model.weight"], torch.full((300, 40), 20.0))
     assert not touched.exists()
     with pytest.raises(BaseException):  # noqa: B017  DCP's CheckpointException is no Exception
@@ -550,8 +551,9 @@ def test_persist_when_asked(tmp_path):
         protected.protect(
             objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
         )
-        protected._rank, protected._world_size = rank, 3
-        protected.rank_state._rank = rank
+        protected._rank = protected.rank_state._rank = rank
+        protected.placement = Placement(mesh=(1, 3, 1))
+        protected.rank_state._layout = 1, 3, 1
         train(protected, objects, 1, 3)
         torch.manual_seed(50 + rank)
         protected.commit(3)

@@ -190,7 +190,7 @@ def test_a_new_process_knows_that_the_script_writes_early():
     Script(old, "clamp").train(LATE)
     old.state_copies()
     resume_point = ResumePoint(ResumeKind.MEMORY, LATE, (0,))
-    new.put_in(*old.take_out(resume_point))
+    new.borrowed = old.parts()
     next(its for its in Script(new, "clamp", resume_point).moments() if its == "in forward")
     assert new.state_copies() == ()
 

@@ -246,10 +246,8 @@ def test_interrupted_and_entered_again(name, where, reuse):
     assert_same(state_of(again.objects), state_of(unbroken.objects))
 
 
-@pytest.mark.parametrize("is_behind", [False, True])
 @pytest.mark.parametrize("is_in_step", [False, True])
-def test_taken_over_by_a_new_process(is_behind, is_in_step):
-    """A rank that is a step behind the others keeps its state: theirs may be lost meanwhile."""
+def test_taken_over_by_a_new_process(is_in_step):
     build = BUILDS["one-cycle"]
     torch.manual_seed(5)
     unbroken = Run(Protected(), build).train(4)
@@ -259,9 +257,9 @@ def test_taken_over_by_a_new_process(is_behind, is_in_step):
     if is_in_step:
         run.backward()
     old.state_copies()
-    node, tensors = old.take_out(ResumePoint(ResumeKind.MEMORY, 2 if is_behind else 1))
-    new.put_in(decode(encode(node)), copy.deepcopy(tensors))
-    assert new.state_copies() == (StateCopy(1, "live"),)
+    (part,) = old.parts()
+    new.borrowed = [replace(copy.deepcopy(part), tree=decode(encode(part.tree)))]
+    assert new.state_copies() == (StateCopy(1, "copy"),)
     again = Run(new, build, ResumePoint(ResumeKind.MEMORY, 1, (0,))).train(3)
     assert_same(state_of(again.objects), state_of(unbroken.objects))
 
@@ -993,50 +991,6 @@ def test_strides_are_those_of_the_parameter():
     weight = new["model"].weight
     assert new["optimizer"].state[weight]["exp_avg"].stride() == weight.stride()
     assert_same(new["optimizer"].state_dict(), run.optimizer.state_dict())
-
-
-@pytest.mark.parametrize("rank", [0, 1])
-def test_a_rank_interrupted_in_the_first_collective_keeps_its_generators(monkeypatch, rank):
-    """Others may hold step 0 by then; this rank receives it, and nobody has its random numbers."""
-
-    def interrupt(*_):
-        raise RuntimeError("severed")
-
-    monkeypatch.setattr("resilient.state.protect._all_gather", interrupt)
-    page = Page.create()
-    protected, model = Protected(page), Net()
-    torch.manual_seed(5)
-    expected = torch.rand(3)
-    torch.manual_seed(5)
-    begin = {"resume_point": ResumePoint(ResumeKind.INITIAL, 0), "rank": rank, "world_size": 2}
-    with pytest.raises(RuntimeError, match="severed"):
-        protected.protect({"model": model}, **begin)
-    assert protected.state_copies() == ()
-
-    monkeypatch.setattr(
-        "resilient.state.protect._all_gather", lambda words, _, size: [words] * size
-    )
-    torch.manual_seed(99)
-    twin = Protected()
-    twin.protect(
-        {"model": Net()}, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
-    )
-    snapshot = twin._snapshot(0)
-    monkeypatch.setattr(
-        "resilient.state.protect.copy_snapshot",
-        lambda *_, **__: replace(snapshot, tree={**snapshot.tree, ".must_compare": False}),
-    )
-    for again in (protected, Protected()):  # the same process; and one that takes its place
-        torch.manual_seed(99)
-        again.protect(
-            {"model": Net()},
-            resume_point=ResumePoint(ResumeKind.MEMORY, 0, (1 - rank,)),
-            rank=rank,
-            world_size=2,
-            predecessor=None if again is protected else page,
-        )
-        assert torch.equal(torch.rand(3), expected)
-    page.close()
 
 
 def test_the_last_checkpoint_has_the_weights_with_which_the_function_has_ended(tmp_path):

@@ -29,8 +29,8 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.state import reshard
 from resilient.state import sharding as chunk_tables
-from resilient.state.reshard import Held
-from resilient.state.sharding import exchange, layouts_of, make_states, share
+from resilient.state.gather import gather
+from resilient.state.sharding import exchange, layouts_of, make_states
 from resilient.state.snapshot import local_of
 from resilient.state.transfer import Link
 from tests.forms import slow
@@ -184,7 +184,7 @@ def change(
     """
     build, sizes, members = old
     rank = join(directory, "old", members, process)
-    before = held = tables = None
+    before, tables, held, old_state = None, b"", {}, {}
     if rank is not None:
         model = build(1, *sizes)
         state = tensors_of(model, train(model))
@@ -194,21 +194,20 @@ def change(
         told: list[Any] = [None] * len(members)
         dist.all_gather_object(told, parts)
         copies = {dead: told[dead] for dead, keeper in keepers.items() if keeper == rank}
-        held = Held(rank, state, copies)
+        held, old_state = {rank: dict(state), **copies}, state
         snapshot = {name: local_of(tensor).clone() for name, tensor in state.items()}
     build, sizes, members = new
     rank = join(directory, "new", members, process)
     if rank is None:
         return before, None
-    tables = share(tables)
+    tables = max(gather(tables, None))  # new ranks have none
     model = build(2, *sizes)
     optimizer = torch.optim.AdamW(model.parameters())
     make_states(model.named_parameters(), optimizer, layouts_of(tables))
     state = tensors_of(model, optimizer)
     reshard.reshard(layouts_of(tables), held, state, budget_bytes=600)  # boxes are cut and packed
-    if held is not None:  # the old state is as it was
-        for name, tensor in held.state.items():
-            assert torch.equal(local_of(tensor), snapshot[name]), name
+    for name, tensor in old_state.items():  # the old state is as it was
+        assert torch.equal(local_of(tensor), snapshot[name]), name
     return before, bits(state)
 
 
@@ -348,9 +347,8 @@ def tied(rank: int) -> None:
     assert "head.weight" in state and "head.weight/step" not in state
     tables = exchange(state)
     assert set(layouts_of(tables).tensors) == {f"embed.weight{k}" for k in KEYS}
-    held = Held(0, state) if rank == 0 else None
     other = tensors_of(model, optimizer)
-    moved, _ = reshard.reshard(layouts_of(tables), held, other)
+    moved = reshard.reshard(layouts_of(tables), {} if rank else {0: dict(state)}, other)
     once = sum(t.nbytes for name, t in state.items() if name != "head.weight")
     assert (moved.sent_bytes, moved.received_bytes) == ((once, 0) if rank == 0 else (0, once))
     dist.broadcast(full := model.embed.weight.detach().clone(), 0)
@@ -363,7 +361,7 @@ def tied(rank: int) -> None:
     make_states(stage.named_parameters(), fresh, layouts_of(tables))
     split = tensors_of(stage, fresh)
     assert set(split) == {f"{('embed', 'head')[rank]}.weight{k}" for k in KEYS}
-    reshard.reshard(layouts_of(tables), held, split)
+    reshard.reshard(layouts_of(tables), {} if rank else {0: dict(state)}, split)
     for key in KEYS:
         got = split[f"{('embed', 'head')[rank]}.weight{key}"]
         assert torch.equal(got, state[f"embed.weight{key}"])
@@ -426,7 +424,7 @@ def kinds(rank: int, budget_bytes: int) -> None:
             {name: torch.zeros_like(t) for name, t in full.items()},  # strides kept
             sharded({name: torch.zeros_like(t) for name, t in full.items()}, mesh),
         ):
-            held = None if rank == 2 and old is full else Held(rank, old)
+            held = {} if rank == 2 and old is full else {rank: dict(old)}
             reshard.reshard(layouts_of(tables), held, new, budget_bytes=budget_bytes)
             assert bits(new) == bits(full)
 
@@ -445,7 +443,7 @@ def converted(rank: int) -> None:
         "w": distribute_tensor(torch.zeros(10, 4), mesh, [Shard(1)], src_data_rank=None),
         "c": torch.zeros(7, dtype=torch.int32),
     }
-    moved, _ = reshard.reshard(layouts_of(exchange(old)), Held(rank, old), new)
+    moved = reshard.reshard(layouts_of(exchange(old)), {rank: dict(old)}, new)
     assert moved.received_bytes < 10 * 4 * 2 + 7 * 8  # as it was, and not as it is
     assert torch.equal(new["w"].full_tensor(), full["w"].float())
     assert torch.equal(new["c"], torch.arange(7, dtype=torch.int32))
@@ -459,10 +457,10 @@ def nothing(rank: int) -> None:
     mesh = init_device_mesh("cpu", (3,))
     state = sharded(odd(1), mesh)
     tables = exchange(state)
-    moved, _ = reshard.reshard(layouts_of(tables), Held(rank, state), state)
+    moved = reshard.reshard(layouts_of(tables), {rank: dict(state)}, state)
     assert moved[:3] == (0, 0, 0)
     other = sharded(odd(2), mesh)
-    moved, _ = reshard.reshard(layouts_of(tables), Held(rank, state), other)
+    moved = reshard.reshard(layouts_of(tables), {rank: dict(state)}, other)
     assert moved.sent_bytes == moved.received_bytes == 0 < moved.copied_bytes
     assert bits(other) == bits(state)
 
@@ -490,7 +488,7 @@ def in_place(rank: int, fails: bool) -> None:
             raise InterruptedError
 
     try:
-        reshard.reshard(layouts_of(tables), Held(rank, half), new, link=with_progress(progress))
+        reshard.reshard(layouts_of(tables), {rank: dict(half)}, new, link=with_progress(progress))
     except (InterruptedError, RuntimeError):
         assert fails and torch.equal(memory, old_bits)
     else:
@@ -513,7 +511,11 @@ def in_a_group(rank: int) -> None:
     old = sharded(full, mesh)
     new = {"w": torch.zeros(10, 5)}
     reshard.reshard(
-        layouts_of(exchange(old, group)), Held(members.index(rank), old), new, group, node=rank
+        layouts_of(exchange(old, group)),
+        {members.index(rank): dict(old)},
+        new,
+        group,
+        nodes=members,
     )
     assert torch.equal(new["w"], full["w"])
 
@@ -577,7 +579,7 @@ def refused(rank: int, case: str) -> str:
     zeros = torch.zeros(6, 2)
     old: dict[str, Tensor] = {"a.w": zeros, "b.w": distribute_tensor(zeros, mesh, [Shard(0)])}
     new = {name: torch.ones(6, 2) for name in old}
-    held = Held(rank, old)
+    held = {rank: dict(old)}
     tables = exchange(old)
     if case == "names":
         new["c.w"] = new.pop("a.w")
@@ -586,16 +588,9 @@ def refused(rank: int, case: str) -> str:
     elif case == "partial" and rank:
         new["a.w"] = DTensor.from_local(zeros, mesh, [Partial()])
     elif case == "missing" and rank:
-        held = None
-    elif case == "generations":
-        tables = tables + b" " * rank
+        held = {}
     try:
-        if case == "nobody":
-            share(None)
-        elif case == "generations":
-            share(tables)
-        else:
-            reshard.reshard(layouts_of(tables), held, new)
+        reshard.reshard(layouts_of(tables), held, new)
     except (ConfigError, CheckpointMissing, CheckpointCorrupt) as error:
         assert torch.equal(old["a.w"], zeros)
         return f"{type(error).__name__}: {error}"
@@ -624,8 +619,6 @@ def refused(rank: int, case: str) -> str:
             "ConfigError: rank 1: a.w is placed as P(sum): only Shard and Replicate can be kept",
         ),
         ("missing", "CheckpointMissing: no remaining rank has b.w[3:6, 0:2], which rank 0 needs"),
-        ("nobody", "CheckpointMissing: no rank that is left has state of the generation before"),
-        ("generations", "CheckpointCorrupt: ranks [0, 1] hold state of different generations"),
     ],
 )
 def test_what_cannot_be_is_said_on_every_rank(tmp_path, case, expected) -> None:
@@ -662,7 +655,7 @@ def bounded(rank: int) -> int:
     }
     tables = exchange(old)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    moved, _ = reshard.reshard(layouts_of(tables), Held(rank, old), new, budget_bytes=8 << 20)
+    moved = reshard.reshard(layouts_of(tables), {rank: dict(old)}, new, budget_bytes=8 << 20)
     grown = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
     assert moved.received_bytes == 4 * num // 2 * 4
     for name, tensor in new.items():
@@ -690,7 +683,7 @@ def one_part_at_a_time(rank: int) -> float:
         filled = [bool(local_of(its).untyped_storage().nbytes()) for its in new.values()]
         counts.append(sum(filled) + sum(not its.expired() for its in olds))
 
-    held, link = Held(rank, old, give_up=old.clear), with_progress(count)
+    held, link = {rank: old}, with_progress(count)
     reshard.reshard(layouts_of(exchange(old)), held, new, budget_bytes=2 << 20, link=link)
     assert all((local_of(its) == int(name)).all() for name, its in new.items())
     assert all(its.expired() for its in olds)
@@ -720,7 +713,7 @@ def dies(rank: int) -> tuple[bool, str]:
     try:
         reshard.reshard(
             layouts_of(tables),
-            Held(rank, old),
+            {rank: dict(old)},
             new,
             budget_bytes=1 << 20,
             link=with_progress(progress),

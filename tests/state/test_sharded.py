@@ -20,9 +20,10 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.state import restore, shard_checks
 from resilient.state.export import read_module
-from resilient.state.shard_checks import difference_of
-from resilient.state.sharded import ShardedState
+from resilient.state.protect import Protected
+from resilient.state.shard_checks import check_restored, difference_of
 from tests.worker.ranks import run_ranks
 
 Mesh = tuple[int, int, int]
@@ -54,11 +55,10 @@ class Entries:
 
     def __init__(self, rank: int) -> None:
         self.rank, self.generation = rank, -1
-        self.state = ShardedState()
+        self.state = Protected()
 
     def enter(self, mesh: Mesh, resume_point: ResumePoint = BEGINNING, **objects: Any) -> int:
         self.generation += 1
-        self.state.enter(mesh, copy_every=0)
         return self.state.protect(
             objects,
             resume_point=resume_point,
@@ -66,6 +66,8 @@ class Entries:
             world_size=2,
             generation=self.generation,
             group=dist.group.WORLD,
+            mesh=mesh,
+            copy_every=0,
         )
 
     def leave(self) -> ResumePoint:
@@ -213,6 +215,8 @@ def test_what_cannot_be_resharded_is_refused_at_the_commit_that_sees_it_first(
 
 
 def enter_the_same_mesh(rank: int) -> None:
+    """Nothing is cut then, so the ranks make no plan for boxes."""
+    restore.assemble = None
     entries, resume_point, addresses = Entries(rank), BEGINNING, []
     for step in range(3):
         model = sharded_net()
@@ -227,6 +231,27 @@ def enter_the_same_mesh(rank: int) -> None:
         addresses.append([its.data_ptr() for its in states])
         addresses[-1].append(states)  # so that no other tensor can get the same memory
     assert addresses[0][:-1] == addresses[1][:-1] == addresses[2][:-1]
+
+
+def change_the_order(rank: int) -> None:
+    """The optimizer gets its parameters in another order in each call, as from a set."""
+    entries, resume_point, plain = Entries(rank), BEGINNING, net()
+    unbroken = torch.optim.Adam(plain.parameters())
+    for step in range(3):
+        model = sharded_net()
+        optimizer = torch.optim.Adam([*model.parameters()][:: (-1) ** step])
+        entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
+        for its_model, its_optimizer in ((model, optimizer), (plain, unbroken)):
+            its_optimizer.zero_grad()
+            backward(its_model)
+            its_optimizer.step()
+        entries.state.commit(step + 1)
+        resume_point = entries.leave()
+    torch.testing.assert_close(whole(model), whole(plain), rtol=0, atol=1e-6)
+
+
+def test_optimizer_state_follows_its_parameter_to_another_position(tmp_path: Path) -> None:
+    run_ranks(tmp_path, 2, change_the_order)
 
 
 def test_a_rank_that_keeps_its_part_keeps_the_memory_of_its_optimizer_state(tmp_path: Path) -> None:
@@ -267,10 +292,10 @@ def test_stages_that_could_not_change_places_are_refused_at_once(tmp_path: Path)
         assert "opt trains a parameter of shape (6, 6) that no protected module" in told["unnamed"]
 
 
-def spoil_and_check(spoil: Callable[[], object], state: ShardedState, *args: Any) -> None:
+def spoil_and_check(spoil: Callable[[], object], *args: Any) -> None:
     with torch.no_grad():
         spoil()
-    ShardedState._check_consistency(state, *args)
+    check_restored(*args)
 
 
 def restore_wrongly(rank: int) -> dict[str, str]:
@@ -295,11 +320,12 @@ def restore_wrongly(rank: int) -> dict[str, str]:
         resume_point = entries.leave()
         if rank == 1:
             spoil = partial(mistake, model, optimizer)
-            entries.state._check_consistency = partial(spoil_and_check, spoil, entries.state)
+            shard_checks.check_restored = partial(spoil_and_check, spoil)
         try:
             entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
         except CheckpointCorrupt as error:
             errors[name] = str(error)
+        shard_checks.check_restored = check_restored
     # The mesh of this parameter has two ranks, but only rank 0 protects it.
     half = distribute_tensor(torch.ones(6), init_device_mesh("cpu", (2,)), [Shard(0)])
     try:

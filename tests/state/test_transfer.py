@@ -17,6 +17,8 @@ from tests.worker.ranks import run_ranks
         slow("memory_is_bounded", 3),
         ("joiners_become_twins", 4),
         ("behind_by_one", 3),
+        ("interrupted_in_the_first_collective", 2),
+        ("records_follow_their_ranks", 2),
         ("other_model_at_a_joiner", 2),
         ("a_survivor_only_sends", 3),
         ("a_source_dies_in_the_middle", 2),

@@ -30,6 +30,7 @@ from torch.distributed.tensor.parallel import (
 )
 
 import resilient
+from resilient.state import reshard, restore, shard_checks
 from resilient.state.snapshot import local_of
 from tests.waiting import wait_at_most
 
@@ -220,18 +221,26 @@ def forget(state: Any) -> None:
 MISTAKES = {"swap": swap, "forget": forget}
 
 
+ORIGINALS: dict[str, Any] = {}
+
+
 def inject_into_state(job: resilient.Job) -> None:
     """Inject faults while the state is restored, and while the last checkpoint is written."""
     state = job._call.context.protected
-    restoring = ("_gather_states", "_share_metadata", "_check_consistency", "_begin_copies")
-    for name in ("persist_last", *(restoring if job.generation else ())):
-        call = getattr(type(state), name)
+    places = [(state, "persist_last"), (state, "_begin_copies"), (restore, "choose_offers")]
+    places += [
+        (restore, "rounds_of"),
+        (reshard, "_gather_states"),
+        (shard_checks, "check_restored"),
+    ]
+    for owner, name in places if job.generation else places[:1]:
+        call = ORIGINALS.setdefault(name, getattr(owner, name))
 
         def struck(*args: Any, name: str = name, call: Any = call) -> Any:
             fault(job, name)
-            return call(state, *args)
+            return call(*args)
 
-        setattr(state, name, struck)
+        setattr(owner, name, struck)
 
 
 @resilient.train(parallel=None if IS_BARE else PARALLEL)

@@ -281,11 +281,11 @@ def test_on_the_same_mesh_the_bits_are_those_of_an_unbroken_run(
 
 SECOND = [
     (case, kind, where)
-    if (case, kind, where) == ("fsdp", "kill", "_check_consistency")
+    if (case, kind, where) == ("fsdp", "kill", "check_restored")
     else slow(case, kind, where)
     for case in ("tp2-dp2", "fsdp")
     for kind in ("kill", "raise")
-    for where in ("_gather_states", "_share_metadata", "_check_consistency", "_begin_copies")
+    for where in ("choose_offers", "rounds_of", "check_restored", "_begin_copies")
 ]
 
 

@@ -1,0 +1,359 @@
+"""Restores the objects of a new generation from the parts that its ranks have of the old state.
+
+Every job takes this one path, whatever its layout, and wherever its state comes from:
+
+1. **Describe.** Each rank tells all others which parts it can give: its own, those of idle
+   processes, and those in the memory of its node. If the job continues from disk, the ranks have
+   read the parts first. From these offers, each rank computes the same choice.
+2. **Move.** If the tensors are divided as before, nothing has to be cut. A rank that has its part
+   keeps the memory, and any other rank receives a copy. Replicas are always this case. On a new
+   mesh, each rank assembles its part from boxes of the old ones; see reshard.py.
+3. **Load.** The part goes into the objects, and each rank gets its own small state.
+
+A rank never has two parts on its device. On a new mesh, it frees each old tensor as soon as this
+has moved. A further fault during such a change returns the job to a memory checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+import msgspec
+
+from resilient.core.resume_point import Offer, choose_offers, inherit, lost_text, rounds_of
+from resilient.errors import CheckpointMissing, ConfigError
+from resilient.state import rank_shards, shard_checks
+from resilient.state.encoding import decode, encode
+from resilient.state.gather import gather, gather_distinct, gather_words
+from resilient.state.optimizers import OTHER_ORDER
+from resilient.state.parts import MIN_ID_OF_TABLES, Placement, placement_of, sharding_id_of
+from resilient.state.rank_state import RankState, num_sections_in, record_of
+from resilient.state.registry import ProtectedObjects
+from resilient.state.reshard import assemble
+from resilient.state.sharding import exchange, shards_in
+from resilient.state.snapshot import NAMES, PLACEMENT_KEY, RANK, StateSnapshot
+from resilient.state.transfer import Link, Memory, copy_parts, new_memory
+
+
+class Options(NamedTuple):
+    """The options with which a rank enters a generation. The nodes of a job may have other ones.
+
+    Attributes:
+        checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
+        rebalances, verify_every: see `Protected`.
+        is_young: the job has begun at step 0, and has no memory checkpoint yet.
+    """
+
+    node: int
+    checkpoint_every: int
+    copy_every: int
+    rebalances: bool
+    verify_every: int
+    is_young: bool
+
+
+class _Report(msgspec.Struct, frozen=True, array_like=True):
+    """What a rank tells all other ranks before the state is moved.
+
+    Attributes:
+        orders: for each optimizer, a checksum of the order of its parameters.
+        shard: see `Holdings`.
+    """
+
+    options: Options
+    num_optimizers: int
+    orders: list[int]
+    shard: int
+    offers: list[Offer]
+
+
+@dataclass
+class Holdings:
+    """The parts of the resume point that a process can give.
+
+    Attributes:
+        give_up: makes the process forget all parts that it has, so that their memory can be freed.
+        parts: those in the process.
+        in_memory: the functions that read those in the memory of its node.
+        shard: the shard that the process has had of this state, also if it has lost it, or -1.
+    """
+
+    give_up: Callable[[], None]
+    parts: dict[Offer, StateSnapshot] = field(default_factory=dict)
+    in_memory: dict[Offer, Callable[[], StateSnapshot]] = field(default_factory=dict)
+    shard: int = -1
+
+
+def offer_of(part: StateSnapshot, *, is_own: bool = False) -> Offer:
+    """Return the description of a part that is in this process."""
+    its = placement_of(part.tree)
+    return Offer(its.shard, its.num_shards, its.generation, num_sections_in(part.tree), is_own)
+
+
+class Restoration:
+    """The restore of one generation, on one rank. Creating it is a collective, as are its methods.
+
+    Attributes:
+        placement: how the new generation divides the state, and the place of this rank.
+        shards: the new shard of each rank.
+        options: those of each rank, after `describe`.
+        reads_memory: the state comes from a memory checkpoint, after `load`.
+        was_alone: the state comes from a single rank, after `restore_rank`.
+
+    Args:
+        place: has the new mesh and the new generation.
+        has_tables: the mesh may cut the tensors, or put them on different stages.
+        old_id: the `Placement.sharding_id` of the old state. None: the job begins at step 0.
+        group: the process group of all ranks, or None if there is only one rank.
+
+    Raises:
+        ConfigError: an object cannot be sharded, or the old state is that of another kind of job.
+    """
+
+    def __init__(
+        self,
+        registry: ProtectedObjects,
+        place: Placement,
+        old_id: int | None,
+        rank: int,
+        group: Any,
+        link: Link,
+        *,
+        has_tables: bool,
+    ) -> None:
+        self._registry, self._old_id, self._rank, self._link = registry, old_id, rank, link
+        mesh, world_size = place.mesh, place.world_size
+        self._group, self._has_peers = group, group is not None and world_size > 1
+        if old_id is not None and has_tables != (old_id >= MIN_ID_OF_TABLES):
+            kind, advice = ("without", "leave them out") if has_tables else ("with", "use them")
+            raise ConfigError(
+                f"the state to be restored was written by a job {kind} parallel= or FSDP2: "
+                f"{advice}, or choose another --checkpoint-dir"
+            )
+        tables, sharding_id, self.shards = b"", 0, [0] * world_size
+        if has_tables:
+            shard_checks.check_protectable(registry)
+            tables = exchange(shard_checks.state_of(registry), group, self._orders)
+            sharding_id, self.shards = sharding_id_of(tables, mesh), shards_in(tables, world_size)
+        elif old_id:
+            sharding_id, self.shards = world_size, list(range(world_size))
+        shard = self.shards[rank], max(self.shards) + 1
+        self.placement = Placement(mesh, tables, sharding_id, *shard, place.generation)
+        self.options: list[Options] = []
+        self.was_alone = self.reads_memory = False
+        self._reports: list[_Report] = []
+        self._records: list[bytes] = []  # of the ranks that have made the parts that this one has
+
+    @property
+    def _orders(self) -> list[int]:
+        return [entry.order for entry in self._registry.optimizers]
+
+    @property
+    def _nodes(self) -> list[int]:
+        return [its.node for its in self.options]
+
+    @property
+    def _is_new_mesh(self) -> bool:
+        return bool(self.placement.tables) and self._old_id != self.placement.sharding_id
+
+    def shards_to_read(self, num_shards: int) -> set[int]:
+        """Return the shards of a checkpoint on disk that this rank must read. Not a collective."""
+        if self._old_id == self.placement.sharding_id:
+            return {self.placement.shard}
+        share = set(range(self._rank, num_shards, len(self.shards)))
+        return share if self._is_new_mesh else share | {self._rank % num_shards}
+
+    # ------------------------------------------------------------ describing
+
+    def describe(self, options: Options, holdings: Holdings) -> None:
+        """Tell all ranks what this one has.
+
+        Raises:
+            ConfigError: replicas have other optimizers.
+        """
+        optimizers = len(self._registry.hooked), self._orders
+        offers = [*holdings.parts, *holdings.in_memory]
+        self._reports = [_Report(options, *optimizers, holdings.shard, offers)] * len(self.shards)
+        if self._has_peers:
+            decoder = msgspec.msgpack.Decoder(_Report)
+            gathered = gather(msgspec.msgpack.encode(self._reports[0]), self._group)
+            self._reports = [decoder.decode(data) for data in gathered]
+        self.options = [its.options for its in self._reports]
+        first = self._reports[0]
+        for rank, its in enumerate(() if self.placement.tables else self._reports):
+            if its.num_optimizers != first.num_optimizers:
+                raise ConfigError(
+                    f"the number of protected optimizers is {first.num_optimizers} on rank 0 and "
+                    f"{its.num_optimizers} on rank {rank}: protect the same objects on every rank"
+                )
+            if its.orders != first.orders:
+                raise ConfigError(f"an optimizer {OTHER_ORDER}")
+
+    # ------------------------------------------------------------ moving
+
+    def begin(self) -> None:
+        """Begin at step 0. On a mesh, all replicas take the values of the first one.
+
+        Without a mesh, DDP has already made the modules equal that the script wants to be equal.
+        """
+        if not self.placement.tables:
+            return
+        registry = self._registry
+        shard_checks.check_groups(registry, self._group)
+        firsts = {shard: [rank] for rank, shard in reversed(list(enumerate(self.shards)))}
+        parts = {}
+        if firsts[self.placement.shard] == [self._rank]:
+            own = StateSnapshot(0, {}, registry.parameters, registry.read_buffers())
+            parts[self.placement.shard] = own
+        self._copy(parts, firsts, self.shards, registry.memory_for)
+        shard_checks.check_restored(registry, self.placement, StateSnapshot(0), self._group)
+
+    def load(self, step: int, holdings: Holdings, note: Callable[[str], None]) -> StateSnapshot:
+        """Give this rank its part of the old state, load it into the objects, and return it.
+
+        Raises:
+            CheckpointMissing: no rank has some shard any more.
+            CheckpointCorrupt: the restored state is not complete, or differs between replicas.
+            ConfigError: the objects differ from those that were saved.
+        """
+        chosen = self._choose(step)
+        mine = {shard: its[self._rank] for shard, its in chosen.items() if self._rank in its}
+        if not any(its.is_own for its in mine.values()):
+            holdings.give_up()
+        parts = {
+            shard: holdings.in_memory[its]() if its.is_in_memory else holdings.parts[its]
+            for shard, its in mine.items()
+        }
+        holdings.parts.clear()
+        self._records = [parts[its.shard].tree[RANK][0] for its in mine.values() if not its.is_own]
+        # All shards of a mesh need the same learning rates. If a fault has let only some ranks end
+        # a section, they all take the metadata of one rank, as on a new mesh.
+        sections = [(o.num_sections, rank) for its in chosen.values() for rank, o in its.items()]
+        (fewest, source), (most, _) = min(sections), max(sections)
+        if self._is_new_mesh or (self.placement.tables and fewest < most):
+            ranks = self._group, self._link, self._nodes
+            part = assemble(self._registry, parts, source, *ranks, holdings.give_up)
+        else:
+            part = self._get_whole(parts, chosen, holdings.give_up)
+        return self._load(part, parts, note)
+
+    def _get_whole(
+        self,
+        parts: Mapping[int, StateSnapshot],
+        chosen: Mapping[int, Mapping[int, Offer]],
+        give_up: Callable[[], None],
+    ) -> StateSnapshot:
+        """Return the old part with which this rank continues, if nothing has to be cut."""
+        wanted, memory_for = self.shards, self._registry.memory_for
+        if not self.placement.tables:
+            wanted = inherit([its.shard for its in self._reports], len(chosen))
+        offer = chosen[wanted[self._rank]].get(self._rank)
+        # If this rank sends its own part, the new parameters may still have the same memory.
+        sends_own = any(chosen[shard][self._rank].is_own for shard in parts)
+        holders = {shard: list(by_rank) for shard, by_rank in chosen.items()}
+        part = self._copy(parts, holders, wanted, new_memory if sends_own else memory_for)
+        if sends_own and not (offer and offer.is_own):
+            give_up()
+        if offer and offer.is_in_memory:  # the optimizers must not write to a checkpoint
+            states = {
+                key: memory_for("states", key, its.dtype, its.shape, "cpu").copy_(its)
+                for key, its in part.states.items()
+            }
+            return replace(part, states=states)
+        return part
+
+    def _choose(self, step: int) -> dict[int, dict[int, Offer]]:
+        """Return the ranks that give each shard, with their offers."""
+        chosen = choose_offers([its.offers for its in self._reports])
+        offers = [offer for its in chosen.values() for offer in its.values()]
+        self.reads_memory = any(its.is_in_memory for its in offers)
+        if not offers:
+            raise CheckpointMissing(
+                f"the ranks had the state of step {step}, but the train function has changed it "
+                "before job.protect(): create modules with job.build(), and initialise them in its "
+                "factory",
+                step=step,
+            )
+        num_shards = offers[0].num_shards
+        if lost := [shard for shard in range(num_shards) if shard not in chosen]:
+            raise CheckpointMissing(lost_text(lost, num_shards), step=step)
+        return chosen
+
+    def _copy(
+        self,
+        parts: Mapping[int, StateSnapshot],
+        holders: Mapping[int, Sequence[int]],
+        wanted: Sequence[int],
+        memory: Memory,
+    ) -> StateSnapshot:
+        """Give each rank the whole part that it wants, and return that of this rank.
+
+        Args:
+            parts: those that this rank has, by shard.
+            holders: the ranks that have each shard.
+            wanted: the shard of each rank.
+        """
+        parts, rounds = dict(parts), rounds_of(holders, wanted, self._nodes)
+        for routes in rounds:
+            parts |= copy_parts(parts, routes, self._link, memory, self._nodes)
+        if rounds:
+            self._link.confirm()
+        return parts[wanted[self._rank]]
+
+    # ------------------------------------------------------------ loading
+
+    def _load(
+        self, part: StateSnapshot, parts: Mapping[int, StateSnapshot], note: Callable[[str], None]
+    ) -> StateSnapshot:
+        """Load a part into the objects, and return it without its placement.
+
+        Args:
+            parts: the old parts that this rank has, by shard.
+        """
+        old, registry = placement_of(part.tree), self._registry
+        tree = {key: its for key, its in part.tree.items() if key not in (PLACEMENT_KEY, NAMES)}
+        snapshot = replace(part, tree=tree)
+        registry.restore(snapshot, old.shapes)
+        if self.placement.tables:
+            shard_checks.check_restored(registry, self.placement, snapshot, self._group)
+        elif self._old_id:
+            is_resized = old.num_shards != len(self.shards)
+            if is_resized:
+                rank_shards.spread(registry, parts, self._group, self._link, self._nodes, note)
+            was_resized = old.was_resized or is_resized
+            self.placement = msgspec.structs.replace(self.placement, was_resized=was_resized)
+        return snapshot
+
+    def restore_rank(self, state: RankState, snapshot: StateSnapshot, own: bytes | None) -> None:
+        """Restore the small state of this rank.
+
+        A rank continues with the record that was made for its place on this mesh, whoever has it.
+        On another mesh, it continues with its own record. All ranks of a tensor-parallel group then
+        get the random number generators of its first rank, because they must draw the same numbers
+        for the values that they compute together.
+
+        Args:
+            snapshot: the result of `load`.
+            own: the record of this process or of its predecessor, if there is one.
+        """
+        mesh, rank = self.placement.mesh, self._rank
+        found = [(record_of(data), data) for data in (own, *self._records) if data]
+        by_rank = {its.rank: data for its, data in found if its.layout == mesh}
+        old_mesh = record_of(snapshot.tree[RANK][0]).layout
+        words = [[rank not in by_rank, old_mesh == (1, 1, 1)]]
+        if self._has_peers:
+            words = gather_words(words[0], self._group)  # type: ignore[assignment]
+        self.was_alone = any(was_alone for _, was_alone in words)
+        if self._has_peers and any(lacks for lacks, _ in words):
+            wanted = sorted([other, data] for other, data in by_rank.items() if words[other][0])
+            for blob in set(gather_distinct([encode(wanted)], self._group)[0]):
+                by_rank = dict(decode(blob)) | by_rank
+        data = by_rank.get(rank) or (own if own and record_of(own).layout != mesh else None)
+        generators_of = None
+        if old_mesh != mesh and mesh[2] > 1:
+            first = rank - rank % mesh[2]
+            of_first = gather(data if data and rank == first else b"", self._group)[first]
+            generators_of = first, of_first
+        state.restore(snapshot, data, generators_of)
