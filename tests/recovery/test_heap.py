@@ -51,3 +51,44 @@ def test_only_a_rank_keeps_freed_memory(launch, tmp_path, variables, keeps):
     run = launch("--spares=0", script=script, num_ranks=1, env=variables).wait()
     assert run.code == 0, run.text()
     assert json.loads(run.stdout) == {"rank": keeps, "fork": False, "program": False}
+
+
+LARGE_SCRIPT = """
+import os, resource, signal, psutil, torch, resilient
+from pathlib import Path
+from tests.waiting import wait_until
+
+def num_faults():
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+
+def borrowed_bytes(process):
+    text = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
+    return int(text.partition("LazyFree:")[2].split()[0]) * 1024
+
+@resilient.train
+def main(job):
+    before = num_faults()
+    ballast = torch.ones(600 << 20, dtype=torch.uint8)
+    if job.rank == 0:
+        print("faults", num_faults() - before, flush=True)
+    job.protect()
+    job.commit()
+    if job.generation == 0 and job.rank == 0:
+        siblings = psutil.Process().parent().children
+        wait_until(lambda: max(map(borrowed_bytes, siblings())) > ballast.nbytes, "a warm spare")
+        os.kill(os.getpid(), signal.SIGKILL)
+    torch.distributed.barrier()
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_replacement_finds_its_memory_ready(launch, tmp_path):
+    """The spare only borrows this memory, so the kernel could take it back."""
+    script = tmp_path / "large.py"
+    script.write_text(LARGE_SCRIPT)
+    run = launch(script=script, num_ranks=2).wait()
+    assert run.code == 0, run.text()
+    first, replacement = (int(line.split()[1]) for line in run.stdout.splitlines())
+    assert replacement < first / 4, run.text()
