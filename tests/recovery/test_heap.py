@@ -54,12 +54,12 @@ def test_only_a_rank_keeps_freed_memory(launch, tmp_path, variables, keeps):
 
 
 LARGE_SCRIPT = """
-import os, resource, signal, psutil, torch, resilient
+import os, signal, psutil, torch, resilient
 from pathlib import Path
 from tests.waiting import wait_until
 
-def num_faults():
-    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+def resident_bytes():
+    return psutil.Process().memory_info().rss
 
 def borrowed_bytes(process):
     text = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
@@ -67,10 +67,10 @@ def borrowed_bytes(process):
 
 @resilient.train
 def main(job):
-    before = num_faults()
+    before = resident_bytes()
     ballast = torch.ones(600 << 20, dtype=torch.uint8)
     if job.rank == 0:
-        print("faults", num_faults() - before, flush=True)
+        print(resident_bytes() - before, flush=True)
     job.protect()
     job.commit()
     if job.generation == 0 and job.rank == 0:
@@ -90,5 +90,5 @@ def test_a_replacement_finds_its_memory_ready(launch, tmp_path):
     script.write_text(LARGE_SCRIPT)
     run = launch(script=script, num_ranks=2).wait()
     assert run.code == 0, run.text()
-    first, replacement = (int(line.split()[1]) for line in run.stdout.splitlines())
-    assert replacement < first / 4, run.text()
+    first, replacement = map(int, run.stdout.split())
+    assert first > 500 << 20 and replacement < 50 << 20, run.text()
