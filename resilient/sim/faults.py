@@ -156,7 +156,6 @@ class Settings:
             after everything was repaired.
         step_s: usual step time.
         spread: how often the ranks commit a step at different times.
-        keeps_rollback: workers keep a rollback copy of their state before each step.
         late_collective: the script calls a collective between the optimizer and the commit, so it
             can be interrupted there.
         sloppy: workers sometimes take long to leave the generation.
@@ -171,7 +170,6 @@ class Settings:
     length: int | None
     step_s: float
     spread: float
-    keeps_rollback: bool
     late_collective: bool
     sloppy: bool
     checkpoint_steps: int
@@ -225,13 +223,15 @@ def settings(seed: int, num_nodes: int) -> Settings:
         grow_delay_s=rng.choice([2.0, 10.0, 30.0]),
         orphan_timeout_s=rng.choice([15.0, 60.0]),
     )
+    length = rng.choice([None, None, None, 40, 150])
+    step_s, spread = rng.choice([0.3, 1.0, 1.0, 2.0]), rng.choice([0.0, 0.2, 0.6])
+    rng.random()  # unused: the seeds that tests name depend on the places of the later draws
     return Settings(
         config,
         slots,
-        length=rng.choice([None, None, None, 40, 150]),
-        step_s=rng.choice([0.3, 1.0, 1.0, 2.0]),
-        spread=rng.choice([0.0, 0.2, 0.6]),
-        keeps_rollback=rng.random() < 0.5,
+        length=length,
+        step_s=step_s,
+        spread=spread,
         late_collective=rng.random() < 0.5,
         sloppy=rng.random() < 0.5,
         checkpoint_steps=rng.choice([7, 20]) if checkpoints else 0,

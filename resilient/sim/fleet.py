@@ -423,8 +423,7 @@ class Fleet:
             dirty = ranks & self._some(0.05) & ~ahead if rng.random() < 0.3 else 0
             number = generation.plan.generation
             yield ahead, step + 1, (StateCopy(step + 1, "live", number),)
-            rollback = (StateCopy(step, "rollback", number),)
-            yield dirty, step, rollback if rng.random() < 0.5 else ()
+            yield dirty, step, ()
             ranks &= ~(ahead | dirty)
         yield ranks & generation.source_ranks, step, (StateCopy(step, "live", generation.state_of),)
         yield ranks & ~generation.source_ranks, step, ()

@@ -187,7 +187,7 @@ class GenerationModel:
         if not self.cluster.network.can_reach(source.worker.node, process.worker.node):
             return
         self._waiting.remove(process)
-        process.live = process.rollback = None  # the received state overwrites them
+        process.live = None  # the received state overwrites it
         self._given[self.rank_of(process)] = self._given[source_rank]
 
         def received(receiver: Process) -> None:

@@ -48,7 +48,7 @@ class Process:
 
     Attributes:
         stage: starting, ready, entered, joined, training, finished or gone.
-        live, rollback: the current state and the rollback copy; None if there is no complete one.
+        live: the current state; None if there is no complete one.
         dirty: the optimizer has begun, but the step is not committed.
         stuck: the process does nothing by itself any more.
         stopped: the kernel has stopped the process.
@@ -67,7 +67,6 @@ class Process:
         self.requested_generation = -1
         self.model: GenerationModel | None = None
         self.live: SimulatedCopy | None = None
-        self.rollback: SimulatedCopy | None = None
         self.dirty = False
         self.leaving = False
         self.aborted = -1
@@ -184,11 +183,8 @@ class Process:
         self.progress_s = self.cluster.timeline.now_s
 
     def restored(self, copy: SimulatedCopy) -> None:
-        steps = self.cluster.lineage.steps
-        self.step = steps[copy.content]
-        # A rank keeps its shard of the old mesh until it makes a step on the new one.
-        old = (c for c in self.copies() if c.sharding_id and steps[c.content] == self.step)
-        self.live, self.rollback, self.dirty = copy, next(old, None), False
+        self.step = self.cluster.lineage.steps[copy.content]
+        self.live, self.dirty = copy, False
         self.stage = "training"
         self.progress()
         self.say(ev.WorkerRestored(self.worker, self.generation))
@@ -196,9 +192,6 @@ class Process:
     def begin_step(self) -> None:
         """Note that the optimizer begins to change the parameters."""
         self._complete_memory_checkpoint(self._copying)  # the optimizer waits for the copy
-        assert self.live is not None
-        keeps_rollback = self.cluster.settings.keeps_rollback or self.live.num_shards > 1
-        self.rollback = self.live if keeps_rollback else None
         self.dirty = True
 
     def commit(self) -> None:
@@ -230,18 +223,11 @@ class Process:
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that the process would report if it left its generation now."""
-        steps = self.cluster.lineage.steps
-        found = []
-        if self.live is not None and not self.dirty:
-            found.append(self.live.report(steps, "live"))
-        if self.rollback is not None and not (found and self.live == self.rollback):
-            found.append(self.rollback.report(steps, "rollback"))
-        return tuple(found)
+        return tuple(its.report(self.cluster.lineage.steps, "live") for its in self.copies())
 
     def copies(self) -> list[SimulatedCopy]:
         """Return the complete copies that the process really has."""
-        live = [self.live] if self.live is not None and not self.dirty else []
-        return live + ([self.rollback] if self.rollback is not None else [])
+        return [self.live] if self.live is not None and not self.dirty else []
 
     def copy_at(self, step: int, *, or_memory: bool = False) -> int | None:
         """Return its copy of this step, or None.

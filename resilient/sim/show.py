@@ -24,9 +24,8 @@ def show(value: object) -> str:
         case Enum():
             return str(value.value)
         case StateCopy():
-            rollback = "u" if value.source == "rollback" else ""
             part = f"/{value.shard}of{value.num_shards}" if value.num_shards > 1 else ""
-            return f"{value.step}{rollback}{part}@{value.generation}"
+            return f"{value.step}{part}@{value.generation}"
         case Plan():
             ranks = " ".join(f"{show(m.worker)}:{m.slot.local_rank}" for m in value.members)
             resume_point = value.resume_point
@@ -81,7 +80,6 @@ def settings_lines(chosen: Settings) -> list[str]:
         f"ranks at least {chosen.min_world_size}, spares of each {config.num_spares}, "
         f"replace {'yes' if config.replace else 'no'}, checkpoints {on_disk}, "
         f"memory checkpoints {in_memory}, mesh {show(chosen.parallel or 'none')}, "
-        f"undo {'yes' if chosen.keeps_rollback else 'no'}, "
         f"steps {chosen.length or 'until some after the heal'}, of {chosen.step_s:g} s",
         f"lease {chosen.ttl_s:g} s, renewed every {chosen.renew_s:g} s; timeouts in s: "
         f"interrupt {config.interrupt_timeout_s:g}, kill {config.kill_timeout_s:g}, "

@@ -18,14 +18,14 @@ A file is one scenario. Lines:
 
 Events: see EVENTS below; a worker is w<number> on node n0, w<number>@<node> elsewhere; the
 generation is the current plan's unless gen= says otherwise. Whoever leaves a generation holds the
-state of step=; or instead nothing ("dirty"), or what live= and rollback= say, as STEP or
+state of step=; or instead nothing ("dirty"), or what live= and copy= say, as STEP or
 STEP@GENERATION; of shard=1/3, where that is given. Two short
 forms, of members of the plan: `enter`, joined and restored of each; `out n1 step=40`, interrupted
 of each that is inside on these nodes (on all, if none is named).
 
     node n3 2                    a node comes with 2 slots. inc=: its incarnation; without it the
                                  next one, or 0 where only one node is allowed and none has any
-    node n1 2 w4@n1/0:ready:g0:s41:live41:rollback40@0 w7@n1:starting persisted=40 decorated
+    node n1 2 w4@n1/0:ready:g0:s41:live41:copy40@0 w7@n1:starting persisted=40 decorated
                                  it brings workers along: w4 in slot 0, w7 in none. g: the
                                  generation that it is or was in, s: its step, and what it holds
     node-left n1                 its agent is gone; "uncertain": only its lease has ended. inc=: of
@@ -194,7 +194,7 @@ def parse_state_copy(source: str, word: str) -> StateCopy:
 
 
 def parse_report(word: str) -> WorkerReport:
-    """w4@n1/0:ready:g0:s41:live41:rollback40@0, and parts of it."""
+    """w4@n1/0:ready:g0:s41:live41:copy40@0, and parts of it."""
     name, status, *parts = word.split(":")
     name, _, local_rank = name.partition("/")
     worker = parse_worker(name)
@@ -202,7 +202,7 @@ def parse_report(word: str) -> WorkerReport:
     numbers = {"g": -1, "s": 0}
     state_copies = []
     for part in parts:
-        match = re.fullmatch(r"(g|s|live|rollback)(\d+(?:@\d+)?)", part)
+        match = re.fullmatch(r"(g|s|live|copy)(\d+(?:@\d+)?)", part)
         assert match, part
         if match[1] in numbers:
             numbers[match[1]] = int(match[2])
@@ -221,7 +221,7 @@ def _state_copies(line: Line, step: int) -> tuple[StateCopy, ...]:
 
 
 def _copies(line: Line, step: int) -> tuple[StateCopy, ...]:
-    said = [source for source in ("live", "rollback") if source in line.options]
+    said = [source for source in ("live", "copy") if source in line.options]
     if said:
         return tuple(parse_state_copy(source, line.options[source]) for source in said)
     if "none" in line.words or "dirty" in line.words:

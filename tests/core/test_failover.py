@@ -367,9 +367,9 @@ def test_a_copy_of_an_abandoned_branch_is_none_for_the_next_leader_either() -> N
     job.elect("n1")
     job.joined("n0", "w0/0:restored:g1:s45")
     job.joined("n1", "w1@n1/0:restored:g1:s45")
-    job.joined("n2", "w2@n2/0:ready:g0:s41:live41:rollback40")
+    job.joined("n2", "w2@n2/0:ready:g0:s41:live41:copy40")
     held = job.core.unranked[Worker("n2", 2)].state_copies
-    assert held == (StateCopy(40, "rollback", 0),)
+    assert held == (StateCopy(40, "copy", 0),)
 
 
 def test_nor_is_one_on_a_node_that_the_last_plan_knew_already() -> None:
@@ -384,11 +384,11 @@ def test_nor_is_one_on_a_node_that_the_last_plan_knew_already() -> None:
         resume_steps=((1, 40), (2, 45)),
     )
     inventories = [
-        ev.NodeJoined("n0", 1, 3, (parse_report("w0/0:ready:g0:s41:live41:rollback40"),)),
+        ev.NodeJoined("n0", 1, 3, (parse_report("w0/0:ready:g0:s41:live41:copy40"),)),
         ev.NodeJoined("n1", 1, 2, (parse_report("w1@n1/0:restored:g2:s50"),)),
     ]
     resumed = failover.resume(CONFIG, ch.Published(plan, archive=archive), inventories, [], 0.0)
-    assert resumed.state.unranked[standing].state_copies == (StateCopy(40, "rollback", 0),)
+    assert resumed.state.unranked[standing].state_copies == (StateCopy(40, "copy", 0),)
     assert resumed.events == ()
 
 

@@ -237,7 +237,7 @@ def test_what_many_say_alike_is_told_once_in_the_order_of_each() -> None:
     steps = [ev.WorkerStepped(worker, 0, 40) for worker in w]
     told = ld.merged([steps[0], out[0], steps[1], out[1]], plan)
     assert told == [ev.Alike(steps[0], ((0, 1),)), ev.Alike(out[0], ((0, 1),))]
-    held = replace(out[1], state_copies=(StateCopy(40, "rollback"),))
+    held = replace(out[1], state_copies=(StateCopy(40, "copy"),))
     assert ld.merged([out[0], held], plan) == [out[0], held]
 
 

@@ -172,7 +172,7 @@ def test_each_leader_is_told_what_the_node_runs() -> None:
         WorkerReport(W0, Status.RESTORED, Slot("n0", 0), 0),
         WorkerReport(Worker("n0", 7), Status.STARTING),
     )
-    held = (StateCopy(5), StateCopy(4, "rollback", 0))
+    held = (StateCopy(5), StateCopy(4, "copy", 0))
     agent.tell(n.Seen(ev.WorkerInterrupted(W0, 3, 5, held)))
     agent.store()
     (effect,) = agent.tell(n.Changed(ch.LeaderChanged("n1", 3)))

@@ -66,7 +66,7 @@ def test_the_roster_is_a_record_for_each_rank() -> None:
     rng = random.Random(9)
     roster = Roster(starting=ranks.full(12))
     known = dict.fromkeys(range(12), (Status.STARTING, ()))
-    held = [(), (StateCopy(4),), (StateCopy(5),), (StateCopy(4, "rollback"),)]
+    held = [(), (StateCopy(4),), (StateCopy(5),), (StateCopy(4, "copy"),)]
     for _ in range(500):
         some = set(rng.sample(sorted(known), rng.randint(0, len(known))))
         if rng.random() < 0.05 and len(known) > 3:

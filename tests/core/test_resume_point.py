@@ -131,10 +131,10 @@ class Protocol:
         step, stage = self.step[rank], self.stage[rank]
         part = (0, rank, self.num_ranks)
         if stage == "steps":  # cut in its middle
-            return (StateCopy(step, "rollback", *part),)
+            return (StateCopy(step, "copy", *part),)
         found = [StateCopy(step, "live", *part)]
         if step:
-            found.append(StateCopy(step - 1, "rollback", *part))
+            found.append(StateCopy(step - 1, "copy", *part))
         return tuple(found)
 
 

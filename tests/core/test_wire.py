@@ -28,7 +28,7 @@ from resilient.core.model import (
 from resilient.core.parallel import Parallel
 from tests.core.test_coordinator import EXAMPLES
 
-STATE_COPIES = (StateCopy(40, "live"), StateCopy(39, "rollback"))
+STATE_COPIES = (StateCopy(40, "live"), StateCopy(39, "copy"))
 ERROR = ErrorInfo("builtins.ValueError", "train.py:7 in main", "Traceback ...")
 RESUME_POINT = ResumePoint(ResumeKind.MEMORY, 40, (0, 2))
 

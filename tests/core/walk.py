@@ -306,7 +306,7 @@ class Walk:
         process = self.processes[worker]
         if process.dirty:
             keeps = self.rng.random() < 0.5
-            process.state_copies = (StateCopy(process.step, "rollback"),) if keeps else ()
+            process.state_copies = (StateCopy(process.step, "copy"),) if keeps else ()
         process.stage, process.dirty = "ready", False
 
     def _do_DumpStacks(self, effect: ev.DumpStacks) -> None:

@@ -703,7 +703,7 @@ class Conformance:
         async def test(agents: Agents) -> None:
             agent, lease = agents.of[0], agents.leases[0]
             stream = await following(agents.of[1], agents.leases[1])
-            worker, state_copy = Worker("n0", 3), StateCopy(9, "rollback", 4)
+            worker, state_copy = Worker("n0", 3), StateCopy(9, "copy", 4)
             report = WorkerReport(worker, Status.JOINED, Slot("n0", 1), 4, 9, (state_copy,))
             joined = ev.WorkerJoined(worker, 4)
             error = ErrorInfo("ValueError", "train.py:3 in main", "Traceback …\n" * 100)
