@@ -20,7 +20,7 @@ import torch
 import zstandard
 
 from resilient.state import checkpoint_reader, checkpoint_writer
-from resilient.state.checkpoint_files import DATA, step_dir
+from resilient.state.checkpoint_files import DATA, DiskRequest, step_dir
 
 SCRIPT = Path(__file__).parents[1] / "examples" / "char_gpt.py"
 NUM_STEPS = 200
@@ -57,7 +57,7 @@ def main(base: Path) -> None:
 
     def written_size(name: str, compress: bool) -> int:
         checkpoint_writer.write_record(base / name, NUM_STEPS, 0, b"")
-        checkpoint_writer.save(base / name, snapshot, 1, compress=compress)
+        checkpoint_writer.save(DiskRequest(str(base / name), compress=compress), snapshot)
         return (step_dir(base / name, NUM_STEPS) / DATA).stat().st_size
 
     num_bytes = written_size("first", False)

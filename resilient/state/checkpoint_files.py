@@ -64,9 +64,10 @@ class DiskRequest(NamedTuple):
     Attributes:
         world_size: the number of ranks whose small state belongs to the checkpoint.
         shard, num_shards: the shard. The process that writes shard 0 also publishes the checkpoint.
-        attempt: see `checkpoint_writer.leave_shard`.
+        attempt: the generation. The publisher only takes shards with the same value, because a
+            repeated step can differ.
         keep, keep_every: see `checkpoint_writer.prune`.
-        compress: see `checkpoint_writer.save`.
+        compress: compress each tensor with the zstd extension of DCP.
     """
 
     directory: str
@@ -110,6 +111,19 @@ def shard_dir(path: Path, shard: int, num_shards: int) -> Path:
 def record_name(rank: int) -> str:
     """Return the name of the file with the small state of this rank."""
     return f"rank-{rank:05d}.bin"
+
+
+def names_in(directory: str | os.PathLike[str], pattern: re.Pattern[str]) -> list[re.Match[str]]:
+    """Return the names in a directory that match a pattern; none if it cannot be read."""
+    try:
+        return list(filter(None, map(pattern.fullmatch, os.listdir(directory))))
+    except OSError:
+        return []
+
+
+def steps_in(directory: str | os.PathLike[str]) -> list[int]:
+    """Return the steps of the checkpoints in a directory, newest first, also of damaged ones."""
+    return sorted((int(match[1]) for match in names_in(directory, STEP_DIR)), reverse=True)
 
 
 def summaries(

@@ -14,7 +14,6 @@ import importlib.util
 import os
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from math import prod
 from pathlib import Path
 from typing import Annotated, Any, BinaryIO, NamedTuple
@@ -26,7 +25,6 @@ from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissi
 from resilient.state.checkpoint_files import (
     DATA,
     INDEX,
-    STEP_DIR,
     Manifest,
     Number,
     check_files,
@@ -37,11 +35,12 @@ from resilient.state.checkpoint_files import (
     record_name,
     shard_dir,
     step_dir,
+    steps_in,
 )
 from resilient.state.encoding import decode, dtype_of
 from resilient.state.snapshot import PLACEMENT_KEY, StateSnapshot, Tensors
 
-METADATA_KEY = "resilient.small"  # existing checkpoints have this key
+METADATA_KEY = "resilient.small"
 """The name of the tensor with all values of the state that are not tensors."""
 
 MAX_ZSTD_RATIO = 2**15
@@ -66,31 +65,6 @@ class Place(NamedTuple):
 
 
 # ---------------------------------------------------------------- finding
-
-
-@dataclass(frozen=True)
-class Found:
-    """A checkpoint directory.
-
-    Attributes:
-        problem: why the checkpoint cannot be used. "": it can.
-    """
-
-    step: int
-    path: Path
-    problem: str = ""
-
-
-def scan(directory: str | os.PathLike[str], *, thorough: bool = True) -> Iterator[Found]:
-    """Yield the checkpoints in a directory, newest first. Check each one only when it is needed."""
-    try:
-        names = os.listdir(directory)
-    except OSError:
-        return
-    steps = sorted((int(m[1]) for name in names if (m := STEP_DIR.fullmatch(name))), reverse=True)
-    for step in steps:
-        path = step_dir(directory, step)
-        yield Found(step, path, problem_of(path, thorough))
 
 
 def problem_of(path: Path, thorough: bool = True) -> str:
@@ -122,24 +96,25 @@ def newest_complete(
     key = os.path.realpath(directory)
     first = key not in _damaged
     damaged = _damaged.setdefault(key, set())
-    for found in scan(directory, thorough=first):
-        if found.step in damaged:
+    for step in steps_in(directory):
+        if step in damaged:
             continue
-        if not found.problem:
-            return found.step
+        path = step_dir(directory, step)
+        if not (problem := problem_of(path, thorough=first)):
+            return step
         if first:
-            damaged.add(found.step)
+            damaged.add(step)
         if note is not None:
-            note(f"checkpoint {found.path.name} is skipped: {found.problem}")
+            note(f"checkpoint {path.name} is skipped: {problem}")
     return None
 
 
 def complete_steps(directory: str | os.PathLike[str]) -> Iterator[int]:
     """Yield the steps of all checkpoints that are not known to be damaged, newest first."""
     damaged = _damaged.get(os.path.realpath(directory), set())
-    for found in scan(directory, thorough=False):
-        if not found.problem and found.step not in damaged:
-            yield found.step
+    for step in steps_in(directory):
+        if step not in damaged and not problem_of(step_dir(directory, step), thorough=False):
+            yield step
 
 
 def is_superseded(directory: str | os.PathLike[str], step: int) -> bool:
@@ -248,6 +223,13 @@ def _snapshot_of(path: Path, step: int, tensors: Mapping[str, Any]) -> StateSnap
     return snapshot
 
 
+def _existing(directory: str | os.PathLike[str], step: int) -> Path:
+    path = step_dir(directory, step)
+    if not path.is_dir():
+        raise CheckpointMissing(f"there is no checkpoint {path}", step=step)
+    return path
+
+
 def load(directory: str | os.PathLike[str], step: int, shard: int = 0) -> StateSnapshot:
     """Read one shard of a checkpoint into the memory of the CPU.
 
@@ -255,9 +237,7 @@ def load(directory: str | os.PathLike[str], step: int, shard: int = 0) -> StateS
         CheckpointMissing: there is no checkpoint of this step.
         CheckpointCorrupt: the checkpoint is damaged.
     """
-    path = step_dir(directory, step)
-    if not path.is_dir():
-        raise CheckpointMissing(f"there is no checkpoint {path}", step=step)
+    path = _existing(directory, step)
     part = shard_dir(path, shard, check_files(path).num_shards)
     check(path, of="" if part == path else f"{part.name}/")
     return _snapshot_of(part, step, read_tensors(part))
@@ -268,9 +248,7 @@ def load_placement(directory: str | os.PathLike[str], step: int) -> tuple[Any, i
 
     The first value is None if each rank had the whole state. Raises the same errors as `load`.
     """
-    path = step_dir(directory, step)
-    if not path.is_dir():
-        raise CheckpointMissing(f"there is no checkpoint {path}", step=step)
+    path = _existing(directory, step)
     num_shards = check(path, thorough=False).num_shards
     return read_tree(shard_dir(path, 0, num_shards)).get(PLACEMENT_KEY), num_shards
 

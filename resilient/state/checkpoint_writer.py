@@ -44,14 +44,15 @@ from resilient.state.checkpoint_files import (
     FORMAT_VERSION,
     INDEX,
     MANIFEST,
-    STEP_DIR,
     DiskRequest,
     Manifest,
     measure,
+    names_in,
     read_regular,
     record_name,
     shard_dir,
     step_dir,
+    steps_in,
 )
 from resilient.state.checkpoint_reader import (
     METADATA_KEY,
@@ -78,10 +79,6 @@ RANKS_TIMEOUT_S = 30.0
 """How long the publisher waits for the files of the other ranks."""
 STALE_TIMEOUT_S = 1.0
 """How long the publisher waits after the generation has ended, for files that are being written."""
-
-NUM_HELD_STEPS = 2
-"""A rank can be asked to write a step that is up to so many steps older than the newest committed
-step. A rank is at most one step behind the others, and can roll back one step."""
 
 _HIDDEN = re.compile(r"\.(?:pending|removing|rank|shard)-step-(\d{8,})(?:-.*)?")
 _LEFT_RECORD = re.compile(r"\.rank-step-(\d{8,})-(\d{5,})")
@@ -122,31 +119,18 @@ def forget_records(directory: str | os.PathLike[str], rank: int, after_step: int
 
     These steps will be repeated. An earlier process with this rank may have written the files.
     """
-    for name in _listed(directory):
-        match = _LEFT_RECORD.fullmatch(name)
-        if match and int(match[1]) > after_step and int(match[2]) == rank:
-            (Path(directory) / name).unlink(missing_ok=True)
+    for match in names_in(directory, _LEFT_RECORD):
+        if int(match[1]) > after_step and int(match[2]) == rank:
+            (Path(directory) / match[0]).unlink(missing_ok=True)
 
 
-def leave_shard(
-    directory: str | os.PathLike[str],
-    snapshot: StateSnapshot,
-    shard: int,
-    attempt: str,
-    *,
-    compress: bool = False,
-) -> None:
-    """Write the snapshot of a shard to a hidden directory for the publisher.
-
-    Args:
-        attempt: the generation. The publisher only takes shards with the same value, because
-            a repeated step can differ.
-    """
-    target = _left_shard(directory, snapshot.step, shard, attempt)
+def leave_shard(request: DiskRequest, snapshot: StateSnapshot) -> None:
+    """Write the snapshot of a shard to a hidden directory for the publisher."""
+    target = _left_shard(request, snapshot.step, request.shard)
     unfinished = target.with_name(f"{target.name}-{secrets.token_hex(4)}")
     unfinished.mkdir(parents=True)
     try:
-        _write_snapshot(unfinished, snapshot, compress)
+        _write_snapshot(unfinished, snapshot, request.compress)
         _sync(unfinished)
         shutil.rmtree(target, ignore_errors=True)
         os.rename(unfinished, target)
@@ -154,8 +138,8 @@ def leave_shard(
         shutil.rmtree(unfinished, ignore_errors=True)
 
 
-def _left_shard(directory: str | os.PathLike[str], step: int, shard: int, attempt: str) -> Path:
-    return Path(directory) / f".shard-step-{step:08d}-{attempt}-{shard:05d}"
+def _left_shard(request: DiskRequest, step: int, shard: int) -> Path:
+    return Path(request.directory) / f".shard-step-{step:08d}-{request.attempt}-{shard:05d}"
 
 
 def _polls(
@@ -203,7 +187,7 @@ def _wait_shard(left: Path, target: Path, is_stale: Callable[[], bool]) -> bool:
 
 
 def _wait_ranks(
-    directory: Path, step: int, world_size: int, timeout_s: float, is_stale: Callable[[], bool]
+    directory: str, step: int, world_size: int, timeout_s: float, is_stale: Callable[[], bool]
 ) -> dict[int, bytes]:
     """Wait for the small state of all ranks. Return, by rank, those that have come."""
     found: dict[int, bytes] = {}
@@ -235,17 +219,12 @@ class _Writer(dcp.FileSystemWriter):
 
 
 def save(
-    directory: str | os.PathLike[str],
+    request: DiskRequest,
     snapshot: StateSnapshot,
-    world_size: int,
-    *,
-    ranks_timeout_s: float = RANKS_TIMEOUT_S,
     is_stale: Callable[[], bool] = _never,
-    needs_all_ranks: bool = True,
-    num_shards: int = 1,
-    attempt: str = "",
+    *,
+    is_last: bool = False,
     replace: bool = False,
-    compress: bool = False,
 ) -> None:
     """Write the checkpoint of a step, and publish it when the files of all ranks are there.
 
@@ -253,34 +232,34 @@ def save(
         snapshot: the snapshot, on the CPU. Nothing may change it during the call. If there are
             several shards, it is that of shard 0. The other shards must come from `leave_shard`.
         is_stale: returns True after the end of the generation, when waiting is of little use.
-        needs_all_ranks: False to publish the checkpoint also without the small state
-            of some ranks.
-        attempt: see `leave_shard`.
+        is_last: the job ends with this step. It is published even if the small state of some ranks
+            is missing.
         replace: see `_publish`.
-        compress: compress each tensor with the zstd extension of DCP.
 
     Raises:
         CheckpointMissing: the file of a rank did not come in time. Nothing is published.
         CheckpointError, OSError: the files cannot be written.
     """
+    directory, world_size, num_shards = request.directory, request.world_size, request.num_shards
     step = snapshot.step
     pending = Path(directory) / f".pending-step-{step:08d}-{secrets.token_hex(4)}"
     pending.mkdir(parents=True)
     try:
         own = shard_dir(pending, 0, num_shards)
         own.mkdir(exist_ok=True)
-        _write_snapshot(own, snapshot, compress)
+        _write_snapshot(own, snapshot, request.compress)
         for shard in range(1, num_shards):
-            left = _left_shard(directory, step, shard, attempt)
+            left = _left_shard(request, step, shard)
             target = shard_dir(pending, shard, num_shards)
             if not _wait_shard(left, target, is_stale):
                 raise CheckpointMissing(f"shard {shard} of {num_shards} is missing", step=step)
-        records = _wait_ranks(Path(directory), step, world_size, ranks_timeout_s, is_stale)
+        timeout_s = STALE_TIMEOUT_S if is_last else RANKS_TIMEOUT_S
+        records = _wait_ranks(directory, step, world_size, timeout_s, is_stale)
         if replace:  # the publisher of the old checkpoint has removed the files of the ranks
             old = {rank: read_record(directory, step, rank) for rank in range(world_size)}
             records = {rank: record for rank, record in old.items() if record is not None} | records
         missing = sorted(set(range(world_size)) - records.keys())
-        if missing and needs_all_ranks:
+        if missing and not is_last:
             names = ", ".join(record_name(rank) for rank in missing)
             raise CheckpointMissing(
                 f"a rank has failed or is slow, and has not written {names}", step=step
@@ -409,39 +388,29 @@ def prune(directory: str | os.PathLike[str], keep: int, keep_every: int = 0) -> 
         keep_every: all checkpoints whose step is divisible by this number stay, too. 0: none.
     """
     kept = list(itertools.islice(complete_steps(directory), keep))
-    for name in _listed(directory) if kept else ():
-        match = STEP_DIR.fullmatch(name)
-        if match is None or int(match[1]) >= kept[-1]:
-            continue
-        if not keep_every or int(match[1]) % keep_every:
-            _remove(Path(directory) / name)
-    if kept:
-        _clear(directory, kept[0])
+    if not kept:
+        return
+    for step in steps_in(directory):
+        if step < kept[-1] and (not keep_every or step % keep_every):
+            _remove(step_dir(directory, step))
+    _clear(directory, kept[0])
 
 
 def clear_pending(directory: str | os.PathLike[str]) -> None:
     """Remove all unfinished checkpoints. Call this only if nobody writes any of them."""
-    _clear(directory, None)
+    _clear(directory, math.inf)
 
 
-def _clear(directory: str | os.PathLike[str], last_step: int | None) -> None:
-    """Remove the hidden files and directories of the steps up to this one. None: of all steps."""
-    for name in _listed(directory):
-        match = _HIDDEN.fullmatch(name)
-        if match is None or (last_step is not None and int(match[1]) > last_step):
+def _clear(directory: str | os.PathLike[str], last_step: float) -> None:
+    """Remove the hidden files and directories of the steps up to this one."""
+    for match in names_in(directory, _HIDDEN):
+        if int(match[1]) > last_step:
             continue
-        path = Path(directory) / name
+        path = Path(directory) / match[0]
         if path.is_dir():
             shutil.rmtree(path, ignore_errors=True)
         else:
             path.unlink(missing_ok=True)
-
-
-def _listed(directory: str | os.PathLike[str]) -> list[str]:
-    try:
-        return os.listdir(directory)
-    except OSError:
-        return []
 
 
 # ---------------------------------------------------------------- requests
@@ -460,9 +429,7 @@ def write(
 
     Args:
         published: is called with the step when the checkpoint is complete.
-        is_last: the job ends with this step. It is published even if the small state
-            of some ranks is missing.
-        is_stale, replace: see `save`.
+        is_stale, is_last, replace: see `save`.
 
     Raises:
         CheckpointError, OSError: see `save`. An error is ignored if this step or a newer one is on
@@ -471,22 +438,9 @@ def write(
     directory = request.directory
     try:
         if request.shard > 0:
-            leave_shard(
-                directory, snapshot, request.shard, request.attempt, compress=request.compress
-            )
+            leave_shard(request, snapshot)
             return
-        save(
-            directory,
-            snapshot,
-            request.world_size,
-            ranks_timeout_s=STALE_TIMEOUT_S if is_last else RANKS_TIMEOUT_S,
-            is_stale=is_stale,
-            needs_all_ranks=not is_last,
-            num_shards=request.num_shards,
-            attempt=request.attempt,
-            replace=replace,
-            compress=request.compress,
-        )
+        save(request, snapshot, is_stale, is_last=is_last, replace=replace)
     except (OSError, CheckpointError):
         if replace or not is_superseded(directory, snapshot.step):
             raise
@@ -506,8 +460,9 @@ def try_write(
         write(request, snapshot, published, is_stale)
     except Exception as error:
         if request.shard == 0 and not is_stale():
-            # Otherwise the files of the ranks would accumulate on a full disk.
+            # Otherwise the files of the ranks would accumulate on a full disk. A rank can be one
+            # step behind, and may still be asked to write that step.
             with contextlib.suppress(OSError):
-                _clear(request.directory, snapshot.step - NUM_HELD_STEPS - 1)
+                _clear(request.directory, snapshot.step - 2)
         return f"checkpoint of step {snapshot.step} was not written: {error}"
     return ""

@@ -25,6 +25,7 @@ import torch
 
 from resilient import cli
 from resilient.state import checkpoint_writer
+from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.snapshot import StateSnapshot
 from resilient_run.checkpoint_copy import MANIFEST, Storage
 from tests.forms import NUM_KILLS, slow
@@ -103,7 +104,7 @@ def save(directory: Path, step: int) -> None:
     """Write a checkpoint, as a job with one rank does."""
     checkpoint_writer.write_record(directory, step, 0, b"generators")
     snapshot = StateSnapshot(step, {}, parameters={"weight": torch.full((100, 100), float(step))})
-    checkpoint_writer.save(directory, snapshot, 1)
+    checkpoint_writer.save(DiskRequest(str(directory)), snapshot)
     checkpoint_writer.prune(directory, 2)
 
 

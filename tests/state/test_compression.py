@@ -12,7 +12,7 @@ import torch.distributed.checkpoint as dcp
 
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state import checkpoint_reader, checkpoint_writer
-from resilient.state.checkpoint_files import DATA, INDEX, step_dir
+from resilient.state.checkpoint_files import DATA, INDEX, DiskRequest, step_dir
 from resilient.state.snapshot import StateSnapshot
 
 TENSORS = {
@@ -27,7 +27,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
     checkpoint_writer.write_record(tmp_path, 5, 0, b"generators")
-    checkpoint_writer.save(tmp_path, StateSnapshot(5, {}, parameters=TENSORS), 1, compress=True)
+    checkpoint_writer.save(
+        DiskRequest(str(tmp_path), compress=True), StateSnapshot(5, {}, parameters=TENSORS)
+    )
     return step_dir(tmp_path, 5)
 
 

@@ -32,7 +32,7 @@ from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
 from resilient.node_memory import NodeMemory
 from resilient.state import checkpoint_reader, checkpoint_writer
-from resilient.state.checkpoint_files import DiskRequest, step_dir
+from resilient.state.checkpoint_files import DiskRequest, step_dir, steps_in
 from resilient.state.protect import Protected
 from resilient.state.snapshot import SECTIONS, StateSnapshot
 from resilient.stderr import say
@@ -53,8 +53,14 @@ def make_snapshot(step: int, **tensors) -> StateSnapshot:
 def save(directory, step, world_size=1, snapshot=None):
     for rank in range(world_size):
         checkpoint_writer.write_record(directory, step, rank, b"generators %d" % rank)
-    checkpoint_writer.save(directory, snapshot or make_snapshot(step), world_size)
+    checkpoint_writer.save(DiskRequest(str(directory), world_size), snapshot or make_snapshot(step))
     return step_dir(directory, step)
+
+
+def problems_in(directory) -> list[tuple[int, str]]:
+    """Return the step and the problem of each checkpoint, newest first."""
+    steps = steps_in(directory)
+    return [(step, checkpoint_reader.problem_of(step_dir(directory, step))) for step in steps]
 
 
 def submit(directory, snapshot, world_size=1, *, is_stale=False, **options) -> list[str]:
@@ -86,7 +92,7 @@ def test_a_checkpoint_with_other_weights_replaces_the_one_of_the_same_step(
         monkeypatch.setattr(checkpoint_writer, "_exchange", lambda *paths: False)
     save(tmp_path, 5)
     snapshot = make_snapshot(5, **{"model.weight": torch.ones(3)})
-    checkpoint_writer.save(tmp_path, snapshot, 1, replace=True)
+    checkpoint_writer.save(DiskRequest(str(tmp_path)), snapshot, replace=True)
     assert [path.name for path in tmp_path.iterdir() if "rank" not in path.name] == [
         "step-00000005"
     ]
@@ -191,7 +197,7 @@ def test_strangers_in_the_directory(tmp_path):
     (tmp_path / ".pending-step-00000040").mkdir()
     (tmp_path / "step-abc").mkdir()
     os.rename(save(tmp_path, 20), tmp_path / "step-00000050")
-    assert [(f.step, bool(f.problem)) for f in checkpoint_reader.scan(tmp_path)] == [
+    assert [(step, bool(problem)) for step, problem in problems_in(tmp_path)] == [
         (50, True),
         (30, True),
         (10, False),
@@ -644,7 +650,7 @@ def test_damaged_ones_do_not_count_as_kept(tmp_path):
         _flip(save(tmp_path, step) / "__0_0.distcp")
     for step in (20, 30):
         submit(tmp_path, make_snapshot(step))
-    complete = [found.step for found in checkpoint_reader.scan(tmp_path) if not found.problem]
+    complete = [step for step, problem in problems_in(tmp_path) if not problem]
     assert complete == [30, 20]
     assert checkpoint_writer.newest_complete(tmp_path) == 30
 
@@ -652,7 +658,7 @@ def test_damaged_ones_do_not_count_as_kept(tmp_path):
 def test_some_checkpoints_are_kept_for_ever(tmp_path):
     for step in range(10, 60, 10):
         submit(tmp_path, make_snapshot(step), keep=1, keep_every=20)
-    complete = [found.step for found in checkpoint_reader.scan(tmp_path) if not found.problem]
+    complete = [step for step, problem in problems_in(tmp_path) if not problem]
     assert complete == [50, 40, 20] and len(os.listdir(tmp_path)) == 3
 
 
@@ -759,12 +765,10 @@ def test_a_replaced_checkpoint_keeps_the_generators_of_all_ranks(tmp_path: Path)
     snapshot = StateSnapshot(3, {}, parameters={"w": torch.ones(2)})
     for rank in range(2):
         checkpoint_writer.write_record(tmp_path, 3, rank, b"old")
-    checkpoint_writer.save(tmp_path, snapshot, 2)
+    checkpoint_writer.save(DiskRequest(str(tmp_path), 2), snapshot)
     checkpoint_writer.prune(tmp_path, 2)
     checkpoint_writer.write_record(tmp_path, 3, 1, b"new")
-    checkpoint_writer.save(
-        tmp_path, snapshot, 2, ranks_timeout_s=0, needs_all_ranks=False, replace=True
-    )
+    checkpoint_writer.save(DiskRequest(str(tmp_path), 2), snapshot, is_last=True, replace=True)
     assert [checkpoint_writer.read_record(tmp_path, 3, rank) for rank in range(2)] == [
         b"old",
         b"new",
@@ -783,7 +787,7 @@ def test_the_publisher_waits_while_the_files_of_any_shard_grow(tmp_path, monkeyp
         (unfinished / "data").write_bytes(bytes(now_s * grows))
         if now_s == 300:
             for number in (1, 2):
-                checkpoint_writer.leave_shard(tmp_path, make_snapshot(3), number, "7")
+                checkpoint_writer.leave_shard(request._replace(shard=number), make_snapshot(3))
 
     clock = SimpleNamespace(monotonic=lambda: now_s, sleep=sleep)
     monkeypatch.setattr(checkpoint_writer, "time", clock)
