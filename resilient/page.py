@@ -14,10 +14,9 @@ The page has three parts:
 * The *records* and *areas* keep the small state of the rank at the last steps, such as its random
   number generators. No other rank could provide this state after a fault.
 
-A record has a sequence number, the step, and the place, length and checksum of the bytes in an
-area. Each record has an area of its own. A write replaces the oldest record, but never the newest
-one of the step before. So the last two steps are always there, and if the worker is killed while it
-writes, only this write is lost.
+A record has a sequence number, the step, and the length and checksum of the bytes in its own area.
+A write replaces the oldest record, but never the newest one of the step before. So the last two
+steps are always there, and if the worker is killed while it writes, only this write is lost.
 
 `pin` keeps the state of a step that is in a memory checkpoint for longer.
 """
@@ -48,9 +47,10 @@ _NAME_OFFSET, _NAME_BYTES = 1024, 128
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
 _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 
-# Index of the first record. A record has five words: sequence number, step, area, length, checksum.
-_RECORDS, _RECORD_WORDS = 256, 5
-_RECORD_STARTS = range(_RECORDS, _RECORDS + NUM_RECORDS * _RECORD_WORDS, _RECORD_WORDS)
+# Index of the first record. A record has four words: sequence number, step, length, checksum.
+_RECORDS, _RECORD_WORDS = 256, 4
+_STARTS = range(_RECORDS, _RECORDS + (NUM_RECORDS + NUM_PINS) * _RECORD_WORDS, _RECORD_WORDS)
+_RECORD_STARTS, _PIN_STARTS = _STARTS[:NUM_RECORDS], _STARTS[NUM_RECORDS:]
 
 # index of the times of the newest steps, in rotation; each is a `StepTimes`
 _TIMES, _TIMES_WORDS, _NUM_TIMES = 296, 5, 32
@@ -214,18 +214,15 @@ class Page:
         words = self._words
         oldest_first = sorted(_RECORD_STARTS, key=words.__getitem__)
         before = [its for its in oldest_first if words[its] and words[its + 1] == step - 1]
-        record = oldest_first[before[-1:] == oldest_first[:1]]
-        words[record] = 0  # the record is invalid while it is being written
-        area = _RECORD_STARTS.index(record)
-        words[record + 1] = step
-        words[record + 2], words[record + 3], words[record + 4] = self._write(area, data)
         words[_SEQUENCE] += 1
-        words[record] = words[_SEQUENCE]
+        self._write(oldest_first[before[-1:] == oldest_first[:1]], words[_SEQUENCE], step, data)
 
-    def _write(self, area: int, data: bytes) -> tuple[int, int, int]:
-        start = HEADER_BYTES + area * AREA_BYTES
+    def _write(self, record: int, sequence: int, step: int, data: bytes) -> None:
+        words, start = self._words, _area_of(record)
+        words[record] = 0  # the record is invalid while it is being written
         self._map[start : start + len(data)] = data
-        return area, len(data), zlib.crc32(data)
+        words[record + 1], words[record + 2], words[record + 3] = step, len(data), zlib.crc32(data)
+        words[record] = sequence
 
     def pin(self, step: int, data: bytes, others: Collection[int] = ()) -> None:
         """Keep the state of a step that is in a memory checkpoint.
@@ -236,16 +233,10 @@ class Page:
         """
         if len(data) > MAX_STATE_BYTES:
             return
-        records = [_RECORDS + _RECORD_WORDS * (NUM_RECORDS + i) for i in range(NUM_PINS)]
-        pinned = [(self._words[its + 1] in others, self._words[its], its) for its in records]
+        pinned = [(self._words[its + 1] in others, self._words[its], its) for its in _PIN_STARTS]
         _, _, record = min((bool(age) and is_kept, age, its) for is_kept, age, its in pinned)
-        number = max(age for _, age, _ in pinned) + 1
-        self._words[record] = 0  # invalid while it is written
-        area, length, checksum = self._write(NUM_RECORDS + records.index(record), data)
-        for index, value in enumerate((step, area, length, checksum), record + 1):
-            self._words[index] = value
-        self._words[record] = number
-        for other in records:
+        self._write(record, max(age for _, age, _ in pinned) + 1, step, data)
+        for other in _PIN_STARTS:
             if other != record and self._words[other + 1] == step:
                 self._words[other] = 0  # one step must not take the places of the others
 
@@ -290,15 +281,17 @@ class Page:
         """Return the newest small state of the rank at this step, or None if there is no intact
         copy. `skip` says which states to ignore."""
         newest, found = 0, None
-        for index in range(NUM_RECORDS + NUM_PINS):
-            first = _RECORDS + _RECORD_WORDS * index
-            sequence, its_step, area, length, checksum = self._words[first : first + _RECORD_WORDS]
+        for record in _STARTS:
+            sequence, its_step, length, checksum = self._words[record : record + _RECORD_WORDS]
             if sequence <= newest or its_step != step or not 0 <= length <= MAX_STATE_BYTES:
                 continue
-            if not 0 <= area < NUM_RECORDS + NUM_PINS:
-                continue
-            start = HEADER_BYTES + area * AREA_BYTES
+            start = _area_of(record)
             data = bytes(self._map[start : start + length])
             if zlib.crc32(data) == checksum and not skip(data):
                 newest, found = sequence, data
         return found
+
+
+def _area_of(record: int) -> int:
+    """Return the position of the first byte in the area of a record."""
+    return HEADER_BYTES + _STARTS.index(record) * AREA_BYTES

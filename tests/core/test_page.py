@@ -7,6 +7,7 @@ import random
 import signal
 import time
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import pytest
 
@@ -62,15 +63,8 @@ def kill_a_writer(page: Page, size: int, every: int, rng: random.Random) -> int:
 
 
 def records_of(page: Page) -> list[list[int]]:
-    """sequence, step, area, length, checksum of each."""
-    return [
-        list(page._words[first : first + pages._RECORD_WORDS])
-        for first in range(
-            pages._RECORDS,
-            pages._RECORDS + pages.NUM_RECORDS * pages._RECORD_WORDS,
-            pages._RECORD_WORDS,
-        )
-    ]
+    """sequence, step, length, checksum of each."""
+    return [list(page._words[at : at + pages._RECORD_WORDS]) for at in pages._RECORD_STARTS]
 
 
 @pytest.mark.parametrize("every", [1, slow(2), slow(3), slow(5), slow(1000)])
@@ -118,9 +112,9 @@ class Stopped(Exception):
 
 
 class TornPage(Page):
-    def _write(self, area: int, data: bytes) -> tuple[int, int, int]:
-        super()._write(area, data)
-        raise Stopped
+    def keep(self, step: int, data: bytes) -> None:
+        with patch("zlib.crc32", side_effect=Stopped):  # it follows the copy of the bytes
+            super().keep(step, data)
 
 
 def contents_of(page: Page) -> list[bytes]:
