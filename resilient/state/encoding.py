@@ -12,12 +12,12 @@ original object does.
 
 from __future__ import annotations
 
-import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
+import numpy
 import torch
 from torch.nn.parameter import is_lazy
 
@@ -41,6 +41,8 @@ _TENSOR, _ARRAY, _NUMPY, _BIG, _SIZE, _DTYPE, _DEVICE, _COMPLEX = range(9, 17)
 _PLAIN = frozenset({type(None), bool, float, str, bytes})
 _PLAIN_INT = _PLAIN | {int}
 _KEYS = frozenset({str, int})
+_SMALL_INTS = range(-(1 << 63), 1 << 64)
+"""MessagePack has integers of up to 64 bits, but numpy generators use 128 bits."""
 _DENSE = frozenset({torch.Tensor, torch.nn.Parameter})
 _SEQUENCES: dict[type, int] = {
     list: _LIST,
@@ -50,6 +52,7 @@ _SEQUENCES: dict[type, int] = {
     torch.Size: _SIZE,
 }
 _MAPPINGS: dict[type, int] = {dict: _DICT, OrderedDict: _ORDERED, Counter: _COUNTER}
+_TYPES: dict[Any, type] = {tag: kind for kind, tag in (_SEQUENCES | _MAPPINGS).items()}
 _FACTORIES: dict[str | None, Any] = {
     None: None,
     **{kind.__name__: kind for kind in (int, float, list, dict, set, str)},
@@ -127,12 +130,12 @@ def pack(value: Any, path: str, put: Put) -> Node:
     if kind in _PLAIN:
         return value
     if kind is int:
-        # MessagePack has integers of up to 64 bits, but numpy generators use 128 bits.
-        return value if -(1 << 63) <= value < (1 << 64) else [_BIG, str(value)]
+        return value if value in _SMALL_INTS else [_BIG, str(value)]
     if (
         kind is dict
         and _PLAIN_INT.issuperset(map(type, value.values()))
         and _KEYS.issuperset(map(type, value))
+        and all(its in _SMALL_INTS for its in (*value, *value.values()) if type(its) is int)
     ):
         return value.copy()  # a shortcut for most objects, which are packed at every commit
     tag = _MAPPINGS.get(kind)
@@ -176,8 +179,7 @@ def _pack_rare(value: Any, path: str, put: Put) -> Node:
         name = getattr(value.default_factory, "__name__", None)
         if _FACTORIES.get(name, _PLAIN) is value.default_factory:
             return _pack_items([_DEFAULT, name], value, path, put)
-    numpy = sys.modules.get("numpy")
-    if numpy is not None and isinstance(value, (numpy.ndarray, numpy.generic)):
+    if isinstance(value, (numpy.ndarray, numpy.generic)):
         dtype = value.dtype
         if not dtype.hasobject and dtype.fields is None:
             if kind is numpy.ndarray:
@@ -204,31 +206,25 @@ def unpack(node: Node, get: Get) -> Any:
     tag = node[0] if node else None
     if tag == _TENSOR:
         return get(node[1], node[2])
-    if tag in (_DICT, _ORDERED, _COUNTER):
-        kind = (dict, OrderedDict, Counter)[tag - _DICT]
-        return _unpack_items(kind(), node, 1, get)
+    if tag in _MAPPINGS.values():
+        return _unpack_items(_TYPES[tag](), node, 1, get)
     if tag == _DEFAULT:
         return _unpack_items(defaultdict(_FACTORIES[node[1]]), node, 2, get)
     if tag == _DEQUE:
         return deque((unpack(item, get) for item in node[2:]), node[1])
-    if tag in (_LIST, _TUPLE, _SET, _FROZENSET, _SIZE):
-        items = [unpack(item, get) for item in node[1:]]
-        if tag == _LIST:
-            return items
-        return {_TUPLE: tuple, _SET: set, _FROZENSET: frozenset, _SIZE: torch.Size}[tag](items)
+    if tag in _SEQUENCES.values():
+        return _TYPES[tag]([unpack(item, get) for item in node[1:]])
     if tag == _BIG:
         return int(node[1])
     if tag == _COMPLEX:
         return complex(node[1], node[2])
     if tag == _DEVICE:
         return torch.device(node[1])
-    if tag == _DTYPE and isinstance(getattr(torch, node[1], None), torch.dtype):
-        return getattr(torch, node[1])
-    if tag in (_ARRAY, _NUMPY):
-        import numpy
-
-        if tag == _NUMPY:
-            return numpy.frombuffer(node[2], dtype=node[1])[0]
+    if tag == _DTYPE:
+        return dtype_of(node[1])
+    if tag == _NUMPY:
+        return numpy.frombuffer(node[2], dtype=node[1])[0]
+    if tag == _ARRAY:
         return numpy.frombuffer(node[3], dtype=node[1]).reshape(node[2]).copy()
     raise CheckpointCorrupt(f"the state holds an unknown tag {tag!r}")
 
@@ -246,27 +242,8 @@ def encode(value: Any) -> bytes:
     """Return a node as bytes. It may also be a plain list or dict of nodes."""
     try:
         return _encoder.encode(value)
-    except OverflowError:
-        return _encoder.encode(_without_big(value))
-    except (UnicodeEncodeError, TypeError) as error:
+    except (OverflowError, UnicodeEncodeError, TypeError) as error:
         raise ConfigError(f"the state cannot be encoded: {error}") from None
-
-
-def _without_big(value: Any) -> Any:
-    """Return the value with a tag for each integer of more than 64 bits. `pack` does not look for
-    them in dicts of numbers and strings, because this would take time at every commit."""
-    if type(value) is dict:
-        if not _PLAIN_INT.issuperset(map(type, value.values())):
-            return {key: _without_big(item) for key, item in value.items()}
-        node: list[Any] = [_DICT]
-        for key, item in value.items():
-            node += [pack(key, "", _no_tensors), pack(item, "", _no_tensors)]
-        return node
-    return [_without_big(item) for item in value] if type(value) is list else value
-
-
-def _no_tensors(path: str, tensor: torch.Tensor) -> str:
-    raise AssertionError("a dict of scalars holds no tensor")
 
 
 def decode(data: bytes | memoryview) -> Any:

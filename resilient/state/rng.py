@@ -11,7 +11,6 @@ import ctypes
 import hashlib
 import random
 import sys
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
@@ -37,7 +36,7 @@ class RandomState:
     def __init__(self) -> None:
         self._python: tuple[Any, bytes] = (None, b"")  # the last state, and its bytes
         self._numpy: tuple[bytes | None, bytes] = (None, b"")  # the last words, and the bytes
-        self._read_device = _device_reader()
+        self._device_module = _device_module()
 
     def read(self) -> Generators:
         """Return the state of every generator.
@@ -71,6 +70,10 @@ class RandomState:
             self._numpy = None if state["has_gauss"] else words, data
         return self._numpy[1]
 
+    def _read_device(self) -> bytes:
+        module = self._device_module
+        return bytes(module.get_rng_state().numpy()) if _is_initialized(module) else b""
+
     def write(self, generators: Generators) -> None:
         """Set the generators to a result of `read`, from this or another process.
 
@@ -86,8 +89,8 @@ class RandomState:
             numpy.random.set_state(unpack(decode(generators.numpy), _no_tensor))
         if generators.torch:
             torch.set_rng_state(_as_tensor(generators.torch))
-        if generators.device and (module := _device_module()) is not None:
-            module.set_rng_state(_as_tensor(generators.device))
+        if generators.device and self._device_module is not None:
+            self._device_module.set_rng_state(_as_tensor(generators.device))
         self._numpy = None, b""
 
 
@@ -108,8 +111,7 @@ def set_seed(seed: int) -> None:
     numpy: Any = sys.modules.get("numpy.random")
     if numpy is not None:
         numpy.seed(seed & 0xFFFFFFFF)
-    module = _device_module()
-    if module is not None and getattr(module, "is_initialized", lambda: True)():
+    if _is_initialized(module := _device_module()):
         module.manual_seed(seed)
 
 
@@ -130,21 +132,10 @@ def _device_module() -> Any:
     return module if hasattr(module, "get_rng_state") else None
 
 
-def _device_reader() -> Callable[[], bytes]:
-    """Return a function that reads the generator of the current device.
+def _is_initialized(module: Any) -> bool:
+    """Return whether a result of `_device_module` is in use.
 
-    The function returns b"" as long as the device is not initialised. Reading the generator would
-    initialise a device, maybe before the process has chosen its own one.
+    Otherwise, reading its generator would initialise a device, maybe before the process has chosen
+    its own one.
     """
-    module = _device_module()
-    if module is None:
-        return lambda: b""
-    is_initialized = getattr(module, "is_initialized", lambda: True)
-
-    def read() -> bytes:
-        if not is_initialized():
-            return b""
-        state = module.get_rng_state()
-        return bytes(state.numpy())
-
-    return read
+    return module is not None and getattr(module, "is_initialized", lambda: True)()
