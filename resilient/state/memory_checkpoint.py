@@ -453,19 +453,19 @@ class MemoryCheckpoints:
 
     def _prepare(self) -> None:
         """Begin to enlarge the slots if they are too small, and update the status."""
-        if self._status == _IMPOSSIBLE or self._reserving is not None:
+        if self._status == _IMPOSSIBLE or (self._reserving and self._reserving.is_alive()):
             return
         has_room = len(self._fitting(self._role.own, self._num_bytes)) == 2
         self._status = _READY if has_room else _NOT_READY
         if has_room:
             return
-        arguments = (self._num_bytes, _current_device())
         if self._num_bytes < _SMALL_BYTES:
-            self._reserve_pair(*arguments)
+            self._reserve_pair(self._num_bytes)
         else:  # this takes about 1 s for each GiB
             # A daemon thread that is still in torch when Python exits would abort the process.
-            self._reserving = threading.Thread(target=self._reserve_pair, args=arguments)
-            self._reserving.start()
+            self._reserving = start_thread(
+                "resilient-reserve", self._reserve_pair, self._num_bytes, daemon=False
+            )
 
     # ------------------------------------------------------------ memory
 
@@ -474,11 +474,11 @@ class MemoryCheckpoints:
         mapped = self._slots
         return {its for its in slots if its in mapped and mapped[its].flat.numel() >= num_bytes}
 
-    def _reserve_pair(self, num_bytes: int, device: int | None) -> None:
-        problem = self._reserve(self._role.own, num_bytes, MAX_SHARE_OF_MEMORY, device)
+    def _reserve_pair(self, num_bytes: int) -> None:
+        problem = self._reserve(self._role.own, num_bytes, MAX_SHARE_OF_MEMORY)
         if not problem and self._role.is_sharded and self._persists and self._role.disk:
             # If this fails, `_reserve_for_disk` tries again, and tells the user.
-            self._reserve(self._role.disk, num_bytes, MAX_SHARE_OF_MEMORY, device)
+            self._reserve(self._role.disk, num_bytes, MAX_SHARE_OF_MEMORY)
         self._status = _IMPOSSIBLE if problem else _READY
         if problem:
             fault = "a shard is lost" if self._role.is_needed else "all ranks die"
@@ -486,14 +486,13 @@ class MemoryCheckpoints:
                 f"memory checkpoints are off, because this node has no memory for them: {problem}. "
                 f"If {fault}, the job can only continue from a checkpoint on disk"
             )
-        self._reserving = None
 
     def _reserve_for_disk(self, num_bytes: int) -> None:
         """Reserve one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
         if self._status == _READY and not self._role.is_sharded:
             self._status = _NOT_READY
         first = self._role.disk[:1]
-        problem = self._reserve(first, num_bytes, MAX_SHARE_FOR_DISK, _current_device())
+        problem = self._reserve(first, num_bytes, MAX_SHARE_FOR_DISK)
         if problem and not self._has_warned:
             self._has_warned = True
             self._note(
@@ -501,13 +500,12 @@ class MemoryCheckpoints:
                 f"memory for copies of the state: {problem}"
             )
 
-    def _reserve(self, slots: range, num_bytes: int, share: float, device: int | None) -> str:
+    def _reserve(self, slots: range, num_bytes: int, share: float) -> str:
         """Reserve and map slots of this rank. Return the reason for a failure, or "".
 
         Args:
             share: the largest part of the free memory that the slots of all pairs may take. The
                 other ranks of the node reserve theirs at the same time.
-            device: a GPU that must be able to write to the slots.
         """
         assert self._role.pair is not None
         if self._role.num_pairs > MAX_SHARDS:
@@ -526,7 +524,7 @@ class MemoryCheckpoints:
                 return f"they need {needed_gib:.1f} GiB, and {free_gib:.1f} GiB are free"
             self._unmap(slots)
             for slot in slots:
-                self._slots[slot] = _MappedSlot(self._memory.reserve(slot, num_bytes), device)
+                self._slots[slot] = _MappedSlot(self._memory.reserve(slot, num_bytes))
         except (OSError, MemoryError, RuntimeError) as error:
             return str(error) or type(error).__name__
         return ""
@@ -688,30 +686,21 @@ class MemoryCheckpoints:
         return read_slot(self._memory, checkpoint.slot, checkpoint.num_bytes)
 
 
-def _current_device() -> int | None:
-    return torch.cuda.current_device() if torch.cuda.is_initialized() else None
-
-
 class _MappedSlot:
-    """A slot to which this process can write.
+    """A slot to which this process can write, and also its GPU if it uses one."""
 
-    Args:
-        device: a GPU that must be able to write to it, too.
-    """
-
-    def __init__(self, data: mmap.mmap, device: int | None) -> None:
+    def __init__(self, data: mmap.mmap) -> None:
         self.data = data
         self.flat = flat = torch.frombuffer(data, dtype=torch.uint8)
-        self._device = device
+        self._is_pinned = torch.cuda.is_initialized()
         self._specs: list[Spec] = []
         self._views: Tensors = {}
-        if device is None:
-            flat[::4096].max()  # so that the first copy does not wait for the page table
+        if self._is_pinned:
+            runtime, portable = torch.cuda.cudart(), 1
+            error = runtime.cudaHostRegister(flat.data_ptr(), flat.numel(), portable)
+            torch.cuda.check_error(error)
         else:
-            with torch.cuda.device(device):
-                runtime, portable = torch.cuda.cudart(), 1
-                error = runtime.cudaHostRegister(flat.data_ptr(), flat.numel(), portable)
-                torch.cuda.check_error(error)
+            flat[::4096].max()  # so that the first copy does not wait for the page table
 
     def views(self, specs: list[Spec]) -> Tensors:
         """Return views of the slot. They are cached, because creating them delays the training."""
@@ -721,9 +710,8 @@ class _MappedSlot:
 
     def close(self) -> None:
         """Unregister the pinned memory, because the next mapping may get the same addresses."""
-        if self._device is not None:
-            with torch.cuda.device(self._device):
-                torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(self.flat.data_ptr()))
+        if self._is_pinned:
+            torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(self.flat.data_ptr()))
 
 
 class _Copy:

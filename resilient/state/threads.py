@@ -9,8 +9,10 @@ from typing import Any
 import torch
 
 
-def start_thread(name: str, target: Callable[..., None], *args: Any) -> threading.Thread:
-    """Start a daemon thread whose current GPU is that of the calling thread.
+def start_thread(
+    name: str, target: Callable[..., None], *args: Any, daemon: bool = True
+) -> threading.Thread:
+    """Start a thread whose current GPU is that of the calling thread.
 
     A new thread has GPU 0 as its current one. Almost any call of CUDA, even in the destructor of an
     event, then creates a context on GPU 0. This takes memory from another rank, and GPU 0 may be
@@ -23,6 +25,6 @@ def start_thread(name: str, target: Callable[..., None], *args: Any) -> threadin
             torch.cuda.set_device(index)
         target(*args)
 
-    thread = threading.Thread(target=run, name=name, daemon=True)
+    thread = threading.Thread(target=run, name=name, daemon=daemon)
     thread.start()
     return thread
