@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import torch.distributed as dist
+
 from resilient.core.model import ResumePoint
 from resilient.page import Page
 
@@ -13,8 +15,7 @@ class GenerationContext:
     """A call of the train function, in one generation.
 
     Attributes:
-        resume_point: the resume point: the step from which the training continues, and the ranks
-            that have the state of this step.
+        resume_point: the step from which the training continues, and the ranks that have its state.
         predecessor: the page of the process that had this rank before. It has the rank's own small
             state.
         mesh: the sizes of the axes (pp, dp, tp), if the train function needs a mesh.
@@ -27,6 +28,11 @@ class GenerationContext:
     resume_point: ResumePoint
     predecessor: Page | None = None
     mesh: tuple[int, int, int] | None = None
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether there are other ranks, and a process group in which this rank reaches them."""
+        return self.world_size > 1 and dist.is_initialized()
 
     @property
     def replica(self) -> tuple[int, int]:

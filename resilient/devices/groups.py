@@ -11,13 +11,14 @@ connections.
 
 from __future__ import annotations
 
+import functools
 import os
 import select
 import socket
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -58,20 +59,24 @@ def made_already() -> Iterator[None]:
     The default group already exists when the train function begins, and ends with the generation.
     So these calls do nothing, in whichever module the script has imported the functions.
     """
-    if not _importers:
-        _importers.extend(
-            (names, name, value)
-            for module in list(sys.modules.values())
-            for name, value in _TORCH_FUNCTIONS.items()
-            if (names := getattr(module, "__dict__", {})).get(name) is value
-        )
-    for names, name, _ in _importers:
+    for names, name in _importers():
         names[name] = _REPLACEMENTS[name]
     try:
         yield
-    finally:  # this must be fast, because it is part of each recovery
-        for names, name, value in _importers:
-            names[name] = value
+    finally:
+        for names, name in _importers():
+            names[name] = _TORCH_FUNCTIONS[name]
+
+
+@functools.cache  # the search would slow down each recovery
+def _importers() -> list[tuple[dict[str, Any], str]]:
+    """Return the module dictionaries that contain one of these functions, each with its name."""
+    return [
+        (names, name)
+        for module in list(sys.modules.values())
+        for name, value in _TORCH_FUNCTIONS.items()
+        if (names := getattr(module, "__dict__", {})).get(name) is value
+    ]
 
 
 def _do_nothing(*args: Any, **kwargs: Any) -> None:
@@ -84,16 +89,11 @@ def _destroy_if_not_default(group: Any = None) -> None:
         _TORCH_FUNCTIONS["destroy_process_group"](group)
 
 
-_TORCH_FUNCTIONS: dict[str, Any] = {
-    "init_process_group": dist.init_process_group,
-    "destroy_process_group": dist.destroy_process_group,
-}
 _REPLACEMENTS: dict[str, Any] = {
     "init_process_group": _do_nothing,
     "destroy_process_group": _destroy_if_not_default,
 }
-_importers: list[tuple[dict[str, Any], str, Any]] = []
-"""Module dictionaries that contain one of these functions: (dictionary, name, function)."""
+_TORCH_FUNCTIONS = {name: getattr(dist, name) for name in _REPLACEMENTS}
 
 
 def pick_device(local_rank: int) -> torch.device:
@@ -301,18 +301,15 @@ def leave(*, orderly: bool = False) -> None:
     """
     poison_meshes()
     groups = process_groups()
-    aborted = False
-    if not orderly and nccl.communicators():
-        aborted = True
+    aborted = not orderly and bool(nccl.communicators())
+    if aborted:
         nccl.aborts.begin()
     if not nccl.aborts.wait(_ABORT_TIMEOUT_S):
         raise DeviceFault(f"an NCCL communicator could not be aborted within {_ABORT_TIMEOUT_S} s")
     end_interrupted_batches()
     if dist.is_initialized() and not aborted:
-        try:
+        with suppress(Exception):  # torch may not be able to destroy a broken or incomplete group
             dist.destroy_process_group()
-        except Exception:
-            pass  # torch may not be able to destroy a broken or incomplete group
     forget_process_groups()
     if groups:
         delay_s = _TIMEOUT.total_seconds() if gloo.forget_lost_operation() else 0.0

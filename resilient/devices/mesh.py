@@ -9,6 +9,7 @@ of the mesh to the old process groups.
 
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Iterable
 from typing import Any, NoReturn
@@ -21,7 +22,6 @@ from resilient.torch_private.tensors import fsdp_modules, sharded_parameters
 
 # This is not a WeakSet, because it must contain several meshes that compare equal.
 _living: list[weakref.ref[DeviceMesh]] = []
-_watching = False
 
 _ALLOWED_ATTRIBUTES = frozenset({"__class__", "__dict__", "__reduce_ex__", "__weakref__"})
 
@@ -54,12 +54,9 @@ class StaleMesh(DeviceMesh):
         _refuse()
 
 
+@functools.cache  # only the first call has an effect
 def watch_meshes() -> None:
     """Keep a weak reference to every `DeviceMesh` that this process creates from now on."""
-    global _watching
-    if _watching:
-        return
-    _watching = True
     make = DeviceMesh.__init__
 
     def make_and_remember(self: DeviceMesh, *args: Any, **kwargs: Any) -> None:
@@ -69,16 +66,13 @@ def watch_meshes() -> None:
     DeviceMesh.__init__ = make_and_remember  # type: ignore[method-assign]
 
 
-def poison_meshes() -> int:
-    """Turn every mesh since the last call into a `StaleMesh`. Return their number."""
-    num_poisoned = 0
+def poison_meshes() -> None:
+    """Turn every mesh since the last call into a `StaleMesh`."""
     while _living:
         mesh = _living.pop()()
         if mesh is not None:
             mesh.__dict__.clear()
             mesh.__class__ = StaleMesh
-            num_poisoned += 1
-    return num_poisoned
 
 
 def is_fully_sharded(objects: Iterable[Any], world_size: int) -> bool:
