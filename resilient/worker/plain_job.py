@@ -29,6 +29,7 @@ from resilient.frameworks import accelerate
 from resilient.state.gather import gather
 from resilient.state.rng import RandomState, set_seed
 from resilient.torch_private import ddp
+from resilient.training.build import modules_in
 from resilient.training.epochs import AlreadyReturned
 from resilient.training.recorder import Recorder, simplify_layers
 
@@ -74,7 +75,10 @@ class PlainJob:
     data_mesh = mesh
 
     def build(self, factory: Callable[[], Any]) -> Any:
-        return factory().to(self.device)
+        result = factory()
+        for module in modules_in(result):
+            module.to(self.device)
+        return result
 
     def loader(
         self,
