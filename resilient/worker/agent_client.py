@@ -16,7 +16,6 @@ effect.
 from __future__ import annotations
 
 import os
-import queue
 import select
 import signal
 import socket
@@ -88,8 +87,8 @@ class AgentClient:
         self._socket.setblocking(True)
         self.page = Page(page_fd)
         self._is_open = False
-        self._orders: queue.SimpleQueue[tuple[Order, Page | None]] = queue.SimpleQueue()
-        self._waiting: deque[Order] = deque()  # the orders in the queue, except `Import`
+        self._orders: deque[tuple[Order, Page | None]] = deque()
+        self._num_orders = threading.Semaphore(0)
         self._lock = threading.Lock()
         self._inside: int | None = None  # the generation of the training thread
         self._entered_unix_ns = 0
@@ -151,14 +150,12 @@ class AgentClient:
         Returns:
             The order, and the progress page that was attached to it, if there is one.
         """
-        order, page = self._orders.get()
-        if not isinstance(order, wire.Import):
-            self._waiting.popleft()
-        return order, page
+        self._num_orders.acquire()
+        return self._orders.popleft()
 
     def has_order(self) -> bool:
         """Return whether an order is waiting. `Import` does not count, because it is not urgent."""
-        return bool(self._waiting)
+        return any(not isinstance(order, wire.Import) for order, _ in self._orders.copy())
 
     def enter(self, generation: int, store: tuple[str, int], world_size: int) -> None:
         """Enter a generation. From now on, an abort of this generation shuts down its connections.
@@ -303,10 +300,8 @@ class AgentClient:
 
     def _request_drain(self, signum: int) -> None:
         """Ask the agent to drain the job."""
-        try:
+        with suppress(OSError):
             self.send(wire.DrainRequest(signum))
-        except OSError:
-            pass
 
     # ------------------------------------------------------------ the control thread
 
@@ -361,9 +356,8 @@ class AgentClient:
         for fd in fds:
             os.set_inheritable(fd, False)
             page = Page(fd)
-        if not isinstance(message, wire.Import):
-            self._waiting.append(message)
-        self._orders.put((message, page))
+        self._orders.append((message, page))
+        self._num_orders.release()
 
     def _find_collective(self) -> None:
         with suppress(Exception):  # without an answer, the agent uses only the stack

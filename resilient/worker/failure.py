@@ -9,7 +9,6 @@ recovery.
 from __future__ import annotations
 
 import os
-import sys
 import traceback
 
 import torch
@@ -101,10 +100,6 @@ def clear(error: BaseException) -> None:
     it."""
     for one in chain(error):
         traceback.clear_frames(one.__traceback__)
-    # An interactive interpreter keeps the last error in these variables.
-    for name in ("last_exc", "last_value", "last_traceback"):
-        if getattr(sys, name, None) is not None:
-            setattr(sys, name, None)
 
 
 def _encodable(text: str) -> str:
