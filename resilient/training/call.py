@@ -6,9 +6,8 @@ returned, and `close` in any case.
 
 from __future__ import annotations
 
-import operator
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
@@ -180,20 +179,6 @@ class TrainCall:
         accelerate.watch(loader, hooks)
         self._batch_hooks.append(hooks)
         return loader
-
-    def epoch_numbers(self, num_epochs: Any, max_steps: Any, line: int) -> Iterator[int]:
-        """See `Job.epochs`. `line` is the line of the call in the script."""
-        self.steps.check()
-        try:
-            limits = [
-                its if its is None else operator.index(its) for its in (num_epochs, max_steps)
-            ]
-        except TypeError:
-            raise ConfigError(
-                f"job.epochs({num_epochs!r}, max_steps={max_steps!r}): the number of epochs or "
-                "steps must be a whole number"
-            ) from None
-        return self.epochs.numbers(epochs.LoopLimits(*limits), line)
 
     def _at_request(self) -> None:
         """Handle the first request for a protected batch.

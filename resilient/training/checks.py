@@ -17,10 +17,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
-from torch.utils.data import DataLoader
 
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
+from resilient.state.marks import OPAQUE, items_of
 from resilient.state.objects import Fields, Replicated, State
 from resilient.state.optimizers import keeper_of
 from resilient.stderr import say
@@ -54,10 +54,8 @@ class ScriptChecks:
         # These optimizers may step.
         self._known_optimizers = [*steps.optimizers, *map(keeper_of, steps.optimizers)]
         self._has_checked_first_step = False
-        self._carried: CarriedVariables | None = None
         self._is_first_rank = generation_context.rank == generation_context.generation == 0
-        if self._is_first_rank:
-            self._carried = CarriedVariables(objects.values())
+        self._carried = CarriedVariables(objects.values()) if self._is_first_rank else None
         self._hook = None
         if all(isinstance(value, _WITHOUT_OPTIMIZERS) for value in objects.values()):
             self._hook = register_optimizer_step_pre_hook(self._check_optimizer)
@@ -133,7 +131,7 @@ class ScriptChecks:
         known = list(self._objects.values())
         inside = known
         for _ in range(3):  # the schedulers of Accelerate and SequentialLR contain other schedulers
-            inside = [part for value in inside for part in _parts_of(value)]
+            inside = [part for it in inside if not isinstance(it, OPAQUE) for part in items_of(it)]
             known += inside
         protected = set(map(id, known))
         optimizers = set(map(id, self._steps.optimizers))
@@ -151,14 +149,3 @@ class ScriptChecks:
             if is_used:
                 found.append(kind.__name__)
         return found
-
-
-def _parts_of(value: Any) -> list[Any]:
-    """Return the elements of a container, or the attributes of a simple object."""
-    if isinstance(value, dict):
-        return list(value.values())
-    if isinstance(value, (list, tuple)):
-        return list(value)
-    if isinstance(value, (nn.Module, Optimizer, DataLoader, type)):
-        return []
-    return list(getattr(value, "__dict__", {}).values())

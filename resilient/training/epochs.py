@@ -16,11 +16,11 @@ batch and returns. Such an epoch does not count as ended, so a later job skips n
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
-import torch.distributed as dist
 from msgspec.structs import replace
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
@@ -45,13 +45,6 @@ NAME = "job.epochs"
 class AlreadyReturned(BaseException):
     """Ends a call of the train function, which had returned None on every rank before. It also
     ends the runs of `resilient check`."""
-
-
-class LoopLimits(NamedTuple):
-    """The arguments of `job.epochs`."""
-
-    num_epochs: int | None
-    max_steps: int | None
 
 
 class EpochNumbers:
@@ -132,25 +125,35 @@ class Epochs(Replicated):
     def _next_epoch(self) -> int:
         return self.num_ended + (self._is_in_epoch and not self._is_cut_short)
 
-    def numbers(self, limits: LoopLimits, line: int) -> Iterator[int]:
+    def numbers(self, num_epochs: int | None, max_steps: int | None, line: int) -> Iterator[int]:
         """Return the iterator of `job.epochs`.
 
         Args:
             line: the line of the call in the script.
         """
-        numbers = self._run(limits, line)
-        if limits.num_epochs is None:
+        self._steps.check()
+        try:
+            num_epochs, max_steps = (
+                None if its is None else operator.index(its) for its in (num_epochs, max_steps)
+            )
+        except TypeError:
+            raise ConfigError(
+                f"job.epochs({num_epochs!r}, max_steps={max_steps!r}): the number of epochs or "
+                "steps must be a whole number"
+            ) from None
+        numbers = self._run(num_epochs, max_steps, line)
+        if num_epochs is None:
             return numbers
-        return EpochNumbers(numbers, max(0, limits.num_epochs - self._next_epoch))
+        return EpochNumbers(numbers, max(0, num_epochs - self._next_epoch))
 
-    def _run(self, limits: LoopLimits, line: int) -> Iterator[int]:
+    def _run(self, num_epochs: int | None, max_steps: int | None, line: int) -> Iterator[int]:
         if not self.loaders:
             raise ConfigError(
                 "job.epochs() needs a protected loader: call job.protect(model=model, "
                 "optimizer=optimizer, loader=loader) before the loop, with a loader that "
                 "job.loader() returned"
             )
-        self._enter_loop(limits.num_epochs, line)
+        self._enter_loop(num_epochs, line)
         self._rank_state.set_anchor(f"loop {self._loop}")
         if self._loop <= self._restored_loop and not self._steps.has_committed:
             self._rewind()
@@ -162,26 +165,26 @@ class Epochs(Replicated):
                 return
             if self._loop > 1:
                 self._warn_of_newer_model("between the loops over job.epochs()")
-        while self._continues(limits):
+        while self._continues(num_epochs, max_steps):
             self._end()
-            self._max_steps = limits.max_steps
-            self._show_total(limits)
+            self._max_steps = max_steps
+            self._show_total(num_epochs, max_steps)
             self._begin()
             self._is_in_loop = True
             yield self.num_ended
             self._is_in_loop = False
 
-    def _continues(self, limits: LoopLimits) -> bool:
+    def _continues(self, num_epochs: int | None, max_steps: int | None) -> bool:
         num_steps = self._steps.step + self._steps.is_made
-        if limits.max_steps is not None and num_steps >= limits.max_steps:
+        if max_steps is not None and num_steps >= max_steps:
             return False
-        return limits.num_epochs is None or self._next_epoch < limits.num_epochs
+        return num_epochs is None or self._next_epoch < num_epochs
 
-    def _show_total(self, limits: LoopLimits) -> None:
+    def _show_total(self, num_epochs: int | None, max_steps: int | None) -> None:
         """Tell the agent how many steps the job will have made after this loop, if possible."""
-        totals = [] if limits.max_steps is None else [limits.max_steps]
-        if limits.num_epochs is not None:
-            left = [loader.steps_until(limits.num_epochs) for loader in self.loaders]
+        totals = [] if max_steps is None else [max_steps]
+        if num_epochs is not None:
+            left = [loader.steps_until(num_epochs) for loader in self.loaders]
             totals += [self._context.step + its for its in left if its is not None]
         if totals:
             self._context.page.set_total_steps(min(totals))
@@ -194,7 +197,7 @@ class Epochs(Replicated):
         if the script needs a return value.
         """
         results = [[int(self._context.has_result)]]
-        if self._generation_context.world_size > 1 and dist.is_initialized():
+        if self._generation_context.has_peers:
             results = gather_words(results[0], None)
         if [1] not in results:
             raise AlreadyReturned

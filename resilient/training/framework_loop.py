@@ -68,7 +68,7 @@ class FrameworkLoop:
         self._call.monitors.verify()
 
     def begin_section(self, name: str, *, may_write: bool = True) -> Section:
-        return self._steps.sections.begin(name, EPOCH_TIMEOUT_S, may_write=may_write)
+        return Section(self._call.context, name, EPOCH_TIMEOUT_S, may_write=may_write)
 
     def wait_for_all(self) -> None:
         self._steps.votes.wait_for_all()

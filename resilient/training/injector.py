@@ -40,9 +40,7 @@ class Injector:
         self._page = page
         self._armed: list[tuple[int, injections.Injection]] = []
         self._num_caused: dict[int, int] = {}
-        self._slow: list[
-            injections.Injection
-        ] = []  # these make each further step of this process slow
+        self._slow: list[injections.Injection] = []  # these make each further step slow
         self._rank = self._generation = 0
         self.points: frozenset[str] = frozenset()
 
@@ -167,11 +165,6 @@ def _spin(seconds: float | None) -> None:
 def _hold_gil(seconds: float | None) -> None:
     """Hang in a C function that does not release the GIL. None: for ever."""
     libc = ctypes.PyDLL(None)
-    if seconds is None:
-        _hold_gil_for_ever(libc)
-    libc.usleep(int(1e6 * seconds))
-
-
-def _hold_gil_for_ever(libc: ctypes.PyDLL) -> NoReturn:
-    while True:
+    while seconds is None:
         libc.sleep(1_000_000)  # a signal can end it early
+    libc.usleep(int(1e6 * seconds))

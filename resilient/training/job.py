@@ -238,7 +238,7 @@ class Job:
         Raises:
             ConfigError: no loader was passed to `protect`.
         """
-        return self._call.epoch_numbers(num_epochs, max_steps, sys._getframe(1).f_lineno)
+        return self._call.epochs.numbers(num_epochs, max_steps, sys._getframe(1).f_lineno)
 
     def protect(self, *unnamed: Any, **objects: Any) -> None:
         """Restore the state of these objects after a fault.

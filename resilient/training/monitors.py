@@ -153,7 +153,7 @@ class Monitors:
         if step < self._rebalance_due:
             return
         self._rebalance_due = step + NUM_STEPS
-        if self._generation_context.world_size == 1 or not dist.is_initialized():
+        if not self._generation_context.has_peers:
             return
         work_ns = sorted(self._steps.clock.work_ns)
         usual_ns = work_ns[len(work_ns) // 2] if work_ns else 0

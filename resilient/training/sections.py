@@ -9,7 +9,7 @@ which tasks it still has to run after the restored step.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -100,7 +100,10 @@ class Sections:
             context.interrupted_section_step == generation_context.resume_point.step,
             -1,
         )
-        if generation_context.resume_point.kind is not ResumeKind.MEMORY or not self._has_peers:
+        if (
+            generation_context.resume_point.kind is not ResumeKind.MEMORY
+            or not generation_context.has_peers
+        ):
             return
         step = generation_context.resume_point.step
         number = -1  # not known
@@ -139,7 +142,7 @@ class Sections:
         Args:
             is_repeated: it is a part of code that does run again, so it changes no committed step.
         """
-        with self._section(name, timeout_s, amends=not is_repeated):
+        with Section(self._context, name, timeout_s) as section:
             try:
                 with self._votes.in_section():
                     yield
@@ -147,53 +150,36 @@ class Sections:
                 if not is_repeated:
                     self._context.interrupted_section_step = self._context.step
                 raise
+            if is_repeated:
+                section.rewind_random()
+            else:
+                section.end()
 
     def do_due(self, step: int) -> None:
         """Run the tasks that are due after this step."""
         for task in self.recurring.due(step):
-            with self._section(task.name, task.timeout_s):
+            with Section(self._context, task.name, task.timeout_s) as section:
                 if self._context.exact:  # the task must always draw the same random numbers
                     set_seed(mix(step))
                 task.call()
                 self._votes.wait_for_all()
                 self.recurring.mark(task, step)
-
-    @property
-    def _has_peers(self) -> bool:
-        return self._generation_context.world_size > 1 and dist.is_initialized()
-
-    @contextmanager
-    def _section(
-        self, name: str, timeout_s: float | None, *, amends: bool = True
-    ) -> Iterator[None]:
-        """Run a block of code as a section. Its changes count only if it raises no exception."""
-        section = self.begin(name, timeout_s)
-        try:
-            yield
-            if amends:
                 section.end()
-            else:
-                section.rewind_random()
-        finally:
-            section.leave()
-
-    def begin(self, name: str, timeout_s: float | None, *, may_write: bool = True) -> Section:
-        """Begin a section. The caller must call `Section.end` or `Section.leave`.
-
-        Args:
-            name: shown in the report, and in messages about hanging ranks.
-            timeout_s: seconds without progress after which a rank counts as hanging. None: the
-                default.
-            may_write: the section may change parameters, so their checksums are taken first.
-        """
-        return Section(self._context, name, timeout_s, may_write)
 
 
-class Section:
-    """A section that runs now. `end` completes it, and `leave` abandons it after an exception."""
+class Section(AbstractContextManager["Section"]):
+    """A section that runs now. `end` completes it, and `leave` abandons it after an exception.
+
+    The end of a `with` block calls `leave`. So the changes of a block count only if it calls `end`.
+
+    Args:
+        name: shown in the report, and in messages about hanging ranks.
+        timeout_s: seconds without progress after which a rank counts as hanging. None: the default.
+        may_write: the section may change parameters, so their checksums are taken first.
+    """
 
     def __init__(
-        self, context: ProcessContext, name: str, timeout_s: float | None, may_write: bool
+        self, context: ProcessContext, name: str, timeout_s: float | None, *, may_write: bool = True
     ) -> None:
         self._context = context
         self._outside = context.page.read()
@@ -203,6 +189,9 @@ class Section:
         context.page.enter_section(name, int(1e9 * timeout_s) if timeout_s is not None else 0)
         self._generators = context.random_state.read()
         context.client.is_interruptible = True
+
+    def __exit__(self, *_: object) -> None:
+        self.leave()
 
     def end(self, *, keeps_random: bool = False) -> None:
         """End the section, and add its changes of protected objects to the last committed step.

@@ -131,6 +131,7 @@ class Steps:
     """The steps of one call of the train function.
 
     Attributes:
+        is_protected: the script has called `job.protect`.
         has_committed: a step was committed in this call.
         pending: the sources of the protected batches that the loop has received in this step.
         with_untrained_batch: those of the first two steps that have requested a further batch
@@ -147,7 +148,7 @@ class Steps:
         self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
     ) -> None:
         self.phase = StepPhase.BUILDING
-        self.has_committed = False
+        self.is_protected = self.has_committed = False
         self.pending: set[object] = set()
         self.with_untrained_batch: set[int] = set()
         self.mismatch: Mismatch | ConfigError | None = None
@@ -168,7 +169,6 @@ class Steps:
         self.sections = Sections(context, generation_context, self.votes)
         self._context, self._generation_context = context, generation_context
         self._device, self._protected = device, context.protected
-        self._is_protected = False
         self._num_uncommitted = 0  # see MAX_UNCOMMITTED
         self._may_name_gradients = generation_context.rank == generation_context.generation == 0
         self._num_local_steps = 0  # steps in `no_sync()`
@@ -185,20 +185,15 @@ class Steps:
     @property
     def step(self) -> int:
         """The number of steps that are committed or held."""
-        is_early = not self._is_protected and self.phase is not StepPhase.ENDED
+        is_early = not self.is_protected and self.phase is not StepPhase.ENDED
         if is_early or self.phase is StepPhase.BUILDING:
             return self._generation_context.resume_point.step
         return self._context.step + (self.phase is StepPhase.HELD)
 
     @property
-    def is_protected(self) -> bool:
-        """Whether the script has called `job.protect`."""
-        return self._is_protected
-
-    @property
     def is_made(self) -> bool:
         """Whether the step in progress is made, and neither committed nor held yet."""
-        if not self._is_protected or self.phase is StepPhase.HELD:
+        if not self.is_protected or self.phase is StepPhase.HELD:
             return False
         return self._protected.stepped if self.optimizers else bool(self.pending)
 
@@ -257,7 +252,7 @@ class Steps:
         These hooks must run before those of `Protected`, which mark the state as changed. If one of
         these hooks is interrupted, the state is still that of the last commit.
         """
-        self._is_protected, self.optimizers = True, optimizers
+        self.is_protected, self.optimizers = True, optimizers
         self._hooks += [its.register_step_pre_hook(self._before_optimizer) for its in optimizers]
 
     def begin(self, step: int) -> None:
@@ -320,7 +315,7 @@ class Steps:
         torch.amp.GradScaler.step = _step_of_scaler  # type: ignore[method-assign]
         for hook in self._hooks:
             hook.remove()
-        self._is_protected, self.optimizers, self._hooks = False, (), []
+        self.is_protected, self.optimizers, self._hooks = False, (), []
         self.after_commit, self.between_steps, self.after_batches = [], [], []
         self.sections.recurring.tasks.clear()
         self.pending.clear()
@@ -351,7 +346,7 @@ class Steps:
             self._keep_rank_state()
 
     def _keep_rank_state(self) -> None:
-        if self._is_protected and self.phase is not StepPhase.HELD:
+        if self.is_protected and self.phase is not StepPhase.HELD:
             self._protected.rank_state.keep(self._context.step + 1)
 
     def _hook_foreign_exchange(self) -> None:
@@ -497,7 +492,7 @@ class Steps:
     def go_on(self) -> None:
         """Do the work between two steps, because the script turns to its next batch."""
         self.run_between_steps()
-        if self._is_protected and not self.is_after_batches:
+        if self.is_protected and not self.is_after_batches:
             self.reached("batch")
 
     @contextmanager
@@ -565,7 +560,7 @@ class Steps:
             return
         self._move(StepPhase.AMENDING)
         self.pending.clear()
-        self._after_batches = self.sections.begin(AFTER_BATCHES, EPOCH_TIMEOUT_S)
+        self._after_batches = Section(self._context, AFTER_BATCHES, EPOCH_TIMEOUT_S)
 
     def _hold(self) -> None:
         """Keep the step that is made from being committed before the end of the epoch."""
@@ -574,8 +569,8 @@ class Steps:
             self._close_step()
         finally:
             self._move(StepPhase.HELD)  # even after an error, the step must not be committed now
-            self._after_batches = self.sections.begin(
-                AFTER_BATCHES, EPOCH_TIMEOUT_S, may_write=False
+            self._after_batches = Section(
+                self._context, AFTER_BATCHES, EPOCH_TIMEOUT_S, may_write=False
             )
         self._protected.hold_step()
 
