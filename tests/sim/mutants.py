@@ -501,7 +501,7 @@ def resumes_one_step_too_early(
     return resume_point and replace(resume_point, step=max(0, resume_point.step - 1))
 
 
-@mistake((transitions, "newest_resume_point"), seed=4)
+@mistake((transitions, "newest_resume_point"), seed=5)
 def resumes_from_the_oldest(
     right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
 ) -> ResumePoint | None:
@@ -599,7 +599,7 @@ def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside:
     right(draft, roster.alive & ~roster.killed if inside else inside)
 
 
-@mistake((transitions, "judge"), seed=5)
+@mistake((transitions, "judge"), seed=62)
 def counts_an_error_twice(right: Callable[..., FaultVerdict], state: JobState) -> FaultVerdict:
     """The first occurrence of an error counts as a repetition."""
     cause = policy.root_cause(state.faults)
