@@ -18,11 +18,11 @@ import pytest
 
 from resilient import Parallel
 from resilient.node_memory import NodeMemory
-from resilient.state.checkpoint_reader import scan
 from resilient.state.writer_process import TITLE
 from tests.forms import slow
 from tests.launcher.harness import Launcher, Run
 from tests.recovery.nodes import Nodes
+from tests.state.writing import scan
 from tests.waiting import wait_until
 from tests.worker.mesh_results import compare, losses_of
 

@@ -14,12 +14,13 @@ from pathlib import Path
 import pytest
 
 from resilient.health.host import memory_cgroups
-from resilient.state.checkpoint_reader import complete_steps, scan
+from resilient.state.checkpoint_reader import complete_steps
 from resilient.state.writer_process import TITLE
 from resilient_run.writer import DISK_SILENCE_S, MAX_ATTEMPTS
 from tests.forms import NUM_KILLS, slow
 from tests.launcher.harness import descendants_of, is_alive
 from tests.recovery.harness import Launch, assert_same_state, at_gate, kill_at_once
+from tests.state.writing import scan
 from tests.waiting import WAIT_S, wait_until
 
 

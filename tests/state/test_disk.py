@@ -32,13 +32,13 @@ from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
 from resilient.node_memory import NodeMemory
 from resilient.state import checkpoint_reader, checkpoint_writer
-from resilient.state.checkpoint_files import DiskRequest, step_dir, steps_in
+from resilient.state.checkpoint_files import DiskRequest, step_dir
 from resilient.state.protect import Protected
 from resilient.state.snapshot import SECTIONS, StateSnapshot
 from resilient.stderr import say
 from resilient.wire import WriteCheckpoint
 from tests.state.rank_checks import _bits, _odd_tensors
-from tests.state.writing import writer_of
+from tests.state.writing import scan, writer_of
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -55,12 +55,6 @@ def save(directory, step, world_size=1, snapshot=None):
         checkpoint_writer.write_record(directory, step, rank, b"generators %d" % rank)
     checkpoint_writer.save(DiskRequest(str(directory), world_size), snapshot or make_snapshot(step))
     return step_dir(directory, step)
-
-
-def problems_in(directory) -> list[tuple[int, str]]:
-    """Return the step and the problem of each checkpoint, newest first."""
-    steps = steps_in(directory)
-    return [(step, checkpoint_reader.problem_of(step_dir(directory, step))) for step in steps]
 
 
 def submit(directory, snapshot, world_size=1, *, is_stale=False, **options) -> list[str]:
@@ -197,7 +191,7 @@ def test_strangers_in_the_directory(tmp_path):
     (tmp_path / ".pending-step-00000040").mkdir()
     (tmp_path / "step-abc").mkdir()
     os.rename(save(tmp_path, 20), tmp_path / "step-00000050")
-    assert [(step, bool(problem)) for step, problem in problems_in(tmp_path)] == [
+    assert [(f.step, bool(f.problem)) for f in scan(tmp_path)] == [
         (50, True),
         (30, True),
         (10, False),
@@ -650,7 +644,7 @@ def test_damaged_ones_do_not_count_as_kept(tmp_path):
         _flip(save(tmp_path, step) / "__0_0.distcp")
     for step in (20, 30):
         submit(tmp_path, make_snapshot(step))
-    complete = [step for step, problem in problems_in(tmp_path) if not problem]
+    complete = [found.step for found in scan(tmp_path) if not found.problem]
     assert complete == [30, 20]
     assert checkpoint_writer.newest_complete(tmp_path) == 30
 
@@ -658,7 +652,7 @@ def test_damaged_ones_do_not_count_as_kept(tmp_path):
 def test_some_checkpoints_are_kept_for_ever(tmp_path):
     for step in range(10, 60, 10):
         submit(tmp_path, make_snapshot(step), keep=1, keep_every=20)
-    complete = [step for step, problem in problems_in(tmp_path) if not problem]
+    complete = [found.step for found in scan(tmp_path) if not found.problem]
     assert complete == [50, 40, 20] and len(os.listdir(tmp_path)) == 3
 
 

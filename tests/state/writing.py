@@ -1,4 +1,5 @@
-"""Runs the loop of the writer process in a thread, for tests of the state without an agent."""
+"""Runs the loop of the writer process in a thread, for tests of the state without an agent, and
+lists the checkpoints on disk."""
 
 from __future__ import annotations
 
@@ -6,10 +7,26 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
 
 from resilient.node_memory import NodeMemory
+from resilient.state.checkpoint_files import step_dir, steps_in
+from resilient.state.checkpoint_reader import problem_of
 from resilient.state.memory_checkpoint import MemoryCheckpoints
 from resilient.state.writer_process import SlotWriter
+
+
+class Found(NamedTuple):
+    step: int
+    path: Path
+    problem: str
+
+
+def scan(directory: str | Path) -> list[Found]:
+    """Return the checkpoints in a directory, newest first. This reads every byte of them."""
+    paths = {step: step_dir(directory, step) for step in steps_in(directory)}
+    return [Found(step, path, problem_of(path)) for step, path in paths.items()]
 
 
 @contextmanager
