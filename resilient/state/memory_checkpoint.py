@@ -43,7 +43,7 @@ from resilient.node_memory import (
     slots_of,
 )
 from resilient.state.checkpoint_files import DiskRequest
-from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode
+from resilient.state.encoding import decode, dtype_name, dtype_of, encode
 from resilient.state.snapshot import StateSnapshot, Tensors, ToHost, local_of, versions_of
 from resilient.state.threads import start_thread
 
@@ -100,13 +100,11 @@ class SlotContent(NamedTuple):
 
     Attributes:
         snapshot: the state, as it is written to disk. Its tensors are in the slot.
-        extra: further values for a rank that continues from the slot.
         request: how to write the snapshot to disk. None: it stays in memory.
         began_ns: the value of `time.monotonic_ns()` when the copy began.
     """
 
     snapshot: StateSnapshot
-    extra: Node
     request: DiskRequest | None
     began_ns: int
 
@@ -116,9 +114,9 @@ def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
     data = memory.read(slot, num_bytes)
     length = int.from_bytes(data[-_LENGTH_BYTES:], "little")
     encoded = data[-_LENGTH_BYTES - length : -_LENGTH_BYTES]
-    step, tree, specs, extra, request, began_ns = decode(encoded)
+    step, tree, specs, request, began_ns = decode(encoded)
     snapshot = StateSnapshot.unflatten(step, tree, views_of(data, specs))
-    return SlotContent(snapshot, extra, DiskRequest(*request) if request else None, began_ns)
+    return SlotContent(snapshot, DiskRequest(*request) if request else None, began_ns)
 
 
 class Readiness(NamedTuple):
@@ -547,18 +545,14 @@ class MemoryCheckpoints:
         return self._status == _READY and len(self._fitting(self._role.own, 0)) == 2
 
     def begin(
-        self,
-        label: StateCopy,
-        snapshot: StateSnapshot,
-        extra: Node = None,
-        request: DiskRequest | None = None,
+        self, label: StateCopy, snapshot: StateSnapshot, request: DiskRequest | None = None
     ) -> bool:
         """Start to copy a state into the memory of the node.
 
         Args:
             label: says to which generation and shard the state belongs.
             snapshot: the state. Its tensors must not change before `wait_for_copies`.
-            extra, request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
+            request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
 
         Returns:
             False if there is no memory for the state.
@@ -569,7 +563,7 @@ class MemoryCheckpoints:
         step = snapshot.step
         sources = {name: local_of(tensor) for name, tensor in snapshot.flatten().items()}
         specs, end = lay_out(sources)
-        encoded = encode([step, snapshot.tree, specs, extra, request, time.monotonic_ns()])
+        encoded = encode([step, snapshot.tree, specs, request, time.monotonic_ns()])
         tail = encoded + len(encoded).to_bytes(_LENGTH_BYTES, "little")
         num_bytes = end + len(tail)
         if request is not None and not self._fitting(slots, num_bytes):

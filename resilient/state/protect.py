@@ -961,7 +961,7 @@ class Protected:
         if not is_wanted or not self.has_step(step):
             return False
         label = self.placement.state_copy(step, "memory")
-        has_begun = checkpoints.begin(label, self._own_part(step), request=request)
+        has_begun = checkpoints.begin(label, self._own_part(step), request)
         if self._known_writes.early or self._resume_point.step + FIRST_STEPS > step:
             self.wait_for_copies()  # the script may change parameters before its optimizer step
         return has_begun

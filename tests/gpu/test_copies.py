@@ -120,7 +120,7 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) 
     checkpoints.enter(0, 0, 0, [(0, 0)])
     for state in ({"t0": tensors["t0"]}, tensors, tensors):  # the slot grows, and is pinned again
         began_s = time.perf_counter()
-        assert checkpoints.begin(StateCopy(3), StateSnapshot(3, {}, state), None, DiskRequest(""))
+        assert checkpoints.begin(StateCopy(3), StateSnapshot(3, {}, state), DiskRequest(""))
         assert checkpoints.is_writing_to_disk()
         took_s = time.perf_counter() - began_s
         memory.release(0)

@@ -66,7 +66,7 @@ def submit(directory, snapshot, world_size=1, *, is_stale=False, **options) -> l
     with contextlib.closing(memory), writer_of(memory, notes.append) as checkpoints:
         checkpoints.enter(0, 0, 0, [(0, 0)])
         request = DiskRequest(str(directory), world_size, **options)
-        assert checkpoints.begin(StateCopy(snapshot.step), snapshot, None, request)
+        assert checkpoints.begin(StateCopy(snapshot.step), snapshot, request)
         if is_stale:
             memory.mark_stale()
     return notes

@@ -29,7 +29,7 @@ def state_of(step: int, num_elements: int = 1 << 20) -> dict[str, torch.Tensor]:
 
 def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -> bool:
     snapshot = StateSnapshot(step, {}, state or state_of(step))
-    return checkpoints.begin(StateCopy(step), snapshot, None, request)
+    return checkpoints.begin(StateCopy(step), snapshot, request)
 
 
 def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:
