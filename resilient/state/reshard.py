@@ -70,7 +70,10 @@ def assemble(
     step, tree, others = decode(gather_distinct([metadata], group)[0][source])
     placement = placement_of(tree)
     del tree[PLACEMENT_KEY], tree[NAMES]
-    _fit_groups(registry, tree)
+    registry.check_names(tree)
+    if placement.mesh[0] == 1:  # else the tree names only the parameters of one pipeline stage
+        registry.fit_groups(tree)
+    _check_groups(registry, tree)
     states, values = _gather_states(registry, parts, group)
     old = layouts_of(placement.tables)
     shards, old = classes_of(old, placement.world_size), with_states(old, states)
@@ -100,13 +103,8 @@ def _metadata_of(part: StateSnapshot) -> bytes:
     return encode([part.step, part.tree, others])
 
 
-def _fit_groups(registry: ProtectedObjects, tree: Mapping[str, Node]) -> None:
-    """Give the optimizers as many parameter groups as the saved state has.
-
-    The tree may be that of another pipeline stage, which has other parameters in these groups.
-    """
-    registry.check_names(tree)
-    registry.fit_groups(tree)
+def _check_groups(registry: ProtectedObjects, tree: Mapping[str, Node]) -> None:
+    """Raise ConfigError unless the optimizers have as many parameter groups as the saved state."""
     for entry in registry.optimizers:
         num_groups = len(entry.optimizer.param_groups)
         num_saved = len(groups_of(tree[entry.name]))

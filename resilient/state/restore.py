@@ -228,11 +228,15 @@ class Restoration:
         }
         holdings.parts.clear()
         self._records = [parts[its.shard].tree[RANK][0] for its in mine.values() if not its.is_own]
-        # All shards of a mesh need the same learning rates. If a fault has let only some ranks end
-        # a section, they all take the metadata of one rank, as on a new mesh.
-        sections = [(o.num_sections, rank) for its in chosen.values() for rank, o in its.items()]
-        (fewest, source), (most, _) = min(sections), max(sections)
-        if self._is_new_mesh or (self.placement.tables and fewest < most):
+        # All shards of a mesh need the same learning rates. If only some of them may include a
+        # section, they all take the metadata of one rank, as on a new mesh.
+        versions = {
+            (offer.num_sections, -offer.generation): rank
+            for by_rank in chosen.values()
+            for rank, offer in by_rank.items()
+        }
+        if self._is_new_mesh or (self.placement.tables and len(versions) > 1):
+            source = versions[min(versions)]
             ranks = self._group, self._link, self._nodes
             part = assemble(self._registry, parts, source, *ranks, holdings.give_up)
         else:

@@ -233,6 +233,30 @@ def enter_the_same_mesh(rank: int) -> None:
     assert addresses[0][:-1] == addresses[1][:-1] == addresses[2][:-1]
 
 
+def end_a_section_alone(rank: int) -> float:
+    """Rank 1 has changed the learning rate in a section, which its new process cannot undo."""
+    entries, model = Entries(rank), sharded_net()
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
+    entries.enter((1, 2, 1), model=model, optimizer=optimizer)
+    backward(model)
+    optimizer.step()
+    entries.state.commit(1)
+    if rank == 1:
+        entries.state.begin_section()
+        optimizer.param_groups[0]["lr"] = 0.5
+        entries.state.end_section()
+        parts, entries.state = entries.state.parts(), Protected()
+        entries.state.borrowed = parts
+    resume_point, model = entries.leave(), sharded_net()
+    optimizer = torch.optim.Adam(model.parameters())
+    entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
+    return optimizer.param_groups[0]["lr"]
+
+
+def test_all_shards_get_the_same_learning_rate(tmp_path: Path) -> None:
+    assert run_ranks(tmp_path, 2, end_a_section_alone) == [0.1, 0.1]
+
+
 def change_the_order(rank: int) -> None:
     """The optimizer gets its parameters in another order in each call, as from a set."""
     entries, resume_point, plain = Entries(rank), BEGINNING, net()
