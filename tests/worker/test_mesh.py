@@ -285,7 +285,7 @@ SECOND = [
     else slow(case, kind, where)
     for case in ("tp2-dp2", "fsdp")
     for kind in ("kill", "raise")
-    for where in ("choose_offers", "rounds_of", "check_restored", "_begin_copies")
+    for where in ("choose_offers", "_gather_states", "check_restored", "_begin_copies")
 ]
 
 
