@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 from resilient.errors import ConfigError
-from resilient.gradients.buckets import Buffers
+from resilient.gradients.buckets import copy_buffers, write_buffers
 from resilient.gradients.exact import DeterministicReducer
 from resilient.state.rng import set_seed
 from resilient.state.snapshot import same_bits
@@ -133,8 +133,7 @@ class SelfCheck:
         self.close()
         if exchange is None or call is None:
             return ""
-        buffers = Buffers(exchange.module)
-        buffers.keep_start()
+        buffers = copy_buffers(exchange.module)
         try:
             first, second = (self._run_once(exchange, buffers, *call) for _ in range(2))
         except Exception as error:
@@ -143,7 +142,7 @@ class SelfCheck:
                 f"cannot be called separately: {type(error).__name__}: {error}"
             )
         finally:
-            buffers.go_to_start()
+            write_buffers(exchange.module, buffers)
         for name, value in first.items():
             if not _same_bits(value, second[name]):
                 raise ConfigError(
@@ -159,10 +158,10 @@ class SelfCheck:
         self._exchange = self._call = None
 
     def _run_once(
-        self, exchange: DeterministicReducer, buffers: Buffers, args: Any, kwargs: Any, cast: Any
+        self, exchange: DeterministicReducer, buffers: Any, args: Any, kwargs: Any, cast: Any
     ) -> dict[str, torch.Tensor | None]:
         """Return the outputs and gradients of one forward and backward pass, by name."""
-        buffers.go_to_start()
+        write_buffers(exchange.module, buffers)
         set_seed(_SEED)
         args, kwargs = tree_map(_copy, (args, kwargs))
         with torch.enable_grad(), torch.autocast(*cast):

@@ -30,7 +30,6 @@ __all__ = [
     "mark_as_stepped",
     "mark_memory",
     "module_buffers",
-    "num_storage_uses",
     "offset_in_file",
     "running_node",
     "scale_of",
@@ -82,11 +81,6 @@ def strided_split_factor(placement: Any) -> int | None:
     from torch.distributed.tensor.placement_types import _StridedShard
 
     return int(placement.split_factor) if isinstance(placement, _StridedShard) else None
-
-
-def num_storage_uses(tensor: Tensor) -> int:
-    """Return how many tensors share the memory of this one, including views in C++."""
-    return int(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata))
 
 
 def mark_memory(tensor: Tensor) -> int:
