@@ -24,7 +24,6 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
@@ -114,8 +113,8 @@ class Gradients:
         self._wrapped.update(id(param) for param in module.parameters() if param.requires_grad)
         if self._exact:
             bypass_reducer(ddp)
-            if not self._reducers:
-                check_arithmetic(dist.group.WORLD if world_size > 1 else None, rank, self._device)
+            if not self._reducers and world_size > 1:
+                check_arithmetic(rank, self._device)
             exact = DeterministicReducer(module, self._before_sending, context.replica, self._clock)
             self._reducers.append(exact)
             if context.generation == 0 or context.resume_point.step == 0:

@@ -2,7 +2,7 @@
 
 There are three measures:
 
-* Torch uses its deterministic kernels.
+* Torch uses its deterministic kernels, see `torch_private.tensors.deterministic_kernels`.
 * The ranks check that they use the same kernels. These depend on the version of torch and on the
   device, for example.
 * After the first batch of the job, the forward and backward pass of each module run twice more,
@@ -11,43 +11,20 @@ There are three measures:
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+import json
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from resilient.errors import ConfigError
 from resilient.gradients.buckets import copy_buffers, write_buffers
 from resilient.gradients.exact import DeterministicReducer
+from resilient.state.gather import gather
 from resilient.state.rng import set_seed
 from resilient.state.snapshot import same_bits
-from resilient.torch_private import gloo, tensors
 from resilient.torch_private.tensors import tree_leaves, tree_map
 
-_SIGNATURE_BYTES = 512
 _SEED = 0x5E1F_C8EC
-
-
-@contextmanager
-def deterministic_kernels() -> Iterator[None]:
-    """Let torch use deterministic kernels, and warn if an operation has none.
-
-    If the user has already enabled deterministic algorithms, this changes nothing.
-    """
-    if torch.are_deterministic_algorithms_enabled():
-        yield
-        return
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    benchmark = torch.backends.cudnn.benchmark
-    torch.backends.cudnn.benchmark = False
-    try:
-        with tensors.deterministic_kernels():
-            yield
-    finally:
-        torch.backends.cudnn.benchmark = benchmark
 
 
 def arithmetic(device: torch.device) -> dict[str, str]:
@@ -64,24 +41,14 @@ def arithmetic(device: torch.device) -> dict[str, str]:
     return found
 
 
-def check_arithmetic(group: Any, rank: int, device: torch.device) -> None:
+def check_arithmetic(rank: int, device: torch.device) -> None:
     """Check that this rank uses the same kernels as rank 0. All ranks must call this together.
-
-    Args:
-        group: process group of the ranks. None: there is only one rank.
 
     Raises:
         ConfigError: a version or a setting differs.
     """
-    if group is None:
-        return
     mine = arithmetic(device)
-    data = "\n".join(f"{name}\t{value}" for name, value in mine.items()).encode()
-    message = torch.zeros(_SIGNATURE_BYTES, dtype=torch.uint8)
-    message[: len(data)] = torch.frombuffer(bytearray(data[:_SIGNATURE_BYTES]), dtype=torch.uint8)
-    gloo.wait(dist.broadcast(message, group=group, group_src=0, async_op=True))
-    text = bytes(message.tolist()).rstrip(b"\0").decode(errors="replace")
-    of_rank_0 = dict(line.partition("\t")[::2] for line in text.split("\n"))
+    of_rank_0 = json.loads(gather(json.dumps(mine).encode(), None)[0])
     for name, value in mine.items():
         if of_rank_0.get(name) != value:
             raise ConfigError(
@@ -98,18 +65,18 @@ class SelfCheck:
         exchange: the gradient exchange of the module.
     """
 
+    _exchange: DeterministicReducer | None = None  # None: the check is over, or this is a copy
+    _call: tuple[Any, Any, Any] | None = None
+
     def __init__(self, exchange: DeterministicReducer, device: torch.device) -> None:
-        self._exchange: DeterministicReducer | None = exchange
-        self._device = device
-        self._call: tuple[Any, Any, Any] | None = None
+        self._exchange, self._device = exchange, device
         self._handle = exchange.module.register_forward_pre_hook(
             self._remember_call, with_kwargs=True
         )
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __getstate__(self) -> None:
         """Make a copy that does nothing. A copy of the module, such as an average, also has a copy
         of the hook, and with it of this object."""
-        return _CopiedCheck, ()
 
     def _remember_call(self, module: Any, args: Any, kwargs: Any) -> None:
         """Copy the inputs of the first forward pass."""
@@ -186,13 +153,6 @@ class SelfCheck:
             grads = torch.autograd.grad(outputs, params, output_grads, allow_unused=True)
             found |= {f"the gradient of {n}": g for n, g in zip(names, grads, strict=True)}
         return found
-
-
-class _CopiedCheck(SelfCheck):
-    """A `SelfCheck` in a copy of the module. It does nothing."""
-
-    def __init__(self) -> None:
-        self._exchange = self._call = None
 
 
 def _copy(value: Any) -> Any:

@@ -4,6 +4,7 @@ pass."""
 from __future__ import annotations
 
 import io
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,42 +14,18 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.autograd import Variable
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
+from torch.utils import _python_dispatch, _pytree
 
-__all__ = [
-    "assert_on_device",
-    "call_after_backward",
-    "current_backward",
-    "deterministic_kernels",
-    "fsdp_modules",
-    "init_scale",
-    "is_dtensor",
-    "is_saved",
-    "is_traceable_wrapper_subclass",
-    "local_tensor",
-    "mark_as_stepped",
-    "mark_memory",
-    "module_buffers",
-    "offset_in_file",
-    "running_node",
-    "scale_of",
-    "scaler_state",
-    "sharded_parameters",
-    "strided_split_factor",
-    "take_marks",
-    "tree_flatten",
-    "tree_leaves",
-    "tree_map",
-    "tree_unflatten",
-    "version_of",
-    "with_local_tensor",
-]
+tree_leaves, tree_map = _pytree.tree_leaves, _pytree.tree_map
+"""The functions for values in nested containers. They have no public name in torch 2.13."""
 
 # ---------------------------------------------------------------- tensors
 
 version_of: Callable[[Tensor], int] = attrgetter("_version")
 """Return a number that grows at each write to the memory of the tensor, also through a view."""
+
+is_traceable_wrapper_subclass = _python_dispatch.is_traceable_wrapper_subclass
+"""Return whether the value is a tensor that consists of other tensors, and can list them."""
 
 
 def is_dtensor(value: Any) -> bool:
@@ -210,11 +187,18 @@ call_after_backward: Callable[[Callable[[], None]], None] = (
 
 @contextmanager
 def deterministic_kernels() -> Iterator[None]:
-    """Do the same as `torch.use_deterministic_algorithms(True, warn_only=True)` for a while.
+    """Let torch use deterministic kernels for a while, and warn if an operation has none.
 
-    That function imports torch's compiler, which takes a second. Memory is not filled, because this
-    takes time, too.
+    If the user has already enabled deterministic algorithms, this changes nothing.
+
+    `torch.use_deterministic_algorithms(True, warn_only=True)` imports torch's compiler, which takes
+    a second. Memory is not filled, because this takes time, too.
     """
+    if torch.are_deterministic_algorithms_enabled():
+        yield
+        return
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    benchmark, torch.backends.cudnn.benchmark = torch.backends.cudnn.benchmark, False
     fills = torch._C._get_deterministic_fill_uninitialized_memory()
     torch._C._set_deterministic_algorithms(True, warn_only=True)
     torch._C._set_deterministic_fill_uninitialized_memory(False)
@@ -223,6 +207,7 @@ def deterministic_kernels() -> Iterator[None]:
     finally:
         torch._C._set_deterministic_algorithms(False)
         torch._C._set_deterministic_fill_uninitialized_memory(fills)
+        torch.backends.cudnn.benchmark = benchmark
 
 
 def assert_on_device(condition: Tensor) -> None:

@@ -46,7 +46,6 @@ from resilient.devices import groups, nccl
 from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
-from resilient.gradients.exact_checks import deterministic_kernels
 from resilient.imports import import_all, script_packages
 from resilient.node_memory import NodeMemory
 from resilient.page import Activity, Page
@@ -60,6 +59,7 @@ from resilient.state.rng import set_seed
 from resilient.state.sharded import ShardedState
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
+from resilient.torch_private.tensors import deterministic_kernels
 from resilient.training.call import TrainCall
 from resilient.training.context import CheckpointOptions, NoAgent, ProcessContext
 from resilient.training.epochs import AlreadyReturned

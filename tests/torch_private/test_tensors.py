@@ -146,7 +146,5 @@ def test_an_assertion_on_the_device() -> None:
 
 def test_trees() -> None:
     tree = {"a": [1, (2, 3)], "b": torch.Size([4])}
-    leaves, spec = tensors.tree_flatten(tree)
-    assert tensors.tree_unflatten(leaves, spec) == tree
-    assert tensors.tree_leaves(tree) == leaves
+    assert tensors.tree_leaves(tree["a"]) == [1, 2, 3]
     assert tensors.tree_map(lambda leaf: leaf, tree) == tree

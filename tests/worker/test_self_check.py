@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import pickle
 from collections.abc import Callable
 
 import pytest
@@ -9,7 +11,8 @@ import torch
 from torch import nn
 
 from resilient.errors import ConfigError
-from resilient.gradients.exact_checks import check_arithmetic, deterministic_kernels
+from resilient.gradients.exact_checks import check_arithmetic
+from resilient.torch_private.tensors import deterministic_kernels
 from tests.worker.ranks import run_ranks
 from tests.worker.stepping import CPU, Stepper, in_microbatches
 
@@ -68,6 +71,17 @@ def test_a_module_that_is_deterministic_passes_and_nothing_is_touched(capfd):
     assert not capfd.readouterr().err
 
 
+@pytest.mark.parametrize("clone", [copy.deepcopy, lambda its: pickle.loads(pickle.dumps(its))])
+def test_a_copy_of_the_module_is_not_checked(clone):
+    module = Counting()
+    stepper = Stepper(0, 1, in_microbatches(5, 5, 1), module, exact=True)
+    average = clone(module)
+    for _ in stepper.microbatches():
+        average(torch.randn(5, 4))
+    stepper.gradients.settle()
+    assert (module.num_calls, average.num_calls) == (0, 1)
+
+
 def test_a_module_that_is_not_is_refused_by_name():
     flush = backward_of_step(Counting())
     with pytest.raises(ConfigError, match="output 0 differs between two passes"):
@@ -106,7 +120,7 @@ def arithmetic_of(rank: int, odd: int) -> str:
     torch.set_num_threads(2 if rank == odd else 1)
     said = ""
     try:
-        check_arithmetic(torch.distributed.group.WORLD, rank, CPU)
+        check_arithmetic(rank, CPU)
     except ConfigError as error:
         said = str(error)
     torch.distributed.barrier()  # rank 0 may still send to a rank that would end now
