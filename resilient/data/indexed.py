@@ -163,7 +163,7 @@ class Indexed:
         self._workers: Loader | None = None
         if plain.num_workers:
             given = {name: getattr(plain, name) for name in _WORKER_OPTIONS}
-            self._workers = Loader(self._loading, plain.num_workers, given)
+            self._workers = Loader(self._loading, plain.num_workers, given, hooks.check_interrupted)
         self._pass: _Pass | None = None
         self._requests: dict[int, LoadRequest] = {}  # of the newest step, by microbatch
         self._shares: tuple[int, ...] = ()
@@ -318,7 +318,7 @@ class Indexed:
     def _load(self, current: _Pass, request: LoadRequest) -> Any:
         began_ns = time.perf_counter_ns()
         if self._workers is not None:
-            data = self._workers.get(request, current.requests, self._hooks.check_interrupted)
+            data = self._workers.get(request, current.requests)
         else:
             if self.division.exact and request.seed is not None:  # as in a data worker
                 set_seed(request.seed)

@@ -19,7 +19,6 @@ and the shard.
 from __future__ import annotations
 
 import time
-import weakref
 from typing import Any, NamedTuple
 
 import msgspec
@@ -36,17 +35,14 @@ from resilient.state.rng import set_seed
 from resilient.state.values import dump, load
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
+    DataWorkerDied,
     are_all_working,
     data_workers,
-    how_it_ended,
-    interrupt_waits,
     kill_data_workers,
+    watching,
 )
 from resilient.torch_private.tensors import version_of
 
-_POLL_S = 0.01
-_DEATH_TIMEOUT_S = 1.0
-"""How long a data worker may take to end after its connection has broken."""
 _HANGS_S = 1.0
 """If a wait for a data worker was interrupted after this time, the data worker may hang, so it is
 not used again."""
@@ -103,7 +99,6 @@ class OpenShard:
         self._num_read = 0
         self._doubted_until = 0  # an error before this index is blamed on the loaded state
         self._kept: dict[int, _KeptBatch] = {}  # by index
-        self._hooks: Hooks | None = None  # only during a read, as they belong to one generation
         self._waiting_since_s = 0.0
 
     def read(self, epoch: int, index: int, base: Saved, options: ReadOptions) -> ShardBatch | None:
@@ -122,30 +117,26 @@ class OpenShard:
         num_deaths = 0
         while True:
             try:
-                self._hooks = options.hooks
                 return self._read(epoch, index, base, options)
+            except DataWorkerDied as died:
+                self.close()
+                if (num_deaths := num_deaths + 1) == MAX_DEATHS:
+                    raise RuntimeError(
+                        f"data workers of shard {self._number} died {num_deaths} times at batch "
+                        f"{index} of epoch {epoch} (the last one: {died.how}): look for a lack of "
+                        "memory"
+                    ) from died
+                say(f"a data worker of shard {self._number} died ({died.how}); it is replaced")
             except BaseException as error:
                 is_brief = time.monotonic() - self._waiting_since_s < _HANGS_S
                 if isinstance(error, Interrupted) and is_brief and data_workers(self._iterator):
                     raise  # the position has not changed, and the next call can continue
-                death = self._death_of_worker(error)
                 is_doubted = isinstance(error, Exception) and self._num_read < self._doubted_until
                 self.close()
-                if death and (num_deaths := num_deaths + 1) == MAX_DEATHS:
-                    raise RuntimeError(
-                        f"data workers of shard {self._number} died {num_deaths} times at batch "
-                        f"{index} of epoch {epoch} (the last one: {death}): look for a lack of "
-                        "memory"
-                    ) from error
-                if death:
-                    say(f"a data worker of shard {self._number} died ({death}); it is replaced")
-                elif is_doubted:
-                    self._say_state_is_wrong()
-                    base = replace(base, state=b"")
-                else:
+                if not is_doubted:
                     raise
-            finally:
-                self._hooks = None
+                self._say_state_is_wrong()
+                base = replace(base, state=b"")
 
     def discard_loaded_state(self) -> None:
         """Close the source if it has continued from a saved state, which may be incomplete."""
@@ -189,14 +180,6 @@ class OpenShard:
             self._doubted_until = base.index + max(1, getattr(self._source, "num_workers", 0))
             self._stateful.load_state_dict(load(base.state))
         self._iterator, self._opened_for = iter(self._source), (epoch, options.cut)
-        weak = weakref.ref(self)
-
-        def check() -> None:
-            shard = weak()
-            if shard is not None and shard._hooks is not None:
-                shard._hooks.check_interrupted()
-
-        interrupt_waits(self._iterator, check)
 
     def _next(self, epoch: int, base: Saved, options: ReadOptions) -> ShardBatch | None:
         """Return the next batch of the source, or None at its end."""
@@ -206,7 +189,8 @@ class OpenShard:
         state = self._state() if is_saved and index else b""
         set_seed(mix(_SOURCE, options.seed, epoch, self._number, index))
         self._waiting_since_s = time.monotonic()
-        item = next(self._iterator, _END)
+        with watching(self._iterator, options.hooks.check_interrupted):
+            item = next(self._iterator, _END)
         batch = item if isinstance(item, ShardBatch) else ShardBatch(item, 1, checksum_of(item))
         is_compared = is_known and (index == base.index or item is _END)
         if is_compared and (item is _END or batch.checksum != base.checksum):
@@ -234,29 +218,12 @@ class OpenShard:
             return b""
         return dump(state, f"the state of shard {self._number}")
 
-    def _death_of_worker(self, error: BaseException) -> str:
-        """Return how a data worker has ended, if this has caused the error; otherwise ""."""
-        workers = data_workers(self._iterator)
-        # To read a tensor, this process needs its data worker. If that fails, the data worker may
-        # be about to end.
-        is_breaking = isinstance(error, (OSError, EOFError))
-        deadline_s = time.monotonic() + (_DEATH_TIMEOUT_S if is_breaking else 0)
-        while isinstance(error, Exception) and workers:
-            for worker in workers:
-                if worker.exitcode:
-                    return how_it_ended(worker)
-            if time.monotonic() > deadline_s:
-                break
-            time.sleep(_POLL_S)
-        return ""
-
     def close(self) -> None:
         """Kill the data workers of the source, and release it."""
         iterator, source = self._iterator, self._source
         self._iterator = self._source = self._stateful = self._opened_for = None
         self._kept, self._num_read, self._doubted_until, self.length = {}, 0, 0, None
-        if iterator is not None:
-            kill_data_workers(iterator, source)
+        kill_data_workers(iterator, source)
 
     def __del__(self) -> None:
         self.close()  # torch would wait for data workers that hang

@@ -14,6 +14,7 @@ The data workers are those of torch's `DataLoader`, with two differences:
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import itertools
@@ -23,9 +24,8 @@ import os
 import pickle
 import signal
 import threading
-import traceback
-from collections import deque
 from collections.abc import Callable, Iterator
+from multiprocessing.pool import ExceptionWithTraceback
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
@@ -37,11 +37,11 @@ from resilient.errors import ConfigError
 from resilient.state.rng import RandomState, set_seed
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
+    CarefulLoader,
+    Check,
     DataWorkerDied,
-    InterruptibleIterator,
-    InterruptibleLoader,
-    data_workers,
-    keeping_child_handler,
+    kill_data_workers,
+    watching,
 )
 
 log = logging.getLogger("resilient")
@@ -141,9 +141,10 @@ class Loading:
         """Load a microbatch. This runs in a data worker.
 
         Returns:
-            The pickled tuple (number of the request, microbatch or `_Raised`). The tuple is pickled
+            The pickled tuple (number of the request, microbatch or exception). The tuple is pickled
             here and not in the thread of the queue, because this thread ignores errors of pickle.
-            The rank would then wait for ever. Tensors are still sent through shared memory.
+            The rank would then wait for ever. Tensors are still sent through shared memory. The
+            cause of an exception is its traceback as text.
         """
         if request.seed is not None:
             set_seed(request.seed)
@@ -151,33 +152,12 @@ class Loading:
             answer = request.number, None if request.number < 0 else self.load(request)
             return bytes(ForkingPickler.dumps(answer))
         except Exception as error:
-            text = traceback.format_exc()
+            raised = ExceptionWithTraceback(error, error.__traceback__)
             try:  # keep the class of the error, so that the script can handle it
-                data = pickle.dumps(_Raised(error, text))
-                pickle.loads(data)
+                pickle.loads(pickle.dumps(raised))
             except Exception:
-                substitute = RuntimeError(f"{type(error).__qualname__} in a data worker: {error}")
-                data = pickle.dumps(_Raised(substitute, text))
-            return pickle.dumps((request.number, pickle.loads(data)))
-
-
-class _Raised:
-    """An exception that was raised in a data worker, with its traceback as text."""
-
-    def __init__(self, error: Exception, text: str) -> None:
-        self.error = error
-        self.text = text
-
-
-class _DataWorkerTraceback(Exception):
-    """The traceback of an exception in a data worker. It becomes the cause of the exception that
-    is raised in the rank."""
-
-    def __init__(self, text: str) -> None:
-        self.text = text
-
-    def __str__(self) -> str:
-        return f'\n"""\n{self.text}"""'
+                raised.exc = RuntimeError(f"{type(error).__qualname__} in a data worker: {error}")
+            return pickle.dumps((request.number, raised))
 
 
 # ---------------------------------------------------------------- data workers
@@ -199,36 +179,26 @@ class Loader:
         generator_state: of the generator from which torch draws the seed of new data workers.
     """
 
-    def __init__(self, loading: Loading, num_workers: int, options: dict[str, Any]) -> None:
+    def __init__(
+        self, loading: Loading, num_workers: int, options: dict[str, Any], check: Check
+    ) -> None:
         """Create the object. The data workers start at the first request.
 
         Args:
             options: further arguments of the DataLoader that starts the data workers.
+            check: is called often during a wait, and can end it by raising an exception.
         """
-        self.loading = loading
-        self.num_workers = num_workers
-        self.options = options
+        self.loading, self.num_workers, self.options = loading, num_workers, options
         self.generator_state = torch.Generator().get_state()
+        self._check = check
         self._requests: Iterator[LoadRequest] = iter(())
-        self._source: Requests | None = None  # has yielded the requests
-        self._outstanding: deque[LoadRequest] = deque()  # the next one is the first
-        self._loader: InterruptibleLoader | None = None
-        self._stream: InterruptibleIterator | None = None
+        self._due: tuple[Requests, int] | None = None  # the pass and the number of the next answer
+        self._loader: Any = None  # starts the data workers
+        self._stream: Any = None  # the iterator of this loader
         self._has_warned = False
 
-    @property
-    def pids(self) -> list[int]:
-        """The pids of the data workers. There are none before the first request."""
-        return [int(worker.pid or 0) for worker in data_workers(self._stream)]
-
-    def get(
-        self, request: LoadRequest, requests: Requests, check_interrupted: Callable[[], object]
-    ) -> Any:
+    def get(self, request: LoadRequest, requests: Requests) -> Any:
         """Return a microbatch, and request the following ones in advance.
-
-        Args:
-            check_interrupted: is called often during the wait, and can end it by raising an
-                exception.
 
         Raises:
             Exception: any error of the data set.
@@ -236,20 +206,20 @@ class Loader:
         """
         for attempt in range(1, MAX_DEATHS + 1):
             try:
-                if requests != self._source or not self._is_next(request):
-                    self._restart(request.number, requests, check_interrupted)
-                answer = self._next(check_interrupted)
-                if not isinstance(answer, _Raised):
+                if self._due != (requests, request.number):
+                    self._restart(request.number, requests)
+                answer = self._next(request)
+                self._due = requests, request.number + 1
+                if not isinstance(answer, Exception):
                     return answer
-                if type(answer.error) not in (OSError, RuntimeError):
-                    raise answer.error from _DataWorkerTraceback(answer.text)
+                if type(answer) not in (OSError, RuntimeError):
+                    raise answer
                 # torch raises a RuntimeError if /dev/shm has no space for the microbatch.
-                return self._load_here(request, answer.error)
+                return self._load_here(request, answer)
             except _CannotStart as error:
                 self.close()
                 return self._load_here(request, error)
             except DataWorkerDied as died:
-                self.close()
                 if attempt == MAX_DEATHS:
                     raise RuntimeError(
                         f"data workers died {attempt} times while loading batch {request.number} "
@@ -281,38 +251,21 @@ class Loader:
     def close(self) -> None:
         """Kill the data workers."""
         stream, self._stream, self._loader = self._stream, None, None
-        self._source, self._requests = None, iter(())
-        self._outstanding.clear()
-        if stream is not None:
-            stream.kill()
+        self._due, self._requests = None, iter(())
+        kill_data_workers(stream)
 
-    def _is_next(self, request: LoadRequest) -> bool:
-        return bool(self._outstanding) and self._outstanding[0].number == request.number
-
-    def _restart(
-        self, first: int, requests: Requests, check_interrupted: Callable[[], object]
-    ) -> None:
+    def _restart(self, first: int, requests: Requests) -> None:
         """Begin the requests with the one of this number. It goes to the same data worker as in a
         pass from the beginning, because `worker_init_fn` may have made the data workers differ."""
-        self._source = None  # stays None if an exception ends this method
         passed = [_NOTHING] * (first % self.num_workers)
-        self._requests = itertools.chain(passed, requests(first))
-        self._outstanding.clear()
+        self._due, self._requests = None, itertools.chain(passed, requests(first))
         if self._stream is None:
             self._start()
         else:
-            assert self._loader is not None
-            try:
-                with self._stream.interruptible(check_interrupted):
-                    iter(self._loader)  # waits until the workers are done with the old requests
-            except DataWorkerDied:
-                raise
-            except BaseException:
-                self.close()  # the next answers could belong to the old requests
-                raise
-        for _ in passed:
-            self._next(check_interrupted)
-        self._source = requests
+            with self._waiting():
+                iter(self._loader)  # waits until the workers are done with the old requests
+        for request in passed:
+            self._next(request)
 
     def _start(self) -> None:
         """Start the data workers.
@@ -331,7 +284,7 @@ class Loader:
         is_child = context.get_start_method() != "forkserver"
         parent_pid = os.getpid() if is_main and is_child else None
         of_script = options.pop("worker_init_fn", None)
-        self._loader = InterruptibleLoader(
+        self._loader = CarefulLoader(
             self.loading,  # type: ignore[arg-type]  # each item is a microbatch
             batch_size=None,
             sampler=self,
@@ -343,31 +296,30 @@ class Loader:
             **options,
         )
         try:
-            with keeping_child_handler():
-                stream = iter(self._loader)
+            self._stream = iter(self._loader)
         except OSError as error:
             raise _CannotStart(error.strerror or str(error)) from None
-        assert isinstance(stream, InterruptibleIterator)
-        self._stream = stream
 
     def __iter__(self) -> Iterator[LoadRequest]:
-        """Yield the requests. This object is the sampler of the DataLoader."""
-        for request in self._requests:
-            self._outstanding.append(request)
-            yield request
+        """Return the requests. This object is the sampler of the DataLoader."""
+        return self._requests
 
-    def _next(self, check_interrupted: Callable[[], object] | None) -> Any:
-        """Return the answer to the oldest request: a microbatch or `_Raised`."""
-        assert self._stream is not None
-        with self._stream.interruptible(check_interrupted):
-            answer = next(self._stream)
+    @contextlib.contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Wait for the data workers in this block, and kill them if an exception ends it. Otherwise
+        their next answers could belong to old requests."""
         try:
-            number, data = ForkingPickler.loads(answer)
-        except (OSError, EOFError):
-            # To read a tensor, this process needs its data worker, which may have died.
-            self._stream.raise_if_dead(timeout_ms=1000)
+            with watching(self._stream, self._check):
+                yield
+        except BaseException:
+            self.close()
             raise
-        assert number == self._outstanding.popleft().number
+
+    def _next(self, request: LoadRequest) -> Any:
+        """Return the answer to the oldest request: a microbatch or an exception."""
+        with self._waiting():
+            number, data = ForkingPickler.loads(next(self._stream))
+        assert number == request.number
         return data
 
 

@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, Dataset
 from resilient.data.loader import JobLoader
 from resilient.data.workers import MAX_DEATHS, Loading, LoadRequest
 from resilient.errors import ConfigError, Interrupted
+from resilient.torch_private.data_loader import data_workers
 from tests import waiting
 from tests.worker.loaders import Hooks, hand_over, joined, make_loader, steps_of
 
@@ -133,8 +134,13 @@ def flat(loader: JobLoader, num_epochs: int = 1) -> list[Any]:
     return [sample for step in steps_of(loader, num_epochs) for batch in step for sample in batch]
 
 
-def workers_of(loader: Any) -> Any:
-    return loader.source._workers
+def iterator_of(loader: Any) -> Any:
+    """Return torch's iterator, which has the data workers of the loader."""
+    return loader.source._workers._stream
+
+
+def pids_of(loader: Any) -> list[Any]:
+    return [worker.pid for worker in data_workers(iterator_of(loader))]
 
 
 wait_until = partial(waiting.wait_until, timeout_s=10.0)
@@ -302,9 +308,9 @@ def test_a_rank_loads_its_data_itself_if_no_data_worker_can_be_started(capfd):
         found = [rows(next(batches))]
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-    assert not workers_of(loader).pids
+    assert not pids_of(loader)
     found.append(rows(next(batches)))
-    assert workers_of(loader).pids
+    assert pids_of(loader)
     found += map(rows, batches)
     assert found == expected and torch.equal(torch.rand(3), after)
     assert capfd.readouterr().err.count("data workers cannot load the data") == 1
@@ -354,7 +360,7 @@ def test_idle_data_workers_that_are_killed_are_replaced():
     for step, batch in enumerate(batches):
         samples += batch
         if step in (3, 7):
-            for pid in workers_of(batches).pids:
+            for pid in pids_of(batches):
                 os.kill(pid, signal.SIGKILL)
     assert samples == list(range(640))
 
@@ -367,11 +373,32 @@ def test_a_data_worker_killed_half_way_through_a_message_is_replaced():
         seen += [int(text.split(":")[0]) for text in batch]
         if step == 15:
             # The next ones are on their way and fill the pipe; nobody reads.
-            fd = workers_of(batches)._stream._result_fd
+            fd = iterator_of(batches)._worker_result_queue._reader.fileno()
             wait_until(lambda fd=fd: waiting_bytes(fd) >= 60_000, "the pipe is full")
-            for pid in workers_of(batches).pids:
+            for pid in pids_of(batches):
                 os.kill(pid, signal.SIGKILL)
     assert seen == list(range(64))
+
+
+def test_an_abort_ends_the_wait_for_the_rest_of_a_message():
+    hooks, answers = Hooks(), []
+
+    def check_interrupted() -> None:
+        if answers and answers.pop():
+            raise Interrupted
+
+    hooks.check_interrupted = check_interrupted  # type: ignore[method-assign]
+    loader = make(BigTexts(8), hooks, 1, num_workers=1, persistent_workers=True)
+    batches = iter(loader)
+    next(batches)
+    [pid], fd = pids_of(loader), iterator_of(loader)._worker_result_queue._reader.fileno()
+    wait_until(lambda: waiting_bytes(fd) >= 60_000, "the pipe is full")
+    os.kill(pid, signal.SIGSTOP)
+    wait_until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED, "it is stopped")
+    answers += [True, False]  # the first check comes before the message
+    with pytest.raises(Interrupted):
+        next(batches)
+    assert not is_running(pid)
 
 
 def waiting_bytes(fd: int) -> int:
@@ -433,7 +460,7 @@ def test_an_abort_ends_the_wait_for_data_and_the_data_workers():
     hooks.is_aborted = True
     with pytest.raises(Interrupted):
         next(batches)
-    assert not workers_of(loader).pids
+    assert not pids_of(loader)
 
 
 def test_sigchld_is_as_it_was_and_a_users_handler_still_works():
@@ -447,7 +474,7 @@ def test_sigchld_is_as_it_was_and_a_users_handler_still_works():
         batches = make(Numbers(64), num_workers=2, persistent_workers=True)
         next(iter(batches))
         assert signal.getsignal(signal.SIGCHLD) is handler
-        for pid in workers_of(batches).pids:
+        for pid in pids_of(batches):
             os.kill(pid, signal.SIGKILL)
         wait_until(lambda: len(seen) > 0, "the handler was called")
     finally:
@@ -464,7 +491,7 @@ def test_no_descriptors_threads_or_processes_are_left_behind():
         batches = make(Random(64), num_workers=2, collate_fn=None)
         for step, batch in enumerate(batches):
             if step == 2 and len(batch):
-                os.kill(workers_of(batches).pids[0], signal.SIGKILL)
+                os.kill(pids_of(batches)[0], signal.SIGKILL)
         del batch, batches
         gc.collect()
         if first is None:
@@ -481,7 +508,7 @@ def test_data_workers_die_with_their_rank():
         from tests.worker.loaders import make_loader
         loader = make_loader(range(64), 8, num_workers=2, persistent_workers=True)
         next(iter(loader))
-        print(*loader.source._workers.pids, flush=True)
+        print(*(its.pid for its in loader.source._workers._stream._workers), flush=True)
         time.sleep(60)
         """
     )
@@ -534,7 +561,7 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
                 return index if index < 8 else hang()  # beyond the first batch: read ahead
         loader = make_loader(Numbers(), 8, num_workers=2, persistent_workers=True)
         next(iter(loader))
-        print(*loader.source._workers.pids, flush=True)
+        print(*(its.pid for its in loader.source._workers._stream._workers), flush=True)
         """
     )
     done = subprocess.run(
