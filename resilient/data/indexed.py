@@ -341,6 +341,7 @@ class Indexed:
             self._workers.close()
 
     def rebalance(self, times_s: Sequence[float]) -> tuple[int, ...]:
+        """See `JobLoader.rebalance`."""
         if self.division.batch_size is None or not self._is_movable():
             return ()
         dealer = self._dealer(self.division.num_replicas).rebalance(times_s)
@@ -351,8 +352,6 @@ class Indexed:
         return tuple(share * self.division.accumulate for share in dealer.shares)
 
     def largest_batch(self, num_replicas: int) -> int:
-        if self.division.batch_size is None:
-            raise ConfigError("job.pipeline() needs a loader with a batch_size")
         return self._dealer(num_replicas).largest_microbatch()
 
     # ------------------------------------------------------------ state

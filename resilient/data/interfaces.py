@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -83,9 +82,6 @@ class Source(Protocol):
 
     def largest_batch(self, num_replicas: int) -> int:
         """Return the number of samples in the largest local batch, with so many replicas."""
-
-    def rebalance(self, times_s: Sequence[float]) -> tuple[int, ...]:
-        """See `JobLoader.rebalance`."""
 
     def end_epoch(self) -> None:
         """Forget what belongs to the current epoch."""

@@ -316,9 +316,10 @@ class JobLoader(DataLoader, Replicated):
             times_s: the time that each rank needs for a step.
 
         Returns:
-            The number of samples of each rank, or () if the division has not changed.
+            The number of samples of each rank, or () if the division has not changed. It never
+            changes for iterable data, whose shards cannot be divided.
         """
-        return self.source.rebalance(times_s)
+        return self.source.rebalance(times_s) if isinstance(self.source, Indexed) else ()
 
     def largest_batch(self, num_replicas: int | None = None) -> int:
         """Return the number of samples in the largest local batch that any replica gets.
@@ -326,6 +327,8 @@ class JobLoader(DataLoader, Replicated):
         Args:
             num_replicas: the number of replicas that share a global batch. None: the current one.
         """
+        if self.source.division.batch_size is None:
+            raise ConfigError("job.pipeline() needs a loader with a batch_size")
         return self.source.largest_batch(num_replicas or self.source.division.num_replicas)
 
     def _identity(self) -> dict[str, Any]:

@@ -25,7 +25,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import msgspec
@@ -139,13 +139,8 @@ class Stream:
 
     def largest_batch(self, num_replicas: int) -> int:
         division = self.division
-        if division.batch_size is None:
-            raise ConfigError("job.pipeline() needs a loader with a batch_size")
         most = -(-division.num_shards // num_replicas)
-        return division.batch_size * (1 if division.needs_step_due else most)
-
-    def rebalance(self, times_s: Sequence[float]) -> tuple[int, ...]:
-        return ()  # a shard cannot be divided
+        return (division.batch_size or 1) * (1 if division.needs_step_due else most)
 
     # ------------------------------------------------------------ one step
 

@@ -25,7 +25,7 @@ import pickle
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from multiprocessing.pool import ExceptionWithTraceback
+from multiprocessing.pool import ExceptionWithTraceback  # type: ignore[attr-defined]
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
