@@ -59,12 +59,10 @@ class Joined(Message, frozen=True):
     """The worker has created the process groups of the generation.
 
     can_rehearse: a spare could run this train function with a fake process group.
-    keeps_memory: the heap of the worker keeps its freed memory; see worker/heap.py.
     """
 
     generation: int
     can_rehearse: bool = True
-    keeps_memory: bool = False
 
 
 class SetUp(Message, frozen=True):
@@ -264,14 +262,10 @@ class Rehearsal(msgspec.Struct, frozen=True):
 
 
 class Import(Message, frozen=True):
-    """Import these modules while you wait, because the train function needs them. Then rehearse.
-
-    heap_bytes: the memory of a rank, which a spare should have ready.
-    """
+    """Import these modules while you wait, because the train function needs them. Then rehearse."""
 
     modules: tuple[str, ...]
     rehearsal: Rehearsal | None = None
-    heap_bytes: int = 0
 
 
 class ReturnFromMain(Message, frozen=True):

@@ -133,7 +133,6 @@ class WorkerPool:
         self._rehearses = options.rehearse
         # The order for spares. It exists from the first step of a generation until the next fault.
         self._rehearsal: wire.Rehearsal | None = None
-        self._heap_bytes = 0  # see `wire.Import`
         self._aborted_generation = -1
         self._has_zygote = True
         self._is_closed = False
@@ -582,12 +581,10 @@ class WorkerPool:
                 if self.options.checkpoint_every or may_send:
                     self.writer.start()
             self._see(ev.WorkerReady(worker, message.persisted_step, message.parallel))
-            order = wire.Import(self._imports, self._rehearsal, self._heap_bytes)
-            if order != wire.Import(()) and not self._is_member(worker):
-                process.send(order)
+            if (self._imports or self._rehearsal) and not self._is_member(worker):
+                process.send(wire.Import(self._imports, self._rehearsal))
         elif isinstance(message, wire.Joined):
             process.unanswered_attempt = None  # it has joined a generation, so it writes no more
-            process.keeps_memory = message.keeps_memory
             self._see(ev.WorkerJoined(worker, message.generation))
             if self._rehearses and not message.can_rehearse:
                 self._rehearses = False
@@ -606,9 +603,6 @@ class WorkerPool:
             self._see(ev.WorkerStepped(worker, message.generation, message.step))
             if self._rehearses and message.generation > self._aborted_generation:
                 self._begin_rehearsals()
-            if process.keeps_memory and not self._heap_bytes:
-                self._heap_bytes = process.private_bytes()
-                self._tell_spares(wire.Import((), heap_bytes=self._heap_bytes))
         elif isinstance(message, wire.CheckpointOnDisk):
             if message.attempt == process.unanswered_attempt:
                 process.unanswered_attempt = None

@@ -17,8 +17,6 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-import psutil
-
 from resilient import wire
 from resilient.core.model import Slot, Worker
 from resilient.page import Page
@@ -41,7 +39,6 @@ class WorkerProcess:
         is_silent: its end of the socket is closed, so no message can come any more.
         left: its report when it last left the train function.
         collective: its answer to the last `wire.FindCollective`; None until it has answered.
-        keeps_memory: see `wire.Joined`.
         set_up: its last message about the set-up of the script.
         unanswered_attempt: the attempt of a `wire.WriteCheckpoint` that it has not answered.
         num_frozen_polls: how many consecutive polls have found it stopped in that attempt.
@@ -59,18 +56,9 @@ class WorkerProcess:
     is_silent: bool = False
     left: wire.LeftAfterAbort | wire.Failed | wire.Finished | None = None
     collective: str | None = None
-    keeps_memory: bool = False
     set_up: wire.SetUp | None = None
     unanswered_attempt: int | None = None
     num_frozen_polls: int = 0
-
-    def private_bytes(self) -> int:
-        """Return the size of its memory without files and shared memory, or 0 if it has ended."""
-        try:
-            memory = psutil.Process(self.pid).memory_info()
-        except psutil.Error:
-            return 0
-        return int(memory.rss - memory.shared)
 
     def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:
         """Send a message. Return False if the worker has ended, or if its socket is full because it

@@ -543,8 +543,6 @@ class _Worker:
                     self._has_entered, exact = True, self._context.exact
                     state = functools.partial(_state, exact=exact, parallel=None)
                     rehearse(self._function, order.rehearsal, client.has_order, state, exact)
-                elif not self._has_entered:
-                    heap.warm(order.heap_bytes, stop=client.has_order)
             else:
                 client.page.act(Activity.STARTING)  # the rest of the script may take any time
                 try:
@@ -634,8 +632,7 @@ class _Worker:
             context.fill_record = fills.fetch_record(store)
         client.page.act(Activity.BUILDING)
         can_rehearse = device.type == "cpu" and self._init_process_group and start.mesh is None
-        keeps_memory = device.type == "cpu" and heap.keep_freed_memory()
-        client.send(wire.Joined(start.generation, can_rehearse, keeps_memory))
+        client.send(wire.Joined(start.generation, can_rehearse))
         generation_context = GenerationContext(
             start.generation,
             start.rank,
@@ -652,6 +649,8 @@ class _Worker:
         is_aborting = self._client.is_aborting
         device = self._context.device = groups.pick_device(local_rank)
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
+        if device.type == "cpu":
+            heap.keep_freed_memory()
         if device.type == "cuda":
             nccl.set_up()
             nccl.take_over_groups(device, is_aborting)
