@@ -13,6 +13,7 @@ from resilient.torch_private import gloo
 from resilient.torch_private.process_groups import process_groups
 
 _OWN_GROUP = "resilient"
+_LENGTH_BYTES, _HEAD_BYTES = 8, 128
 
 
 def make_own_group() -> None:
@@ -41,18 +42,21 @@ def gather_words(words: Sequence[int], group: Any) -> list[list[int]]:
 
 
 def gather(data: bytes, group: Any) -> list[bytes]:
-    """Return the bytes of every rank."""
-    sizes = [size for (size,) in gather_words([len(data)], group)]
-    most = max(sizes)
-    if not most:
-        return [b""] * len(sizes)
+    """Return the bytes of every rank. If all are short, this needs only one collective."""
+    data = len(data).to_bytes(_LENGTH_BYTES, "little") + data
+    found = _gather_padded(data[:_HEAD_BYTES], _HEAD_BYTES, group)
+    ends = [_LENGTH_BYTES + int.from_bytes(its[:_LENGTH_BYTES], "little") for its in found]
+    if max(ends) > _HEAD_BYTES:
+        found = _gather_padded(data, max(ends), group)
+    return [its[_LENGTH_BYTES:end] for its, end in zip(found, ends, strict=True)]
+
+
+def _gather_padded(data: bytes, size: int, group: Any) -> list[bytes]:
     group = group_of(group)
-    mine = torch.zeros(most, dtype=torch.uint8)
-    if data:
-        mine[: len(data)] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-    gathered = [torch.empty_like(mine) for _ in sizes]
+    mine = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8)
+    gathered = [torch.empty_like(mine) for _ in range(dist.get_world_size(group))]
     gloo.wait(dist.all_gather(gathered, mine, group=group, async_op=True))
-    return [bytes(t[:size].numpy()) for t, size in zip(gathered, sizes, strict=True)]
+    return [its.numpy().tobytes() for its in gathered]
 
 
 def gather_distinct(blobs: Sequence[bytes], group: Any) -> list[list[bytes]]:

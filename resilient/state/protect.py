@@ -203,6 +203,7 @@ class Protected:
         place = Placement(layout, generation=generation)
         restoration = Restoration(registry, place, old_id, rank, group, link, has_tables=bool(mesh))
         holdings = self._holdings(resume_point, restoration)
+        holdings.record = None if is_initial else self._find_record(predecessor)
         restoration.describe(self._own_options(copy_every), holdings)
         self._options = restoration.options
         self._is_young = any(its.is_young for its in self._options)
@@ -210,11 +211,9 @@ class Protected:
         if is_initial:
             restoration.begin()
         else:
-            snapshot, own_record = restoration.load(step, holdings, self._note), None
-            if resume_point.kind is ResumeKind.MEMORY:
-                own_record = self.rank_state.find(step, predecessor, num_sections_in(snapshot.tree))
-            own_record = own_record or self._record_on_disk(step)
-            restoration.restore_rank(self.rank_state, snapshot, own_record)
+            snapshot = restoration.load(step, holdings, self._note)
+            record = self._find_record(predecessor, num_sections_in(snapshot.tree))
+            restoration.restore_rank(self.rank_state, snapshot, record)
         self._adopt(registry, restoration.placement, step)
         self._prepare_disk(resume_point, restoration.shards)
         # The tensors of a single rank could not differ.
@@ -292,15 +291,17 @@ class Protected:
         self._group = _no_group
         self._states, self._state_sources, self._saved = {}, [], (NOTHING, {})
 
-    def _record_on_disk(self, step: int) -> bytes | None:
-        """Return this rank's `RankRecord` from the checkpoint on disk, or None.
+    def _find_record(self, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
+        """Return this rank's `RankRecord` of the resume point, or None; see `RankState.find`.
 
-        It is also needed if a fault has interrupted this rank while it loaded the checkpoint. The
-        other ranks then send it the state, but they do not have its record.
+        The record on disk is also needed if a fault has interrupted this rank while it loaded the
+        checkpoint. The other ranks then send it the state, but they do not have its record.
         """
-        if self.checkpoint_directory is None:
-            return None
-        data: bytes | None = disk_module().read_record(self.checkpoint_directory, step, self._rank)
+        step, directory, data = self._resume_point.step, self.checkpoint_directory, None
+        if self._resume_point.kind is ResumeKind.MEMORY:
+            data = self.rank_state.find(step, predecessor, num_sections)
+        if data is None and directory is not None:
+            data = disk_module().read_record(directory, step, self._rank)
         return data
 
     def _prepare_disk(self, resume_point: ResumePoint, shards: list[int]) -> None:

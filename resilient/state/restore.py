@@ -26,7 +26,7 @@ from resilient.core.resume_point import Offer, choose_offers, inherit, lost_text
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.state import rank_shards, shard_checks
 from resilient.state.encoding import decode, encode
-from resilient.state.gather import gather, gather_distinct, gather_words
+from resilient.state.gather import gather, gather_distinct
 from resilient.state.optimizers import OTHER_ORDER
 from resilient.state.parts import MIN_ID_OF_TABLES, Placement, placement_of, sharding_id_of
 from resilient.state.rank_state import RankState, num_sections_in, record_of
@@ -60,6 +60,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         orders: for each optimizer, a checksum of the order of its parameters.
         shard: see `Holdings`.
+        place: the mesh and the rank for which its record was made. None: it has none.
     """
 
     options: Options
@@ -67,6 +68,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     orders: list[int]
     shard: int
     offers: list[Offer]
+    place: tuple[tuple[int, ...], int] | None
 
 
 @dataclass
@@ -78,12 +80,14 @@ class Holdings:
         parts: those in the process.
         in_memory: the functions that read those in the memory of its node.
         shard: the shard that the process has had of this state, also if it has lost it, or -1.
+        record: the small state that this process or its predecessor has kept of the step.
     """
 
     give_up: Callable[[], None]
     parts: dict[Offer, StateSnapshot] = field(default_factory=dict)
     in_memory: dict[Offer, Callable[[], StateSnapshot]] = field(default_factory=dict)
     shard: int = -1
+    record: bytes | None = None
 
 
 def offer_of(part: StateSnapshot, *, is_own: bool = False) -> Offer:
@@ -100,7 +104,7 @@ class Restoration:
         shards: the new shard of each rank.
         options: those of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
-        was_alone: the state comes from a single rank, after `restore_rank`.
+        was_alone: the state comes from a single rank, after `describe`.
 
     Args:
         place: has the new mesh and the new generation.
@@ -175,12 +179,16 @@ class Restoration:
         """
         optimizers = len(self._registry.hooked), self._orders
         offers = [*holdings.parts, *holdings.in_memory]
-        self._reports = [_Report(options, *optimizers, holdings.shard, offers)] * len(self.shards)
+        record = record_of(holdings.record) if holdings.record else None
+        place = None if record is None else (record.layout, record.rank)
+        own = _Report(options, *optimizers, holdings.shard, offers, place)
+        self._reports = [own] * len(self.shards)
         if self._has_peers:
             decoder = msgspec.msgpack.Decoder(_Report)
-            gathered = gather(msgspec.msgpack.encode(self._reports[0]), self._group)
+            gathered = gather(msgspec.msgpack.encode(own), self._group)
             self._reports = [decoder.decode(data) for data in gathered]
         self.options = [its.options for its in self._reports]
+        self.was_alone = any(its.place == ((1, 1, 1), 0) for its in self._reports)
         first = self._reports[0]
         for rank, its in enumerate(() if self.placement.tables else self._reports):
             if its.num_optimizers != first.num_optimizers:
@@ -345,18 +353,14 @@ class Restoration:
         mesh, rank = self.placement.mesh, self._rank
         found = [(record_of(data), data) for data in (own, *self._records) if data]
         by_rank = {its.rank: data for its, data in found if its.layout == mesh}
-        old_mesh = record_of(snapshot.tree[RANK][0]).layout
-        words = [[rank not in by_rank, old_mesh == (1, 1, 1)]]
-        if self._has_peers:
-            words = gather_words(words[0], self._group)  # type: ignore[assignment]
-        self.was_alone = any(was_alone for _, was_alone in words)
-        if self._has_peers and any(lacks for lacks, _ in words):
-            wanted = sorted([other, data] for other, data in by_rank.items() if words[other][0])
+        lacking = {other for other, its in enumerate(self._reports) if its.place != (mesh, other)}
+        if self._has_peers and lacking:
+            wanted = [[other, by_rank[other]] for other in sorted(lacking.intersection(by_rank))]
             for blob in set(gather_distinct([encode(wanted)], self._group)[0]):
                 by_rank = dict(decode(blob)) | by_rank
         data = by_rank.get(rank) or (own if own and record_of(own).layout != mesh else None)
         generators_of = None
-        if old_mesh != mesh and mesh[2] > 1:
+        if mesh[2] > 1 and record_of(snapshot.tree[RANK][0]).layout != mesh:
             first = rank - rank % mesh[2]
             of_first = gather(data if data and rank == first else b"", self._group)[first]
             generators_of = first, of_first
