@@ -33,6 +33,7 @@ from resilient.core.batches import GlobalBatch, Microbatch
 from resilient.devices.step_clock import StepClock
 from resilient.gradients.exact import DeterministicReducer
 from resilient.page import Page
+from resilient.worker.heap import keep_freed_memory
 
 NUM_LAYERS = 8
 SIZES = {"1M": 360, "20M": 1600}  # width of the layers
@@ -177,6 +178,7 @@ def exchange_alone(rank: int, world_size: int, width: int, num_rounds: int) -> d
 
 
 def rank_main(rank: int, num_ranks: int, store: str, num_rounds: int) -> None:
+    keep_freed_memory()  # as a rank of resilient-run does
     torch.set_num_threads(1)
     dist.init_process_group(
         "gloo",
