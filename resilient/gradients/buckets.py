@@ -1,65 +1,95 @@
-"""Buckets of gradients and copies of module buffers, for `exact=True`.
+"""Buckets of gradients and copies of module buffers, in the flat tensors of `exact=True`.
 
-The position of a parameter in the buckets depends only on the module, and not on the order in
+The position of a parameter in these tensors depends only on the module, and not on the order in
 which the gradients arrive. So all generations add up the gradients in the same order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+import functools
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 
 from resilient.state.snapshot import BufferCopies
+from resilient.torch_private.tensors import module_buffers, num_storage_uses
 
 FIRST_BUCKET_BYTES = 1 << 20  # small, so that the exchange begins early in the backward pass
 BUCKET_BYTES = 25 << 20
 
 
-@dataclass(eq=False)
+class Flat:
+    """A flat tensor for all gradients of a bucket.
+
+    Attributes:
+        flat: the gradients, then the flags (see `Bucket.num_flags`), then padding.
+        data: the gradients in `flat`.
+        flags: the flags in `flat`.
+        views: a view of each gradient, with the shape and the strides of its parameter.
+        free_refs, free_uses: number of references to a view, and of tensors that share the memory,
+            if only this object uses them.
+    """
+
+    __slots__ = ("data", "flags", "flat", "free_refs", "free_uses", "views")
+
+    def __init__(self, bucket: Bucket, multiple: int) -> None:
+        """Allocate the tensor.
+
+        Args:
+            multiple: the number of elements becomes a multiple of this number.
+        """
+        sizes = [param.numel() for param in bucket.params]
+        like = bucket.params[0]
+        num_used = sum(sizes) + bucket.num_flags
+        num_all = -(-num_used // multiple) * multiple
+        self.flat = torch.empty(num_all, dtype=like.dtype, device=like.device)
+        self.flat[num_used:] = 0
+        self.data = self.flat[: sum(sizes)]
+        self.flags = self.flat[sum(sizes) : num_used]
+        self.views: list[torch.Tensor] = []
+        offset = 0
+        for param, size in zip(bucket.params, sizes, strict=True):
+            # The optimizer is faster if a gradient has the same strides as its parameter.
+            strides = param.stride() if _is_dense(param) else _contiguous_strides(param.shape)
+            self.views.append(self.flat.as_strided(param.shape, strides, offset))
+            offset += size
+        self.free_refs = self._num_refs()
+        self.free_uses = num_storage_uses(self.flat)
+
+    def _num_refs(self) -> int:
+        """Return the largest number of references to one of the views."""
+        return max(map(sys.getrefcount, self.views))
+
+    def is_held_elsewhere(self) -> bool:
+        """Return whether the script still uses one of the gradients, or a view of it. Then the
+        memory must not be overwritten."""
+        return num_storage_uses(self.flat) > self.free_uses or self._num_refs() > self.free_refs
+
+
 class Bucket:
     """A group of parameters with the same dtype and device, whose gradients are exchanged together.
-
-    A *row* is a flat tensor with the gradients of the bucket, then its flags, and then padding.
 
     Attributes:
         indices: indices of the parameters, in the order of `BackwardHooks`.
         params: the parameters.
+        pending: number of gradients that have not arrived yet in this backward pass.
         num_flags: number of flags in the last bucket; 0 in the others. There is a flag for each
             parameter of the module. It says whether this rank has a gradient for the parameter.
-        pending: number of gradients that have not arrived yet in this backward pass.
+        work: the collective that exchanges the bucket now.
     """
 
-    indices: list[int]
-    params: list[nn.Parameter]
-    num_flags: int = 0
-    pending: int = 0
+    __slots__ = ("indices", "num_flags", "params", "pending", "work")
 
-    def new_row(self, multiple: int) -> Tensor:
-        """Allocate a row whose length is a multiple of this number. Only its padding is set."""
-        num_used = sum(param.numel() for param in self.params) + self.num_flags
-        row = self.params[0].new_empty(num_used + -num_used % multiple)
-        row[num_used:] = 0
-        return row
-
-    def split(self, row: Tensor) -> tuple[list[Tensor], Tensor]:
-        """Return a view of each gradient in a row, and a view of the flags."""
-        sizes = [*(param.numel() for param in self.params), self.num_flags]
-        *parts, flags = row[: sum(sizes)].split(sizes)
-        return list(map(_shaped_like, parts, self.params)), flags
-
-
-def _shaped_like(part: Tensor, param: Tensor) -> Tensor:
-    """Return a view with the shape of the parameter, and with its strides if these leave no gaps.
-
-    The optimizer is faster if a gradient has the same strides as its parameter.
-    """
-    formats = (torch.contiguous_format, torch.channels_last, torch.channels_last_3d)
-    is_dense = any(param.is_contiguous(memory_format=its) for its in formats)
-    return part.as_strided(param.shape, param.stride()) if is_dense else part.view(param.shape)
+    def __init__(self, indices: list[int], params: list[nn.Parameter]) -> None:
+        self.indices = indices
+        self.params = params
+        self.pending = len(params)
+        self.num_flags = 0
+        self.work: Any = None
 
 
 def assign(params: Sequence[nn.Parameter]) -> list[Bucket]:
@@ -87,37 +117,138 @@ def assign(params: Sequence[nn.Parameter]) -> list[Bucket]:
     return [Bucket(indices, [params[i] for i in indices]) for indices in done]
 
 
-# ---------------------------------------------------------------- buffers
+def _is_dense(param: torch.Tensor) -> bool:
+    """Return whether the strides of the parameter leave no gaps in its memory."""
+    return param.is_contiguous() or (
+        (param.dim() == 4 and param.is_contiguous(memory_format=torch.channels_last))
+        or (param.dim() == 5 and param.is_contiguous(memory_format=torch.channels_last_3d))
+    )
 
 
-def copy_buffers(module: nn.Module) -> list[Tensor]:
-    """Return a copy of each buffer of the module, such as the statistics of BatchNorm."""
-    return [its.detach().clone(memory_format=torch.contiguous_format) for its in module.buffers()]
+def _contiguous_strides(shape: Iterable[int]) -> tuple[int, ...]:
+    strides: list[int] = []
+    step = 1
+    for size in reversed(tuple(shape)):
+        strides.append(step)
+        step *= size
+    return tuple(reversed(strides))
 
 
-def broadcast_copies(copies: list[Tensor]) -> None:
-    """Give all ranks the values that a result of `copy_buffers` has on rank 0."""
-    parts = [copy.view(-1).view(torch.uint8) for copy in copies if copy.numel()]
-    for device in dict.fromkeys(part.device for part in parts):
-        alike = [part for part in parts if part.device == device]
-        flat = torch.cat(alike)
-        dist.broadcast(flat, src=0)
-        torch._foreach_copy_(alike, flat.split([len(part) for part in alike]))
+@functools.cache
+def async_options(kind: Any) -> Any:
+    """Return the default options of this kind for a collective that runs in the background."""
+    options = kind()
+    options.asyncOp = True
+    return options
 
 
-def write_buffers(module: nn.Module, copies: list[Tensor]) -> None:
-    """Write a result of `copy_buffers` into the module, also between two backward passes.
+class Buffers:
+    """Gives every rank the module buffers of rank 0, such as the statistics of BatchNorm.
 
-    Autograd may have saved a buffer for a second backward pass, as it does for BatchNorm. It
-    refuses this pass if the version counter of the buffer has increased. A write through `.data`
-    does not increase the counter. But for large buffers, the counter decides whether a commit
-    copies them again, so it must increase. Small buffers are copied at each commit.
+    Rank 0 first copies its buffers into flat tensors. These copies are called the *kept* buffers.
+    The ranks broadcast the kept buffers, and then copy them back into the module.
+
+    Attributes:
+        layout: shapes and dtypes of the buffers.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
+        self._start: list[torch.Tensor] = []
+        self._find()
+
+    def _find(self) -> None:
+        """Find the buffers of the module, and allocate flat tensors for them."""
+        self._places = [
+            (module_buffers(owner), name, buffer)
+            for owner in self._module.modules()
+            for name, buffer in module_buffers(owner).items()
+            if buffer is not None
+        ]
+        buffers = [_writable(buffer) for buffer in self._module.buffers() if buffer.numel()]
+        self.layout = [(tuple(b.shape), str(b.dtype)) for b in buffers]
+        self._flats: list[tuple[torch.Tensor, list[torch.Tensor], list[torch.Tensor]]] = []
+        for device in dict.fromkeys(buffer.device for buffer in buffers):
+            mine = [buffer for buffer in buffers if buffer.device == device]
+            starts, end = [], 0
+            for buffer in mine:
+                starts.append(end)
+                end += -(-buffer.numel() * buffer.element_size() // 16) * 16  # aligned to 16 bytes
+            flat = torch.zeros(end, dtype=torch.uint8, device=device)
+            views = [
+                flat[start : start + buffer.numel() * buffer.element_size()]
+                .view(buffer.dtype)
+                .view(buffer.shape)
+                for start, buffer in zip(starts, mine, strict=True)
+            ]
+            self._flats.append((flat, views, mine))
+
+    def _refresh(self) -> None:
+        """Find the buffers again if a forward pass has replaced a buffer by another tensor."""
+        if any(buffers.get(name) is not buffer for buffers, name, buffer in self._places):
+            layout, flats = self.layout, self._flats
+            self._find()
+            if self.layout == layout:  # the kept buffers must stay
+                self._flats = [
+                    (flat, views, mine)
+                    for (flat, views, _), (_, _, mine) in zip(flats, self._flats, strict=True)
+                ]
+
+    def keep(self) -> None:
+        """Copy the current buffers into the flat tensors."""
+        self._refresh()
+        for _, views, buffers in self._flats:
+            torch._foreach_copy_(views, buffers)
+
+    def broadcast_kept(self, group: Any) -> None:
+        """Give all ranks the kept buffers of rank 0."""
+        for flat, _, _ in self._flats:
+            dist.broadcast(flat, group=group, group_src=0)
+
+    def take_kept(self) -> None:
+        """Write the kept buffers into the module."""
+        self._refresh()
+        for _, views, buffers in self._flats:
+            _write(list(zip(buffers, views, strict=True)))
+
+    def keep_start(self) -> None:
+        """Remember the current buffers, so that each microbatch can begin with them."""
+        self._refresh()
+        self._start = [buffer.clone() for _, _, buffers in self._flats for buffer in buffers]
+
+    def go_to_start(self) -> None:
+        """Write the buffers of `keep_start` into the module."""
+        self._refresh()
+        buffers = [buffer for _, _, buffers in self._flats for buffer in buffers]
+        _write(list(zip(buffers, self._start, strict=True)))
+
+
+def _write(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    """Write values into buffers.
 
     Large buffers are written only if the values differ. Otherwise a constant buffer, such as a
     causal mask, would count as changed, and be copied at each commit.
+
+    Args:
+        pairs: (buffer, value).
     """
-    for buffer, copy in zip(module.buffers(), copies, strict=True):
-        if buffer.nbytes <= BufferCopies.SMALL_BYTES:
-            buffer.data.copy_(copy)
-        elif not torch.equal(buffer, copy):
-            buffer.detach().copy_(copy)
+    changed = [
+        (buffer, value)
+        for buffer, value in pairs
+        if buffer.nbytes <= BufferCopies.SMALL_BYTES or not torch.equal(buffer, value)
+    ]
+    if changed:
+        with torch.no_grad():
+            torch._foreach_copy_([b for b, _ in changed], [v for _, v in changed])
+
+
+def _writable(buffer: torch.Tensor) -> torch.Tensor:
+    """Return a tensor through which the buffer can be written after a backward pass.
+
+    Autograd may have saved the buffer for a second backward pass, as it does for BatchNorm. It
+    refuses this pass if the version counter of the buffer has increased. A write through `.data`
+    does not increase the counter. But for large buffers, the counter decides whether a commit
+    copies them again, so it must increase. Small buffers are copied at each commit.
+    """
+    is_small = buffer.nbytes <= BufferCopies.SMALL_BYTES
+    return buffer.data if is_small else buffer.detach()

@@ -30,26 +30,20 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 
 from resilient.core.batches import GlobalBatch
 from resilient.core.sum_tree import TreeNode, merges_after, nodes_of_run
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
 from resilient.gradients.backward import BackwardHooks
-from resilient.gradients.buckets import (
-    Bucket,
-    assign,
-    broadcast_copies,
-    copy_buffers,
-    write_buffers,
-)
+from resilient.gradients.buckets import Bucket, Buffers, Flat, assign, async_options
 
 _FIRST_TAG = 0x72650000
 """The tag of a message between two ranks is this number plus the number of the bucket. The script
@@ -83,40 +77,18 @@ _plan = functools.lru_cache(maxsize=8)(_ReducePlan)
 
 
 class _Stack:
-    """The sums of neighbouring subtrees of one bucket, on a stack.
+    """The subtrees of one bucket in one round, on a stack.
 
     Attributes:
-        rows: the sum of each subtree.
-        num_pushed: number of calls of `push`.
+        rows: memory for the subtrees. At the end, row 0 gets the sum of the whole tree.
+        depth: number of subtrees on the stack.
+        num_leaves: number of microbatches in these subtrees.
     """
 
     def __init__(self) -> None:
-        self.rows: list[Tensor] = []
-        self.num_pushed = 0
-
-    def push(self, row: Tensor, merges: tuple[int, ...]) -> None:
-        """Push the next subtree, and make the additions that are possible now.
-
-        Args:
-            merges: the number of additions after each subtree. See `merges_after`.
-        """
-        self.rows.append(row)
-        for _ in range(merges[self.num_pushed]):
-            last = self.rows.pop()
-            self.rows[-1].add_(last)
-        self.num_pushed += 1
-
-
-class _InFlight(NamedTuple):
-    """A tensor that is complete when these collectives or messages have ended."""
-
-    tensor: Tensor
-    works: list[Any]
-
-    def wait(self) -> Tensor:
-        for work in self.works:
-            work.wait()
-        return self.tensor
+        self.rows: list[Flat] = []
+        self.depth = 0
+        self.num_leaves = 0
 
 
 class DeterministicReducer(BackwardHooks):
@@ -151,11 +123,13 @@ class DeterministicReducer(BackwardHooks):
                 )
         super().__init__(module, before_sending)
         (self._rank, self._world_size), self._clock = replica, clock
+        self._group: Any = dist.group.WORLD if self._world_size > 1 else None
         self._frozen = [its for its in module.named_parameters() if not its[1].requires_grad]
         self._buckets = assign(self._params)
         self._buckets[-1].num_flags = len(self._params)
         self._bucket_of = {index: bucket for bucket in self._buckets for index in bucket.indices}
         self._next = 0  # the next bucket to exchange
+        self._buffers = Buffers(module)
         self._plan: _ReducePlan | None = None  # for the newest step
         self._microbatch = -1  # number of the microbatch on this rank; -1: the last one has ended
         self._is_last = False  # it is the last microbatch of this rank
@@ -163,13 +137,12 @@ class DeterministicReducer(BackwardHooks):
         self._round = 0  # number of complete backward passes of this microbatch
         self._num_rounds = 0  # number of backward passes of each earlier microbatch
         self._num_finished = 0  # number of rounds in this step that were exchanged
-        self._stacks: dict[tuple[int, Bucket], _Stack] = defaultdict(_Stack)  # by round and bucket
-        self._scattered: deque[_InFlight] = deque()  # the slices of buckets that are not added yet
-        self._sums: list[_InFlight] = []  # the rows of the first buckets, with the whole tree
-        self._base: dict[int, Tensor | None] = {}  # older gradients; None: zeros
+        self._stacks: list[list[_Stack]] = []  # for each round, one for each bucket
+        self._reducing: deque[_InFlight] = deque()
+        self._scratch: dict[tuple[int, str], torch.Tensor] = {}
+        self._base: dict[int, torch.Tensor | None] = {}  # older gradients; None: zeros
+        self._has_kept = False  # rank 0 has copied the buffers after microbatch 0
         self._is_base_due = False  # the current gradients are older, and must be set aside
-        self._start: list[Tensor] = []  # the buffers before the step
-        self._kept: list[Tensor] | None = None  # the buffers after microbatch 0
         # Hooks of the parameters would also run in torch.autograd.grad, which changes no `grad`.
         self._accumulators = [torch.autograd.graph.get_gradient_edge(p).node for p in self._params]
         self._handles += [
@@ -194,16 +167,13 @@ class DeterministicReducer(BackwardHooks):
         self._plan = _plan(batch.runs, self._rank)
         self._is_open = False  # an exception may have interrupted the last backward pass
         self._microbatch, self._num_rounds, self._num_finished = -1, 0, 0
-        self._forget_step()
-        self._is_base_due = True
+        self._base, self._is_base_due, self._has_kept = {}, True, False
+        self._reducing.clear()
+        for stacks in self._stacks:
+            for stack in stacks:
+                stack.depth = stack.num_leaves = 0
         if len(batch.microbatches) > 1:
-            self._start = copy_buffers(self.module)
-
-    def _forget_step(self) -> None:
-        """Release the tensors of the last step, which an exception may have interrupted."""
-        self._stacks.clear()
-        self._scattered.clear()
-        self._sums, self._base, self._start, self._kept = [], {}, [], None
+            self._buffers.keep_start()
 
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         if not index:
@@ -215,7 +185,7 @@ class DeterministicReducer(BackwardHooks):
             )
         if index:
             self._keep_buffers()
-            write_buffers(self.module, self._start)
+            self._buffers.go_to_start()
             self._num_rounds = max(self._num_rounds, self._round)
         self._microbatch, self._round = index, 0
         self._is_last = index == len(batch.microbatches) - 1
@@ -243,22 +213,26 @@ class DeterministicReducer(BackwardHooks):
             return
         assert self._plan is not None
         if not self._num_finished:
+            self._keep_buffers()  # microbatch 0 may have had no backward pass
             if self._is_last and (is_stepped or self._num_rounds):
                 self._microbatch = self._plan.num_here  # the remaining leaves are zeros
                 self._begin()
                 self._take_base()
                 self._finish()
             elif self._world_size > 1:
-                broadcast_copies(self._keep_buffers())
+                self._buffers.broadcast_kept(self._group)
         self._microbatch = -1
-        write_buffers(self.module, self._keep_buffers())
+        self._buffers.take_kept()
         if self._is_last and self._num_rounds > max(1, self._num_finished):
             self._refuse_rounds()
 
     def detach(self) -> None:
         super().detach()
-        self._plan, self._microbatch, self._accumulators = None, -1, []
-        self._forget_step()
+        self._plan, self._microbatch, self._group = None, -1, None
+        for bucket in self._buckets:
+            bucket.work = None
+        self._stacks, self._scratch, self._base, self._accumulators = [], {}, {}, []
+        self._reducing.clear()
 
     # ------------------------------------------------------------ in the backward pass
 
@@ -292,7 +266,7 @@ class DeterministicReducer(BackwardHooks):
         super()._begin()
         self._next, self.has_exchanged = 0, False
         for bucket in self._buckets:
-            bucket.pending = len(bucket.params)
+            bucket.pending, bucket.work = len(bucket.params), None
 
     @staticmethod
     def _refuse_rounds() -> NoReturn:
@@ -322,139 +296,226 @@ class DeterministicReducer(BackwardHooks):
         while self._next < len(self._buckets) and self._buckets[self._next].pending == 0:
             self._launch(self._buckets[self._next])
 
-    @torch.no_grad()
-    def _launch(self, bucket: Bucket) -> None:
-        """Add the gradients of the next bucket to its subtrees, and send these if they are due."""
-        plan, stack = self._plan, self._stacks[self._round, bucket]
-        assert plan is not None
-        self._next += 1
-        while stack.num_pushed < min(self._microbatch + 1, plan.num_here):
-            row = bucket.new_row(self._world_size)
-            if stack.num_pushed == self._microbatch and self._weight:
-                self._fill(bucket, row)
-            else:  # the microbatch has no samples, or has had no backward pass
-                row.zero_()
-            stack.push(row, plan.merges)
-        for param in bucket.params:
-            param.grad = None
-        if not self._is_last:
-            return
-        if self._next == len(self._buckets):
-            self._before_sending()
-        rows = self._stacks.pop((self._round, bucket)).rows
-        if self._world_size == 1:
-            self._sums.append(_InFlight(rows[0], []))
-            return
-        self._scattered.append(self._scatter(bucket, rows))
-        if len(self._scattered) > 1:
-            self._reduce()
+    def _stack(self, number: int) -> _Stack:
+        """Return the stack of this bucket in the current round."""
+        while len(self._stacks) <= self._round:
+            self._stacks.append([_Stack() for _ in self._buckets])
+        return self._stacks[self._round][number]
 
-    def _fill(self, bucket: Bucket, row: Tensor) -> None:
+    def _launch(self, bucket: Bucket) -> None:
+        number = self._next
+        self._next += 1
+        stack = self._stack(number)
+        assert self._plan is not None
+        with torch.no_grad():
+            while stack.num_leaves < min(self._microbatch, self._plan.num_here):
+                self._push(bucket, stack, is_absent=True)  # an earlier one had no backward pass
+            if self._microbatch < self._plan.num_here:
+                self._push(bucket, stack, is_absent=not self._weight)
+            for param in bucket.params:
+                param.grad = None
+            if self._is_last and self._next == len(self._buckets):
+                self._before_sending()
+            if self._is_last and self._world_size > 1:
+                self._scatter(number, bucket, stack)
+                if len(self._reducing) > 1:
+                    self._reduce()
+
+    def _push(self, bucket: Bucket, stack: _Stack, *, is_absent: bool = False) -> None:
+        """Push the gradients of a microbatch, and make the additions that are possible now.
+
+        Args:
+            is_absent: the microbatch has no gradients, so push zeros.
+        """
+        assert self._plan is not None
+        row = self._row(bucket, stack)
+        if is_absent:
+            row.flat.zero_()
+        else:
+            self._fill(bucket, row)
+        stack.depth += 1
+        for _ in range(self._plan.merges[stack.num_leaves]):
+            stack.depth -= 1
+            stack.rows[stack.depth - 1].flat.add_(stack.rows[stack.depth].flat)
+        stack.num_leaves += 1
+
+    def _row(self, bucket: Bucket, stack: _Stack) -> Flat:
+        """Return memory for one more subtree."""
+        number, rows = stack.depth, stack.rows
+        if number == len(rows):
+            rows.append(Flat(bucket, self._world_size))
+        elif number == 0 and rows[0].is_held_elsewhere():
+            rows[0] = Flat(bucket, self._world_size)  # the script still uses the last gradients
+        return rows[number]
+
+    def _fill(self, bucket: Bucket, row: Flat) -> None:
         """Copy the weighted gradients of this microbatch into a row."""
-        views, flags = bucket.split(row)
-        for index, param, view in zip(bucket.indices, bucket.params, views, strict=True):
+        views, grads = [], []
+        for index, param, view in zip(bucket.indices, bucket.params, row.views, strict=True):
             if param.grad is None:
                 view.zero_()
             elif param.grad.layout is torch.strided:
-                torch.mul(param.grad, self._weight, out=view)
+                views.append(view)
+                grads.append(param.grad)
             else:
                 raise ConfigError(
                     f"the gradient of {self._names[index]} is sparse, which exact=True does not "
                     "sum: build the embedding with sparse=False"
                 )
+        # Both ways give the same bits. The first one saves a pass over the memory, but needs a call
+        # for each tensor. So it is faster for large tensors on the CPU.
+        if row.data.is_cpu and row.data.numel() >= len(bucket.params) << 14:
+            for view, grad in zip(views, grads, strict=True):
+                torch.mul(grad, self._weight, out=view)
+        elif grads:
+            torch._foreach_copy_(views, grads)
+            row.data.mul_(self._weight)
         if bucket.num_flags:
-            flags.copy_(torch.tensor(list(self._seen), dtype=row.dtype))
+            row.flags.copy_(torch.tensor(list(self._seen), dtype=row.flat.dtype))
 
     # ------------------------------------------------------------ between the ranks
 
-    def _scatter(self, bucket: Bucket, rows: list[Tensor]) -> _InFlight:
-        """Begin to send each rank its slice of the subtrees of this rank.
+    def _scatter(self, number: int, bucket: Bucket, stack: _Stack) -> None:
+        """Begin to send each rank its slice of the subtrees of this rank."""
+        plan, world_size = self._plan, self._world_size
+        assert plan is not None
+        width = self._width(bucket)
+        like = bucket.params[0]
 
-        Returns:
-            The slice of this rank from the subtrees of all ranks, one in each row.
-        """
-        assert self._plan is not None
-        world_size, num_nodes = self._world_size, self._plan.num_nodes
-        # A rank without a microbatch sends nothing, but it needs the width of a slice.
-        slices = [row.view(world_size, 1, -1) for row in rows or [bucket.new_row(world_size)]]
-        by_rank = torch.cat(slices, dim=1) if len(rows) > 1 else slices[0][:, : len(rows)]
-        leaving = by_rank.flatten(0, 1)
-        arriving = leaving.new_empty(sum(num_nodes), leaving.shape[1])
-        work = dist.all_to_all_single(
-            arriving, leaving, num_nodes, [len(rows)] * world_size, async_op=True
+        def scratch(use: str, num_slices: int) -> torch.Tensor:
+            found = self._scratch.get((number, use))
+            if found is None or found.numel() != num_slices * width:
+                found = torch.empty(num_slices * width, dtype=like.dtype, device=like.device)
+                self._scratch[number, use] = found
+            return found
+
+        arriving = scratch("arriving", sum(plan.num_nodes))
+        if stack.depth == 1:
+            leaving = stack.rows[0].flat
+        else:
+            leaving = scratch("leaving", world_size * stack.depth)
+            by_rank = leaving.view(world_size, stack.depth, width)
+            for i in range(stack.depth):
+                by_rank[:, i].copy_(stack.rows[i].flat.view(world_size, width))
+        is_even = plan.num_nodes == [1] * world_size
+        bucket.work = self._group.alltoall_base(
+            arriving,
+            leaving,
+            [] if is_even else [count * width for count in plan.num_nodes],
+            [] if is_even else [stack.depth * width] * world_size,
+            async_options(dist.AllToAllOptions),
         )
-        return _InFlight(arriving, [work])
+        self._reducing.append(_InFlight(bucket, stack, arriving.view(-1, width)))
 
-    @torch.no_grad()
+    def _width(self, bucket: Bucket) -> int:
+        """Return the number of elements in the slice of one rank, with padding."""
+        size = sum(param.numel() for param in bucket.params) + bucket.num_flags
+        return -(-size // self._world_size)
+
     def _reduce(self) -> None:
-        """Add up the rest of the tree in the slice of this rank, for the oldest scattered bucket.
-        Begin to send the sum to all ranks."""
+        """Add up the rest of the tree in the slice of this rank, and begin to send the sum to all
+        ranks."""
+        bucket, stack, subtrees = self._reducing.popleft()
         assert self._plan is not None
         self._clock.begin_wait()
-        stack = _Stack()
-        for subtree in self._scattered.popleft().wait():
-            stack.push(subtree, self._plan.owner_merges)
-        [mine] = stack.rows
-        self._sums.append(self._gather(mine, tag=_FIRST_TAG + len(self._sums)))
+        bucket.work.wait()
+        indices: list[int] = []  # a stack of sums, as indices in `subtrees`
+        for index, merges in enumerate(self._plan.owner_merges):
+            indices.append(index)
+            for _ in range(merges):
+                last = indices.pop()
+                subtrees[indices[-1]].add_(subtrees[last])
+        assert len(indices) == 1
+        stack.depth = 0
+        row = stack.rows[0] if self._plan.num_here else self._row(bucket, stack)
+        bucket.work = self._gather(row.flat, subtrees[indices[0]], self._buckets.index(bucket))
 
-    def _gather(self, mine: Tensor, tag: int) -> _InFlight:
-        """Begin to send the slice of each rank to all ranks, and return the row of all slices.
+    def _gather(self, everything: torch.Tensor, mine: torch.Tensor, number: int) -> Any:
+        """Begin to send the slice of each rank to all ranks.
 
         On the CPU, the ranks send their slices directly to each other, because the all-gather of
         gloo takes twice as long.
+
+        Args:
+            everything: gets all slices.
+            mine: the slice of this rank.
+            number: number of the bucket.
         """
-        row = mine.new_empty(self._world_size * len(mine))
-        if not mine.is_cpu:
-            return _InFlight(row, [dist.all_gather_single(row, mine, async_op=True)])
-        slices = row.view(self._world_size, -1)
+        if mine.device.type != "cpu":
+            return dist.all_gather_single(everything, mine, group=self._group, async_op=True)
+        slices, tag = everything.view(self._world_size, -1), _FIRST_TAG + number
         others = [(self._rank + i) % self._world_size for i in range(1, self._world_size)]
-        works = [dist.irecv(slices[rank], rank, tag=tag) for rank in others]
-        works += [dist.isend(mine, rank, tag=tag) for rank in others]
+        works = [self._group.recv([slices[rank]], rank, tag) for rank in others]
+        works += [self._group.send([mine], rank, tag) for rank in others]
         slices[self._rank].copy_(mine)
-        return _InFlight(row, works)
+        return _CombinedWork(works)
 
     def _finish(self) -> None:
+        assert self._plan is not None
         while self._next < len(self._buckets):
             self._launch(self._buckets[self._next])
         self._is_open = False
         if self._microbatch == 0:
-            self._kept = copy_buffers(self.module)
+            self._has_kept = False
+            self._keep_buffers()
+        stacks = self._stacks[self._round]
         self._round += 1
         if not self._is_last:
             return
-        while self._scattered:
-            self._reduce()
         if self._world_size > 1:
-            broadcast_copies(self._keep_buffers())
-        rows, self._sums = [its.wait() for its in self._sums], []
+            while self._reducing:
+                with torch.no_grad():
+                    self._reduce()
+            self._buffers.broadcast_kept(self._group)
+            for bucket in self._buckets:
+                bucket.work.wait()
+                bucket.work = None
         self._num_finished += 1
         self._is_base_due = self.has_exchanged = True
-        self._place(rows)
+        self._place(stacks)
         self._clock.end_exchange()
 
-    def _keep_buffers(self) -> list[Tensor]:
-        """Copy the buffers as microbatch 0 has left them, unless its backward pass has done so.
+    def _keep_buffers(self) -> None:
+        """Copy the buffers on rank 0, as microbatch 0 has left them. All ranks get this copy."""
+        if self._rank == 0 and not self._has_kept:
+            self._buffers.keep()
+            self._has_kept = True
 
-        Returns:
-            The copies. Later, all ranks get the values that these have on rank 0.
-        """
-        if self._kept is None:
-            self._kept = copy_buffers(self.module)
-        return self._kept
-
-    @torch.no_grad()
-    def _place(self, rows: list[Tensor]) -> None:
+    def _place(self, stacks: list[_Stack]) -> None:
         """Make the sums the gradients of the parameters, and add the older gradients again.
 
         If no microbatch had a gradient for a parameter, its older gradient does not change.
         """
-        totals, flags = zip(*map(Bucket.split, self._buckets, rows), strict=True)
-        used = flags[-1].tolist()
-        for bucket, views in zip(self._buckets, totals, strict=True):
-            for index, param, total in zip(bucket.indices, bucket.params, views, strict=True):
-                had_any = index in self._base
-                base = self._base.pop(index, None)
-                if used[index]:
-                    param.grad = total if base is None else total.add_(base)
-                elif had_any:
-                    param.grad = torch.zeros_like(param) if base is None else base
+        used = stacks[-1].rows[0].flags.tolist()
+        with torch.no_grad():
+            for bucket, stack in zip(self._buckets, stacks, strict=True):
+                for i, index in enumerate(bucket.indices):
+                    param, total = bucket.params[i], stack.rows[0].views[i]
+                    had_any = index in self._base
+                    base = self._base.pop(index, None)
+                    if used[index]:
+                        param.grad = total if base is None else total.add_(base)
+                    elif had_any:
+                        param.grad = torch.zeros_like(param) if base is None else base
+
+
+class _InFlight(NamedTuple):
+    """A bucket whose subtrees are being exchanged.
+
+    Attributes:
+        subtrees: receives the slice of this rank from all subtrees, one in each row.
+    """
+
+    bucket: Bucket
+    stack: _Stack
+    subtrees: torch.Tensor
+
+
+class _CombinedWork(NamedTuple):
+    """Several collectives or messages that `wait` waits for together."""
+
+    works: list[Any]
+
+    def wait(self) -> None:
+        for work in self.works:
+            work.wait()

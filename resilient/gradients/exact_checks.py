@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from resilient.errors import ConfigError
-from resilient.gradients.buckets import copy_buffers, write_buffers
+from resilient.gradients.buckets import Buffers
 from resilient.gradients.exact import DeterministicReducer
 from resilient.state.gather import gather
 from resilient.state.rng import set_seed
@@ -100,7 +100,8 @@ class SelfCheck:
         self.close()
         if exchange is None or call is None:
             return ""
-        buffers = copy_buffers(exchange.module)
+        buffers = Buffers(exchange.module)
+        buffers.keep_start()
         try:
             first, second = (self._run_once(exchange, buffers, *call) for _ in range(2))
         except Exception as error:
@@ -109,7 +110,7 @@ class SelfCheck:
                 f"cannot be called separately: {type(error).__name__}: {error}"
             )
         finally:
-            write_buffers(exchange.module, buffers)
+            buffers.go_to_start()
         for name, value in first.items():
             if not _same_bits(value, second[name]):
                 raise ConfigError(
@@ -125,10 +126,10 @@ class SelfCheck:
         self._exchange = self._call = None
 
     def _run_once(
-        self, exchange: DeterministicReducer, buffers: Any, args: Any, kwargs: Any, cast: Any
+        self, exchange: DeterministicReducer, buffers: Buffers, args: Any, kwargs: Any, cast: Any
     ) -> dict[str, torch.Tensor | None]:
         """Return the outputs and gradients of one forward and backward pass, by name."""
-        write_buffers(exchange.module, buffers)
+        buffers.go_to_start()
         set_seed(_SEED)
         args, kwargs = tree_map(_copy, (args, kwargs))
         with torch.enable_grad(), torch.autocast(*cast):

@@ -60,6 +60,11 @@ def strided_split_factor(placement: Any) -> int | None:
     return int(placement.split_factor) if isinstance(placement, _StridedShard) else None
 
 
+def num_storage_uses(tensor: Tensor) -> int:
+    """Return how many tensors share the memory of this one, including views in C++."""
+    return int(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata))
+
+
 def mark_memory(tensor: Tensor) -> int:
     """Mark the memory of a tensor until somebody asks for write access to it, in whatever way.
 

@@ -44,6 +44,19 @@ def test_dtensors(default_group: None) -> None:
     assert tensors.strided_split_factor(Replicate()) is None
 
 
+def test_storage_uses_include_those_of_autograd() -> None:
+    flat = torch.ones(4)
+    before = tensors.num_storage_uses(flat)
+    view = flat[2:]
+    assert tensors.num_storage_uses(flat) == before + 1
+    del view
+    weight = torch.ones(4, requires_grad=True)
+    product = flat[:] * weight  # the graph keeps the view for the backward pass
+    assert tensors.num_storage_uses(flat) > before
+    del product
+    assert tensors.num_storage_uses(flat) == before
+
+
 def test_the_bytes_of_a_tensor_in_a_checkpoint(tmp_path: Path) -> None:
     import torch.distributed.checkpoint as dcp
 
