@@ -8,8 +8,8 @@ A write must therefore never go unnoticed. The hooks of the optimizers show thei
 version counters show most other writes. But they do not show a write through `.data`. There are two
 ways to find these, too:
 
-* *Checksums* are exact, but each one reads the tensors. They watch sections, and a few steps that
-  show whether the script changes parameters before its optimizer step.
+* *Checksums* show whether a value has changed, but read the tensors. They watch sections, and a few
+  steps that show whether the script changes parameters before its optimizer step.
 * *Marks* on the memory cost nothing, and show each request for write access, also if no value
   changes. They watch the code before the batches of an epoch, which runs again in each recovery.
 """

@@ -46,7 +46,6 @@ class OptimizerEntry:
             must not change.
         num_first_groups: the number of parameter groups at `job.protect`.
         states: the state tensors by name, such as "optimizer.state.0.exp_avg".
-        tensors: the same tensors as a list.
     """
 
     def __init__(self, name: str, optimizer: Optimizer) -> None:
@@ -55,7 +54,6 @@ class OptimizerEntry:
         self.names: list[str] = []
         self.num_first_groups = len(optimizer.param_groups)
         self.states: Tensors = {}
-        self.tensors: list[Tensor] = []
         # All values of the state at the last `read`. None: the next `read` must encode them again.
         self._values: list[Any] | None = None
         self._state_node: Node = None
@@ -85,8 +83,8 @@ class OptimizerEntry:
         """Return the encoded hyperparameters and state. Tensors are replaced by their names in
         `states`.
 
-        If a tensor was replaced since the last call, `states` and `tensors` become new objects.
-        Otherwise, they stay the same objects.
+        If a tensor was replaced since the last call, `states` becomes a new object. Otherwise, it
+        stays the same object.
         """
         groups = self._read_groups()
         states = self.keeper.state.values()
@@ -113,7 +111,6 @@ class OptimizerEntry:
                 path = f"{self.name}.state.{index}"
                 node.append([pack(index, path, put), pack(state, path, put)])
         self._state_node = node
-        self.tensors = list(self.states.values())
         return [groups, node]
 
     def _read_groups(self) -> list[Node]:

@@ -239,7 +239,7 @@ class Protected:
 
     def _holdings(self, resume_point: ResumePoint, restoration: Restoration) -> Holdings:
         """Return the parts of the resume point that this rank can give."""
-        holdings, step = Holdings(self._give_up), resume_point.step
+        holdings, step = Holdings(self._give_up, self._give_up_own), resume_point.step
         if resume_point.kind is ResumeKind.DISK:
             for shard in restoration.shards_to_read(self._placement_on_disk(step).num_shards):
                 part = disk_module().load(self.checkpoint_directory, step, shard)
@@ -257,6 +257,9 @@ class Protected:
 
     def _give_up(self) -> None:
         self._live, self.borrowed = None, []
+
+    def _give_up_own(self) -> None:
+        self._live = None
 
     def _settle(self, resume_point: ResumePoint) -> None:
         """Complete the restore of the small state, when every rank has the step. Collective."""

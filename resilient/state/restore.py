@@ -10,8 +10,9 @@ Every job takes this one path, whatever its layout, and wherever its state comes
    mesh, each rank assembles its part from boxes of the old ones; see reshard.py.
 3. **Load.** The part goes into the objects, and each rank gets its own small state.
 
-A rank never has two parts on its device. On a new mesh, it frees each old tensor as soon as this
-has moved. A further fault during such a change returns the job to a memory checkpoint.
+On a new mesh, a rank frees each old tensor as soon as this has moved, so that it never has two
+parts on its device. A further fault during such a change returns the job to a memory
+checkpoint.
 """
 
 from __future__ import annotations
@@ -77,6 +78,7 @@ class Holdings:
 
     Attributes:
         give_up: makes the process forget all parts that it has, so that their memory can be freed.
+        give_up_own: does so only for the part with which the process has trained.
         parts: those in the process.
         in_memory: the functions that read those in the memory of its node.
         shard: the shard that the process has had of this state, also if it has lost it, or -1.
@@ -84,6 +86,7 @@ class Holdings:
     """
 
     give_up: Callable[[], None]
+    give_up_own: Callable[[], None]
     parts: dict[Offer, StateSnapshot] = field(default_factory=dict)
     in_memory: dict[Offer, Callable[[], StateSnapshot]] = field(default_factory=dict)
     shard: int = -1
@@ -229,7 +232,7 @@ class Restoration:
         chosen = self._choose(step)
         mine = {shard: its[self._rank] for shard, its in chosen.items() if self._rank in its}
         if not any(its.is_own for its in mine.values()):
-            holdings.give_up()
+            holdings.give_up_own()
         parts = {
             shard: holdings.in_memory[its]() if its.is_in_memory else holdings.parts[its]
             for shard, its in mine.items()
@@ -248,14 +251,14 @@ class Restoration:
             ranks = self._group, self._link, self._nodes
             part = assemble(self._registry, parts, source, *ranks, holdings.give_up)
         else:
-            part = self._get_whole(parts, chosen, holdings.give_up)
+            part = self._get_whole(parts, chosen, holdings.give_up_own)
         return self._load(part, parts, note)
 
     def _get_whole(
         self,
-        parts: Mapping[int, StateSnapshot],
+        parts: dict[int, StateSnapshot],
         chosen: Mapping[int, Mapping[int, Offer]],
-        give_up: Callable[[], None],
+        give_up_own: Callable[[], None],
     ) -> StateSnapshot:
         """Return the old part with which this rank continues, if nothing has to be cut."""
         wanted, memory_for = self.shards, self._registry.memory_for
@@ -267,7 +270,8 @@ class Restoration:
         holders = {shard: list(by_rank) for shard, by_rank in chosen.items()}
         part = self._copy(parts, holders, wanted, new_memory if sends_own else memory_for)
         if sends_own and not (offer and offer.is_own):
-            give_up()
+            give_up_own()
+            parts.clear()
         if offer and offer.is_in_memory:  # the optimizers must not write to a checkpoint
             states = {
                 key: memory_for("states", key, its.dtype, its.shape, "cpu").copy_(its)
@@ -356,7 +360,7 @@ class Restoration:
         lacking = {other for other, its in enumerate(self._reports) if its.place != (mesh, other)}
         if self._has_peers and lacking:
             wanted = [[other, by_rank[other]] for other in sorted(lacking.intersection(by_rank))]
-            for blob in set(gather_distinct([encode(wanted)], self._group)[0]):
+            for blob in dict.fromkeys(gather_distinct([encode(wanted)], self._group)[0]):
                 by_rank = dict(decode(blob)) | by_rank
         data = by_rank.get(rank) or (own if own and record_of(own).layout != mesh else None)
         generators_of = None

@@ -451,6 +451,18 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
     del protected
 
 
+def a_borrowed_state_outlives_a_transfer(rank: int, world_size: int, directory: Path) -> None:
+    """Rank 0 has continued in a new program, and has the only copy when the transfer fails."""
+    protected = Protected()
+    _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
+    parts, protected = protected.parts(), Protected()
+    protected.borrowed = [] if rank else parts
+    severed = patch.object(transfer, "carry_out", side_effect=RuntimeError("severed"))
+    with severed, pytest.raises(RuntimeError, match="severed"):
+        _enter(protected, ResumePoint(ResumeKind.MEMORY, 0, (0,)), rank, world_size)
+    assert protected.state_copies() == (() if rank else (StateCopy(0, "copy"),))
+
+
 def other_orders_of_parameters(rank: int, world_size: int, directory: Path) -> None:
     """This is refused at the start, and not only when a rank receives the state of another one."""
     model = Net()

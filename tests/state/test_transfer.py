@@ -22,6 +22,7 @@ from tests.worker.ranks import run_ranks
         ("other_model_at_a_joiner", 2),
         ("a_survivor_only_sends", 3),
         ("a_source_dies_in_the_middle", 2),
+        ("a_borrowed_state_outlives_a_transfer", 2),
         ("generators_come_late", 3),
         ("other_numbers_of_optimizers", 2),
         ("other_orders_of_parameters", 2),
