@@ -562,7 +562,7 @@ class Protected:
         if self.placement.tables:
             shard_checks.check_others(snapshot.others)
             if self._num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
-                shard_checks.values_of(self._registry, snapshot.tree)
+                shard_checks.check_states(self._registry, snapshot.tree)
 
     def compare_ranks(self) -> None:
         """Compare the small values of all ranks, and share their known writes. Collective."""

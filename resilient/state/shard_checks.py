@@ -26,6 +26,7 @@ from resilient.state.parts import Mesh, Placement
 from resilient.state.registry import ProtectedObjects
 from resilient.state.sharding import Layouts, StateTensor, layouts_of, with_states
 from resilient.state.snapshot import StateSnapshot
+from resilient.torch_private.tensors import is_dtensor
 
 Values: TypeAlias = dict[str, dict[str, Node]]
 """Optimizer state that is not a tensor: parameter name -> slot -> encoded value."""
@@ -162,6 +163,18 @@ def _check_stages(registry: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> N
                 "give modules of a stage the names that they have in the whole model, as a "
                 "ModuleDict keeps them (a ModuleList counts from 0 again), and a weight that "
                 "stages share a name of its own in each"
+            )
+
+
+def check_states(registry: ProtectedObjects, tree: Mapping[str, Node]) -> None:
+    """Raise ConfigError if some optimizer state could not follow its parameter to another rank."""
+    values_of(registry, tree)
+    params = state_of(registry)
+    for name, slot, tensor in slots_of(registry):
+        if is_dtensor(tensor) and tensor.ndim and tensor.shape != params[name].shape:
+            raise ConfigError(
+                f"{name}/{slot} is a DTensor with another shape than its parameter, which cannot "
+                "be resharded: use another optimizer, or DistributedDataParallel"
             )
 
 

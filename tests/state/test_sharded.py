@@ -169,6 +169,13 @@ class Nested(torch.optim.SGD):
             self.state[param]["factors"] = [torch.eye(2), torch.eye(2)]
 
 
+class Factored(torch.optim.SGD):
+    def step(self, closure: Any = None) -> None:
+        super().step()
+        for param in self.param_groups[0]["params"]:
+            self.state[param]["rows"] = param.grad.square().mean(-1, keepdim=True)
+
+
 class Average:
     """Of the parameters, empty until the first update."""
 
@@ -188,7 +195,7 @@ class Average:
 def keep_what_cannot_be_resharded(rank: int) -> list[str]:
     """What the first commit says."""
     found = []
-    for kind, is_averaged in ((Nested, False), (torch.optim.SGD, True)):
+    for kind, is_averaged in ((Nested, False), (Factored, False), (torch.optim.SGD, True)):
         model, average, entries = sharded_net(), Average(), Entries(rank)
         optimizer = kind(model.parameters(), lr=0.1)
         entries.enter((1, 2, 1), model=model, optimizer=optimizer, average=average)
@@ -203,8 +210,9 @@ def keep_what_cannot_be_resharded(rank: int) -> list[str]:
 def test_what_cannot_be_resharded_is_refused_at_the_commit_that_sees_it_first(
     tmp_path: Path,
 ) -> None:
-    for nested, average in run_ranks(tmp_path, 2, keep_what_cannot_be_resharded):
+    for nested, factored, average in run_ranks(tmp_path, 2, keep_what_cannot_be_resharded):
         assert "model.0.weight/factors.0 is a tensor inside of other optimizer state" in nested
+        assert "model.0.weight/rows is a DTensor with another shape" in factored
         assert (
             "average.0.weight is a tensor of shape (" in average
             and "in an object that is not a module" in average
