@@ -50,7 +50,7 @@ from resilient.state.rank_state import (
     record_of,
 )
 from resilient.state.registry import ProtectedObjects
-from resilient.state.restore import Holdings, Options, Restoration, offer_of
+from resilient.state.restore import Holdings, RankOptions, Restoration, offer_of
 from resilient.state.snapshot import RANK, BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.state.transfer import Link
 from resilient.torch_private.tensors import local_tensor, scale_of, version_of
@@ -120,13 +120,13 @@ class Protected:
         # The state, which is kept between two generations.
         self._live: CommittedState | None = None
         self._known_writes = KnownWrites()
-        self._is_young = False  # see `Options`
+        self._is_young = False  # see `RankOptions`
         self.placement = Placement()
         self.borrowed: list[StateSnapshot] = []
         self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
         # The current generation.
         self._resume_point = ResumePoint(ResumeKind.INITIAL, 0)
-        self._options: list[Options] = []  # of each rank
+        self._options: list[RankOptions] = []  # of each rank
         self._num_commits = 0
         self._saved: tuple[int, Tensors] = NOTHING, {}  # see `expect_repetition`
         self._num_stepped = 0  # optimizer steps since the last commit
@@ -273,14 +273,14 @@ class Protected:
         """Return the process group of all ranks, or None if this rank is alone."""
         return self._group() if self._world_size > 1 else None
 
-    def _own_options(self, copy_every: int | None) -> Options:
+    def _own_options(self, copy_every: int | None) -> RankOptions:
         """Return the options of this process, for the other ranks."""
         node, checkpoints = int(os.environ.get("GROUP_RANK", "0")), self._memory_checkpoints
         intervals = 0, 0
         if checkpoints is not None:
             intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
         wishes = self._wants_to_rebalance, self.verify_every
-        return Options(node, *intervals, *wishes, self._is_young)
+        return RankOptions(node, *intervals, *wishes, self._is_young)
 
     def release(self) -> None:
         """Release the user's objects at the end of a generation. The state of the last commit is

@@ -38,7 +38,7 @@ from resilient.state.snapshot import NAMES, PLACEMENT_KEY, RANK, StateSnapshot
 from resilient.state.transfer import Link, Memory, copy_parts, new_memory
 
 
-class Options(NamedTuple):
+class RankOptions(NamedTuple):
     """The options with which a rank enters a generation. The nodes of a job may have other ones.
 
     Attributes:
@@ -64,7 +64,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
         place: the mesh and the rank for which its record was made. None: it has none.
     """
 
-    options: Options
+    options: RankOptions
     num_optimizers: int
     orders: list[int]
     shard: int
@@ -148,7 +148,7 @@ class Restoration:
             sharding_id, self.shards = world_size, list(range(world_size))
         shard = self.shards[rank], max(self.shards) + 1
         self.placement = Placement(mesh, tables, sharding_id, *shard, place.generation)
-        self.options: list[Options] = []
+        self.options: list[RankOptions] = []
         self.was_alone = self.reads_memory = False
         self._reports: list[_Report] = []
         self._records: list[bytes] = []  # of the ranks that have made the parts that this one has
@@ -174,7 +174,7 @@ class Restoration:
 
     # ------------------------------------------------------------ describing
 
-    def describe(self, options: Options, holdings: Holdings) -> None:
+    def describe(self, options: RankOptions, holdings: Holdings) -> None:
         """Tell all ranks what this one has.
 
         Raises:
