@@ -71,7 +71,7 @@ class Protected:
 
     Attributes:
         rank_state: the small state of this rank.
-        placement: that of the state with which this process has trained last.
+        placement: the placement of the state with which this process has trained last.
         borrowed: parts that idle processes, or the program before this one, have given to this
             process. They are kept until the next restore.
         must_compare: the tensors of the ranks may begin to differ in this step, so the ranks
@@ -166,7 +166,7 @@ class Protected:
             resume_point: the resume point.
             generation: the new generation. The state that is kept from now on belongs to it.
             group: the process group of all ranks, or None if there is only one rank.
-            mesh: None: no tensor is cut, and there are no stages.
+            mesh: the sizes of the new mesh, or None if the job has no mesh.
             copy_every: see `Parallel`.
             predecessor: the progress page of the process that had this rank before.
             confirm: see `Link`.
@@ -256,9 +256,11 @@ class Protected:
         return holdings
 
     def _give_up(self) -> None:
+        """Forget the own part and the borrowed parts, so that their memory can be freed."""
         self._live, self.borrowed = None, []
 
     def _give_up_own(self) -> None:
+        """Forget the own part, because the restore may overwrite its tensors."""
         self._live = None
 
     def _settle(self, resume_point: ResumePoint) -> None:

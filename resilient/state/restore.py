@@ -6,12 +6,12 @@ Every job takes this one path, whatever its layout, and wherever its state comes
    processes, and those in the memory of its node. If the job continues from disk, the ranks have
    read the parts first. From these offers, each rank computes the same choice.
 2. **Move.** If the tensors are divided as before, nothing has to be cut. A rank that has its part
-   keeps the memory, and any other rank receives a copy. Replicas are always this case. On a new
+   keeps the memory, and any other rank receives a copy. Replicas never need a cut. On a new
    mesh, each rank assembles its part from boxes of the old ones; see reshard.py.
 3. **Load.** The part goes into the objects, and each rank gets its own small state.
 
-On a new mesh, a rank frees each old tensor as soon as this has moved, so that it never has two
-parts on its device. A further fault during such a change returns the job to a memory
+On a new mesh, a rank frees each old tensor as soon as the tensor has moved. So the rank never has
+two parts on its device. A further fault during such a change returns the job to a memory
 checkpoint.
 """
 
@@ -56,7 +56,7 @@ class RankOptions(NamedTuple):
 
 
 class _Report(msgspec.Struct, frozen=True, array_like=True):
-    """What a rank tells all other ranks before the state is moved.
+    """The report that a rank sends to all other ranks before the state is moved.
 
     Attributes:
         orders: for each optimizer, a checksum of the order of its parameters.
@@ -79,9 +79,9 @@ class Holdings:
     Attributes:
         give_up: makes the process forget all parts that it has, so that their memory can be freed.
         give_up_own: does so only for the part with which the process has trained.
-        parts: those in the process.
-        in_memory: the functions that read those in the memory of its node.
-        shard: the shard that the process has had of this state, also if it has lost it, or -1.
+        parts: the parts that are in the process.
+        in_memory: for each part in the memory of the node, a function that reads the part.
+        shard: the shard with which the process has trained, even if its tensors are gone, or -1.
         record: the small state that this process or its predecessor has kept of the step.
     """
 
@@ -105,12 +105,12 @@ class Restoration:
     Attributes:
         placement: how the new generation divides the state, and the place of this rank.
         shards: the new shard of each rank.
-        options: those of each rank, after `describe`.
+        options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
         was_alone: the state comes from a single rank, after `describe`.
 
     Args:
-        place: has the new mesh and the new generation.
+        place: a placement with only the new mesh and the new generation.
         has_tables: the mesh may cut the tensors, or put them on different stages.
         old_id: the `Placement.sharding_id` of the old state. None: the job begins at step 0.
         group: the process group of all ranks, or None if there is only one rank.
@@ -175,7 +175,7 @@ class Restoration:
     # ------------------------------------------------------------ describing
 
     def describe(self, options: RankOptions, holdings: Holdings) -> None:
-        """Tell all ranks what this one has.
+        """Exchange the options and the offers of all ranks.
 
         Raises:
             ConfigError: replicas have other optimizers.
