@@ -103,11 +103,26 @@ class Fills(TorchFunctionMode):
         self._record, self._known = record, dict(record) if puts_off else {}
         self._seen: Record = {}
         self._interception: ExitStack | None = None
+        self._watched: WeakSet[UntypedStorage] = WeakSet()
+        self._has_used_watched = False
         record.clear()
 
     def begin(self) -> None:
         """Begin to watch the calls of this thread. The first call of a model ends this."""
         self._interception = interception.intercept(self, self.end)
+
+    def watch(self, tensors: Iterable[Tensor]) -> None:
+        """Find out whether the values of these tensors matter from now on; see `needs_watched`."""
+        for storage in map(_storage_of, tensors):
+            if storage is None:
+                self._has_used_watched = True  # its uses cannot be recognized
+            else:
+                self._watched.add(storage)
+
+    def needs_watched(self, overwritten: Iterable[Tensor]) -> bool:
+        """Return whether a watched tensor may have been used, or is not going to be overwritten."""
+        unneeded = set(map(_storage_of, overwritten)) if self._interception else set()
+        return self._has_used_watched or not unneeded.issuperset(self._watched)
 
     def end(self, overwritten: Iterable[Tensor] = (), *, allocates: bool = True) -> None:
         """Stop watching, and make up for all writes except those to the overwritten tensors.
@@ -143,6 +158,9 @@ class Fills(TorchFunctionMode):
             name = getattr(func.__self__, "__name__", "")
         if name in _WITHOUT_VALUES or self._interception is None:
             return func(*args, **kwargs)
+        if self._watched and not self._has_used_watched:
+            storages = map(_storage_of, _tensors_in((args, kwargs)))
+            self._has_used_watched = any(its in self._watched for its in storages)
         tensor = args[0] if args else kwargs.get("tensor")
         if (name in _FILLS or _pending) and plain_storage(tensor) is not None:
             if name in _VIEWS and (name != "__getitem__" or type(args[1]) is int):
@@ -153,7 +171,7 @@ class Fills(TorchFunctionMode):
                 if (result := handle(name, func, tensor, args[1:], options)) is not None:
                     return result
         for used in _tensors_in((args, kwargs)) if _unread else ():
-            storage = plain_storage(local_tensor(used))
+            storage = _storage_of(used)
             for its in list(_unread) if storage is None else [storage]:  # it may wrap any tensor
                 _make_up(its)
         result = func(*args, **kwargs)
@@ -249,6 +267,10 @@ def _new_memory(size: int, device: torch.device, writes: _Writes) -> UntypedStor
     return storage
 
 
+def _storage_of(tensor: Tensor) -> UntypedStorage | None:
+    return plain_storage(local_tensor(tensor))
+
+
 def _is_large(tensor: Any) -> bool:
     is_plain = plain_storage(tensor) is not None and (tensor.is_cpu or tensor.is_cuda)
     return is_plain and tensor.nbytes >= MIN_BYTES
@@ -275,7 +297,7 @@ def _tensors_in(values: Any) -> Iterator[Tensor]:
 
 def pending_writes(tensor: Tensor) -> object:
     """Return a value that changes with each write to a pending tensor, and None for other ones."""
-    storage = plain_storage(local_tensor(tensor))
+    storage = _storage_of(tensor)
     return None if storage is None else _pending.get(storage)
 
 
@@ -300,7 +322,7 @@ def take_over(new: Tensor, old: Tensor) -> None:
 
 
 def allocate(tensor: Tensor) -> Tensor:
-    """Give a parameter its memory, if `Fills.end` has left this to `take_over`, and return it."""
+    """Give a pending tensor its memory and its values, and return it."""
     if (storage := plain_storage(tensor)) is not None:
         _make_up(storage)
     return tensor

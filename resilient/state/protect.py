@@ -27,7 +27,7 @@ from operator import is_
 from typing import Any
 
 import msgspec
-from torch import nn
+from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.core.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
@@ -53,6 +53,7 @@ from resilient.state.registry import ProtectedObjects
 from resilient.state.restore import Holdings, RankOptions, Restoration, offer_of
 from resilient.state.snapshot import RANK, BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.state.transfer import Link
+from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import local_tensor, scale_of, version_of
 from resilient.wire import WriteCheckpoint
 
@@ -79,6 +80,8 @@ class Protected:
         rebalances: whether slow ranks get fewer samples (`--slow-ranks rebalance`). It is the same
             on all ranks.
         verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
+        needs_first_weights: whether the last set-up of any rank has needed the weights that DDP
+            broadcasts. It is None before the first call of `protect`.
 
     Args:
         page: the progress page, which keeps the small state of the rank if this process dies.
@@ -107,6 +110,7 @@ class Protected:
         self._memory_checkpoints = memory_checkpoints
         self._wants_to_rebalance, self.rebalances = rebalances, False
         self.verify_every = verify_every
+        self.needs_first_weights: bool | None = None
         self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
         self.checkpoint_directory = checkpoint_directory
         self._note = note or (lambda line: None)
@@ -157,6 +161,7 @@ class Protected:
         copy_every: int | None = None,
         predecessor: Page | None = None,
         confirm: Callable[[], None] = lambda: None,
+        needs_first_weights: bool = False,
     ) -> int:
         """Restore the objects to the resume point of a new generation. All ranks of the group call
         this.
@@ -170,6 +175,7 @@ class Protected:
             copy_every: see `Parallel`.
             predecessor: the progress page of the process that had this rank before.
             confirm: see `Link`.
+            needs_first_weights: see `RankOptions`.
 
         Returns:
             The number of committed steps.
@@ -204,9 +210,10 @@ class Protected:
         restoration = Restoration(registry, place, old_id, rank, group, link, has_tables=bool(mesh))
         holdings = self._holdings(resume_point, restoration)
         holdings.record = None if is_initial else self._find_record(predecessor)
-        restoration.describe(self._own_options(copy_every), holdings)
+        restoration.describe(self._own_options(copy_every, needs_first_weights), holdings)
         self._options = restoration.options
         self._is_young = any(its.is_young for its in self._options)
+        self.needs_first_weights = any(its.needs_first_weights for its in self._options)
         self._agree_on_options(restoration.placement, restoration.shards, step, predecessor)
         if is_initial:
             restoration.begin()
@@ -275,14 +282,14 @@ class Protected:
         """Return the process group of all ranks, or None if this rank is alone."""
         return self._group() if self._world_size > 1 else None
 
-    def _own_options(self, copy_every: int | None) -> RankOptions:
+    def _own_options(self, copy_every: int | None, needs_first_weights: bool) -> RankOptions:
         """Return the options of this process, for the other ranks."""
         node, checkpoints = int(os.environ.get("GROUP_RANK", "0")), self._memory_checkpoints
         intervals = 0, 0
         if checkpoints is not None:
             intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
         wishes = self._wants_to_rebalance, self.verify_every
-        return RankOptions(node, *intervals, *wishes, self._is_young)
+        return RankOptions(node, *intervals, *wishes, self._is_young, needs_first_weights)
 
     def release(self) -> None:
         """Release the user's objects at the end of a generation. The state of the last commit is
@@ -337,6 +344,12 @@ class Protected:
         live = self._live
         own = [self._own_part(live.step)] if live is not None and live.is_intact() else []
         return self.borrowed + own
+
+    def keeps(self, tensors: Sequence[Tensor]) -> list[bool]:
+        """Return for each tensor whether it shares its storage with the committed tensor state."""
+        state = self._live.tensors().values() if self._live else ()
+        kept = {plain_storage(local_tensor(tensor)) for tensor in state}
+        return [plain_storage(local_tensor(tensor)) in kept for tensor in tensors]
 
     def _parts_of(self, step: int, sharding_id: int) -> dict[Offer, StateSnapshot]:
         """Return the parts of a step that are in this process."""

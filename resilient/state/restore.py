@@ -45,6 +45,7 @@ class RankOptions(NamedTuple):
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         rebalances, verify_every: see `Protected`.
         is_young: the job has begun at step 0, and has no memory checkpoint yet.
+        needs_first_weights: the set-up of this rank has needed the weights that DDP broadcasts.
     """
 
     node: int
@@ -53,6 +54,7 @@ class RankOptions(NamedTuple):
     rebalances: bool
     verify_every: int
     is_young: bool
+    needs_first_weights: bool
 
 
 class _Report(msgspec.Struct, frozen=True, array_like=True):

@@ -2,8 +2,8 @@
 
 DDP exchanges the gradients with its own reducer. While a train function runs, three things differ:
 
-* The constructor broadcasts the parameters of rank 0 only at the beginning of a job. After a fault,
-  this would overwrite the state that a surviving rank has.
+* The constructor broadcasts only those tensors of rank 0 that the caller chooses. After a fault,
+  the broadcast is usually wasted, and it could overwrite the state that a surviving rank has.
 * The reducer gets its final buckets at once. Otherwise it would change them after its first step.
   This changes the order of the sums, so a run with a recovery would have other bits.
 * The reducer ends with the generation, because the parameters may live longer than their group.
@@ -22,42 +22,53 @@ from contextlib import AbstractContextManager, suppress
 from typing import Any, NoReturn
 
 import torch
+from torch import Tensor
+from torch.distributed import utils
 from torch.nn.parallel import DistributedDataParallel
 
 from resilient.errors import ConfigError
 
+Send = Callable[[list[Tensor]], None]
+
 _init = DistributedDataParallel.__init__
 _make_reducer = DistributedDataParallel._ddp_init_helper
 _sync_buffers = DistributedDataParallel._sync_buffers
+_sync_tensors = utils._sync_params_and_buffers
 _with_reducer: weakref.WeakSet[Any] = weakref.WeakSet()  # also copies, which run no constructor
 
 
 def begin_generation(
     *,
-    may_broadcast: bool,
-    wrapping: Callable[[], AbstractContextManager[None]],
+    begin: Callable[[], None],
+    broadcast: Callable[[list[Tensor], Any, Send], None],
     waiting: Callable[[], AbstractContextManager[None]],
     add: Callable[[DistributedDataParallel], object],
 ) -> None:
     """Change all DDP modules that are created from now on.
 
     Args:
-        may_broadcast: no rank has a state yet.
-        wrapping: returns the context in which each constructor runs.
+        begin: is called at the beginning of each constructor.
+        broadcast: gets the tensors that a constructor is about to broadcast, their process group,
+            and the function that broadcasts tensors.
         waiting: returns the context of each broadcast of buffers, which waits for other ranks.
         add: is called with each new DDP module.
     """
 
+    def sync(group: Any, tensors: list[Tensor], *options: Any) -> None:
+        broadcast(tensors, group, lambda chosen: _sync_tensors(group, chosen, *options))
+
     @functools.wraps(_init)
     def init(*args: Any, **kwargs: Any) -> None:
-        bound = inspect.signature(_init).bind(*args, **kwargs)
-        self, arguments = args[0], bound.arguments
-        arguments["init_sync"] = may_broadcast and arguments.get("init_sync", True)
+        self, arguments = args[0], inspect.signature(_init).bind(*args, **kwargs).arguments
         for name in ("mixed_precision", "delay_all_reduce_named_params"):
             if arguments.get(name) is not None:  # their hooks cannot be removed from the module
                 _refuse(f"{name}=")
-        with wrapping():
-            _init(*bound.args, **bound.kwargs)
+        begin()
+        utils._sync_params_and_buffers = sync  # type: ignore[assignment]
+        try:
+            _init(*args, **kwargs)
+        finally:
+            utils._sync_params_and_buffers = _sync_tensors
         if self._use_python_reducer:
             _refuse('torch._dynamo.config.optimize_ddp = "python_reducer"')
         self.reducer._push_all_rebuilt_params()

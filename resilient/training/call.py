@@ -7,14 +7,14 @@ returned, and `close` in any case.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
@@ -29,7 +29,7 @@ from resilient.frameworks import accelerate
 from resilient.gradients.pipeline import Pipeline
 from resilient.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
-from resilient.state.fills import Fills
+from resilient.state.fills import Fills, allocate
 from resilient.state.gather import make_own_group
 from resilient.state.optimizers import KeptGradients
 from resilient.state.parts import MIN_ID_OF_TABLES, Mesh
@@ -42,6 +42,7 @@ from resilient.training.batch_hooks import BatchHooks
 from resilient.training.build import modules_in
 from resilient.training.checks import ScriptChecks
 from resilient.training.context import ProcessContext
+from resilient.training.first_weights import to_broadcast_again
 from resilient.training.monitors import Monitors
 from resilient.training.steps import Steps
 
@@ -72,16 +73,16 @@ class TrainCall:
         self._mesh: DeviceMesh | None = None
         self._data_mesh: DeviceMesh | None = None
         self._batch_hooks: list[BatchHooks] = []
-        self._has_requested_batch = False
+        self._has_requested_batch = self._needs_first_weights = False
         self._began_s = time.monotonic()
         context.builds.begin_generation(
             (generation_context.rank, generation_context.world_size, generation_context.mesh)
         )
         ddp.begin_generation(
-            may_broadcast=generation_context.resume_point.kind is ResumeKind.INITIAL,
-            wrapping=self._wrapping,
+            begin=self._begin_building,
+            broadcast=self._broadcast,
             waiting=self.steps.clock.waiting,
-            add=self.steps.gradients.add,
+            add=self._add_wrapped,
         )
         accelerate.begin_generation(device)
 
@@ -142,11 +143,17 @@ class TrainCall:
             )
         return result
 
-    def _wrapping(self) -> AbstractContextManager[None]:
-        """Return the context of DDP's constructor, which may broadcast the first parameters."""
-        self._begin_building()
-        may_broadcast = self.generation_context.resume_point.kind is ResumeKind.INITIAL
-        return self.context.builds.allowing_changes() if may_broadcast else nullcontext()
+    def _broadcast(self, tensors: list[Tensor], group: Any, send: ddp.Send) -> None:
+        """Take part in the broadcast of DDP's constructor; see first_weights.py."""
+        if self.generation_context.resume_point.kind is not ResumeKind.INITIAL:
+            tensors = to_broadcast_again(tensors, group, self.context.protected)
+        if tensors:
+            with self.context.builds.allowing_changes():
+                send([allocate(tensor) for tensor in tensors])
+
+    def _add_wrapped(self, module: DistributedDataParallel) -> None:
+        self.steps.gradients.add(module)
+        self.fills.watch(_tensors_of([module]))
 
     def pipeline(self, *arguments: Any) -> Pipeline:
         self.steps.check()
@@ -214,6 +221,7 @@ class TrainCall:
         self._check_protectable(objects, has_unnamed)
         self.before_protect()
         objects = self._with_own_objects(objects)
+        self._needs_first_weights = self.fills.needs_watched(_tensors_of(objects.values()))
         mesh = self._find_mesh(objects)
         if mesh is None:
             steps.gradients.check_covers(objects)
@@ -348,6 +356,7 @@ class TrainCall:
             copy_every=None if parallel is None else parallel.copy_every,
             predecessor=generation_context.predecessor,
             confirm=self.steps.votes.confirm,
+            needs_first_weights=self._needs_first_weights,
         )
 
     # ------------------------------------------------------------ in the loop
@@ -407,3 +416,9 @@ class TrainCall:
         self._mesh = self._data_mesh = self._checks = None
         self.context.protected.release()
         self.context.protected.rank_state.detach(resets=is_interrupted)
+
+
+def _tensors_of(objects: Iterable[Any]) -> list[Tensor]:
+    """Return the parameters and the buffers of the modules among these objects."""
+    modules = [its for its in objects if isinstance(its, nn.Module)]
+    return [tensor for its in modules for tensor in (*its.parameters(), *its.buffers())]

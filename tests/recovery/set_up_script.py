@@ -47,6 +47,10 @@ def main(job: resilient.Job, out: Path, words: list[str]) -> None:
         time.sleep(3)
     noise = torch.randn(WIDTH).to(job.device)
     model = fully_shard(net) if "fsdp" in words else DistributedDataParallel(net)
+    if "late copy" in words and (job.rank == 1 or "on all ranks" in words):
+        first = copy.deepcopy(net[2]).requires_grad_(False)  # it has the weights of rank 0
+    if "late read" in words:  # a recovery broadcasts again, but not into the state of a survivor
+        net[2].weight.sum().item()
     optimizer = torch.optim.AdamW(model.parameters())
     loader = job.loader(data, 2)
     weights = [local_tensor(net[index].weight) for index in (0, 2, 3)]

@@ -16,7 +16,7 @@ from tests.launcher.harness import Launcher
 pytestmark = pytest.mark.any_device
 
 SCRIPT = Path(__file__).with_name("set_up_script.py")
-KILL = "kill:rank=0,step=5"
+KILL, KILL_1 = "kill:rank=0,step=5", "kill:rank=1,step=5"
 PUT_OFF, FILLED = [True, False, True], [False] * 3  # the script reads the second weight
 
 CASES = {  # the words for the script, the faults, and the last call of ranks 0 and 1
@@ -25,6 +25,9 @@ CASES = {  # the words for the script, the faults, and the last call of ranks 0 
     "fsdp": (["fsdp"], [KILL], PUT_OFF, PUT_OFF),
     "build": (["build"], [KILL], [True] * 3, FILLED),
     "a seed for each rank": (["seeds"], [KILL], FILLED, PUT_OFF),
+    "a copy after DDP": (["seeds", "late copy", "on all ranks"], [KILL], FILLED, FILLED),
+    "only the dead rank has copied": (["seeds", "late copy"], [KILL_1], FILLED, FILLED),
+    "build, and a read after DDP": (["build", "late read"], [KILL], [True, False, True], FILLED),
     "two faults": ([], [KILL, "kill:rank=1,step=7"], PUT_OFF, PUT_OFF),
     "step 0": ([], ["kill:rank=0,step=0"], FILLED, FILLED),
     "before protect": ([], [KILL, "kill:rank=0,at=building,generation=1"], FILLED, FILLED),

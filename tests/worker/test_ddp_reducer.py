@@ -53,7 +53,10 @@ def generation(
         context, CPU, exact=False, clock=clock or Mock(), before_sending=before_sending
     )
     ddp.begin_generation(
-        may_broadcast=is_first, wrapping=nullcontext, waiting=nullcontext, add=gradients.add
+        begin=lambda: None,
+        broadcast=lambda tensors, group, send: send(tensors if is_first else []),
+        waiting=nullcontext,
+        add=gradients.add,
     )
     yield gradients
     ddp.end_generation()
