@@ -80,7 +80,7 @@ class Protected:
         rebalances: whether slow ranks get fewer samples (`--slow-ranks rebalance`). It is the same
             on all ranks.
         verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
-        needs_first_weights: whether the last set-up of any rank has needed the weights that DDP
+        needs_first_weights: whether a set-up of any rank has needed the weights that DDP
             broadcasts. It is None before the first call of `protect`.
 
     Args:
@@ -191,6 +191,7 @@ class Protected:
             self._memory_checkpoints.stop()  # the tensors are about to be overwritten
         self.release()
         self._final, self._resume_point = None, resume_point
+        needs_first_weights |= bool(self.needs_first_weights)
         self._is_young |= resume_point.kind is ResumeKind.INITIAL
         self._rank, self._world_size = rank, world_size
         self._group = _no_group if group is None else weakref.ref(group)

@@ -45,7 +45,7 @@ class RankOptions(NamedTuple):
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         rebalances, verify_every: see `Protected`.
         is_young: the job has begun at step 0, and has no memory checkpoint yet.
-        needs_first_weights: the set-up of this rank has needed the weights that DDP broadcasts.
+        needs_first_weights: a set-up has needed the weights that DDP broadcasts.
     """
 
     node: int

@@ -14,7 +14,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
@@ -29,7 +28,7 @@ from resilient.frameworks import accelerate
 from resilient.gradients.pipeline import Pipeline
 from resilient.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
-from resilient.state.fills import Fills, allocate
+from resilient.state.fills import Fills
 from resilient.state.gather import make_own_group
 from resilient.state.optimizers import KeptGradients
 from resilient.state.parts import MIN_ID_OF_TABLES, Mesh
@@ -37,12 +36,11 @@ from resilient.stderr import say
 from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, split_axis
 from resilient.torch_private.tensors import mark_as_stepped, sharded_parameters
-from resilient.training import epochs, first_call, sections
+from resilient.training import epochs, first_call, first_weights, sections
 from resilient.training.batch_hooks import BatchHooks
 from resilient.training.build import modules_in
 from resilient.training.checks import ScriptChecks
 from resilient.training.context import ProcessContext
-from resilient.training.first_weights import to_broadcast_again
 from resilient.training.monitors import Monitors
 from resilient.training.steps import Steps
 
@@ -82,7 +80,7 @@ class TrainCall:
             begin=self._begin_building,
             broadcast=self._broadcast,
             waiting=self.steps.clock.waiting,
-            add=self._add_wrapped,
+            add=self.steps.gradients.add,
         )
         accelerate.begin_generation(device)
 
@@ -146,14 +144,10 @@ class TrainCall:
     def _broadcast(self, tensors: list[Tensor], group: Any, send: ddp.Send) -> None:
         """Take part in the broadcast of DDP's constructor; see first_weights.py."""
         if self.generation_context.resume_point.kind is not ResumeKind.INITIAL:
-            tensors = to_broadcast_again(tensors, group, self.context.protected)
+            tensors = first_weights.to_broadcast_again(tensors, group, self.context.protected)
         if tensors:
             with self.context.builds.allowing_changes():
-                send([allocate(tensor) for tensor in tensors])
-
-    def _add_wrapped(self, module: DistributedDataParallel) -> None:
-        self.steps.gradients.add(module)
-        self.fills.watch(_tensors_of([module]))
+                self.fills.watch(first_weights.broadcast(tensors, group, send))
 
     def pipeline(self, *arguments: Any) -> Pipeline:
         self.steps.check()
