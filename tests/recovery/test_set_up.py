@@ -48,6 +48,8 @@ def test_a_recovery_puts_fills_off(name: str, launcher: Launcher, tmp_path: Path
         )  # fmt: skip
         assert job.wait() == 0, job.stderr
         assert len(job.effects("PublishPlan")) > len(faults), job.stderr
+        if faults and "build" in words:  # the survivor's state is intact, so no step is repeated
+            assert job.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 5
         calls = map(json.loads, (out / "calls.jsonl").read_text().splitlines())
         return [(out / f"final-{rank}").read_text() for rank in range(2)], list(calls)
 
