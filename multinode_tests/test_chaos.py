@@ -195,6 +195,8 @@ def test_random_faults(make_job, net, etcd3, nemesis, unbroken, num_rounds):
             finally:
                 told[-1] = " ".join(one.log)
             job.wait_progress(5, PROGRESS_TIMEOUT_S)
+        while job.history.num_committed < num_steps - 100:  # short rounds leave thousands of steps
+            job.wait_progress(50, PROGRESS_TIMEOUT_S)
         job.finished(
             unbroken(2, arguments),
             exact=False,
