@@ -533,6 +533,9 @@ def _try_plan(draft: DecisionDraft) -> None:
             w for w in draft.living() if w.node in chosen.late_sources and w in draft.state.unranked
         ]
         kill_late(draft, slow, "did not reach the train function in time")
+        for node in sorted(chosen.late_sources):
+            for slot in slots_of(draft.state, node):
+                draft.launch(slot, node)
         _wait_for_workers(draft)
         late, chosen = False, choose_members(draft.state)
     if chosen.source_nodes and _too_few(draft.state, chosen, chosen.coming):
@@ -699,6 +702,9 @@ def _has_min_nodes(draft: DecisionDraft, chosen: Membership, late: bool) -> bool
     if not _too_few(state, chosen, chosen.coming):
         if late or state.min_nodes_deadline_s is not None:
             _wait_for_workers(draft)
+        # The time limit also applies to the workers that replace dead ranks, so start them now.
+        for slot in chosen.to_start:
+            draft.launch(slot, slot.node)
         staff(draft, needed=True)
         return False
     never_began = state.plan is not None and not state.plan.first_world_size
