@@ -136,7 +136,7 @@ def judge(state: JobState) -> FaultVerdict:
     state = counted
     # An error that shows that the ranks need new processes costs one generation. If the same error
     # comes again, the generation counts as any other.
-    made_no_progress = not state.stepped or _is_repeated(state)
+    made_no_progress = (not state.stepped or _is_repeated(state)) and not _may_be_ahead(state)
     num_without_progress = (
         state.num_without_progress + (not needs_new_process) if made_no_progress else 0
     )
@@ -207,6 +207,18 @@ def _is_repeated(state: JobState) -> bool:
         and plan.resume_point.step < state.reached_step - 1
         and state.committed_step <= state.reached_step
     )
+
+
+def _may_be_ahead(state: JobState) -> bool:
+    """Return whether the generation may have committed more steps than the coordinator knows of.
+
+    A rank reports only its first step until it leaves the generation. So if all ranks are lost with
+    their nodes, they may have trained for hours since that report, or may still be training.
+    """
+    assert state.plan is not None
+    lost = {fault.rank for fault in state.faults if fault.kind is FaultKind.NODE_LOST}
+    may_have_trained = state.stepped or bool(state.ranks_possibly_training)
+    return may_have_trained and len(lost) == state.plan.world_size
 
 
 def _is_same_checkpoint(state: JobState) -> bool:

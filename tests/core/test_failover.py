@@ -82,6 +82,22 @@ def test_steps_of_dead_ranks_count_after_their_node_has_lost_its_lease() -> None
     assert job.core.num_without_progress == 0
 
 
+def test_a_generation_of_which_no_rank_is_left_may_have_made_new_steps() -> None:
+    """The archive is from before the first step, so the generation only seems to repeat steps."""
+    job = training()
+    assert job.published is not None and job.published.archive is not None
+    archive = replace(
+        job.published.archive, committed_step=9, reached_step=9, num_without_progress=2
+    )
+    job.published, job.state = replace(job.published, archive=archive), None
+    job.gone("n0")
+    job.gone("n1")
+    job.arrive("n2")
+    job.elect("n2")
+    job.joined("n2")
+    assert job.core.phase is Phase.COLLECTING and job.core.num_without_progress == 0
+
+
 def test_while_everybody_trains_nobody_notices() -> None:
     job = training()
     assert job.elect("n1") == []

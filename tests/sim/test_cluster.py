@@ -110,6 +110,13 @@ def test_a_seed_that_has_failed_once(seed: int, num_nodes: int) -> None:
     assert run(seed, num_nodes=num_nodes, chosen=chosen).violation is None
 
 
+@pytest.mark.parametrize(
+    "seed", [pytest.param(18560465, id="all are cut off after a return to an older checkpoint")]
+)
+def test_a_seed_with_a_mesh_that_has_failed_once(seed: int) -> None:
+    assert run(seed, num_nodes=8).violation is None
+
+
 def test_a_node_that_is_lost_is_survived() -> None:
     fault = fl.InjectedFault("power", 12.0, node=2, duration_s=400.0)
     chosen = calm(3, 3)
