@@ -189,6 +189,7 @@ def modules_loaded_by(statement: str) -> set[str]:
         "resilient.core.coordinator",
         "resilient.report",
         "resilient.rendezvous.torchrun",
+        "resilient_run.cli",
     ],
 )
 def test_import_is_light(module: str) -> None:

@@ -26,6 +26,7 @@ nav:
       - Streams: examples/stream.md
       - A GPT on any mesh: examples/char_gpt.md
   - Running:
+      - Options: options.md
       - Several nodes: multi-node.md
       - Fewer ranks: fewer-ranks.md
       - Monitoring: monitoring.md

@@ -1,16 +1,35 @@
-"""The checked options of the command line and the environment, which the agent needs."""
+"""The options of `resilient-run`: one table of them, and their checked values for the agent.
+
+The parser, the help, the checks of the values and docs/options.md all come from `TABLE`. To add an
+option, add a row to the table and an attribute of the same name to `Options`.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import importlib.util
 import math
+import os
+import re
+import textwrap
+from argparse import ArgumentParser, Namespace
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from torch.distributed.argparse_util import check_env, env
+from torch.distributed.elastic.multiprocessing import Std
+from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
+
 from resilient.core.detector import Limits
+from resilient.core.injections import KINDS
 from resilient.core.model import Config
 from resilient.core.node import NodeConfig
+from resilient.errors import ConfigError
+from resilient.torch_private.elastic import logs_specs_class
+from resilient_run import addresses, rdzv
 from resilient_run.logs import LogOptions
-from resilient_run.rdzv import RendezvousOptions
+from resilient_run.names import NodeName
 from resilient_run.zygote import Launch
 
 
@@ -43,6 +62,8 @@ class KubeflowOptions(NamedTuple):
 class Options:
     """The options of one node.
 
+    An attribute with the name of an option has the value of this option, and `TABLE` describes it.
+
     Attributes:
         node: the name of the node, which is unique in the job.
         held_name: the `NodeName` that reserves this name on the host.
@@ -53,24 +74,11 @@ class Options:
             other node.
         detect_hangs: False for `--hang-timeout off`.
         injections: the faults to inject, as given with `--inject`.
-        checkpoint_every: the number of steps between two checkpoints. 0: there is only one when the
-            job has to stop.
-        checkpoint_keep: the number of newest checkpoints that are kept.
-        checkpoint_keep_every: each checkpoint whose step is divisible by this number is kept, too.
-            0: none.
-        checkpoint_copy_to: the URL in an object storage to which the checkpoints are copied. "":
-            none.
-        memory_checkpoint_every: the number of steps between two checkpoints in the memory of the
-            node. 0: there are none. None: they cost about 0.5 % of the time.
-        signals_to_handle: the value of torchrun's option `--signals-to-handle`.
-        signals: the numbers of these signals.
+        signals: the numbers of the signals in `signals_to_handle`.
         error_file: the file for the first failure of the job. "": none.
         dashboard: host and port of the page of the job. None: there is no page.
         metrics: host and port of the metrics for Prometheus. None: there are no metrics.
-        tensorboard: the directory for the event files of TensorBoard. "": there are none.
         kubeflow: None if Kubeflow Trainer does not ask for the progress of the job.
-        slow_ranks: "report" names slow ranks, "replace" also replaces their processes, "rebalance"
-            also gives them fewer samples, and "off" does nothing.
     """
 
     launch: Launch
@@ -82,11 +90,11 @@ class Options:
     argv: tuple[str, ...] = ()
     role: str = "default"
     node: str = "localhost"
-    held_name: Any = None
+    held_name: NodeName | None = None
     host: str = "127.0.0.1"
     ports: range | None = None
     interface: str = ""
-    rendezvous: RendezvousOptions = field(default_factory=RendezvousOptions)
+    rendezvous: rdzv.RendezvousOptions = field(default_factory=rdzv.RendezvousOptions)
     master_port: int = 0
     detect_hangs: bool = True
     injections: tuple[str, ...] = ()
@@ -122,4 +130,347 @@ class Options:
             give_up_s=self.config.min_nodes_timeout_s if self.rendezvous.has_peers else math.inf,
             grace_s=self.config.grace_s,
             persists=self.config.persists,
+        )
+
+
+# ---------------------------------------------------------------- the values of single options
+
+
+def _positive(seconds: float) -> float:
+    if not 0 < seconds < math.inf:
+        raise ValueError("must be a positive number")
+    return seconds
+
+
+def _hang_timeout(text: str) -> float | str:
+    with contextlib.suppress(ValueError):
+        return text if text in ("auto", "off") else _positive(float(text))
+    raise ValueError("must be a positive number, auto or off")
+
+
+def _node_range(text: str) -> str:
+    """Return "MIN:MAX", also for a single number."""
+    low, high = parse_min_max_nnodes(text)
+    if not 1 <= low <= high:
+        raise ValueError("must be MIN:MAX with 1 <= MIN <= MAX")
+    return f"{low}:{high}"
+
+
+def _num_slots(text: str) -> int:
+    try:
+        number = int(text)
+    except ValueError:
+        number = _count_devices(text)
+    if number < 1:
+        raise ValueError("must be at least 1")
+    return number
+
+
+def _count_devices(kind: str) -> int:
+    """Ask torch in another process. Torch may initialise CUDA, and then a process cannot fork."""
+    read_fd, write_fd = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        try:
+            answer = str(determine_local_world_size(kind))
+        except Exception as error:
+            answer = f"error: {error}"
+        os.write(write_fd, answer.encode()[:4000])
+        os._exit(0)
+    os.close(write_fd)
+    with os.fdopen(read_fd) as file:
+        answer = file.read()
+    os.waitpid(pid, 0)
+    if not answer.isdigit():
+        raise ValueError(answer.removeprefix("error: ") or "torch gave no answer")
+    return int(answer)
+
+
+def _writable(directory: str) -> str:
+    """Check that the workers can create the directory and write to it."""
+    place = os.path.abspath(directory)
+    while not os.path.lexists(place):
+        place = os.path.dirname(place)
+    if not os.path.isdir(place):
+        raise ValueError(f"{place} is not a directory")
+    if not os.access(place, os.W_OK | os.X_OK):
+        raise ValueError(f"{place} cannot be written to")
+    return directory
+
+
+def _address(text: str) -> tuple[str, int]:
+    with contextlib.suppress(ValueError):
+        host_port = text if ":" in text else f"{addresses.LOOPBACK}:{text}"
+        return addresses.split_host_port(host_port, -1)
+    raise ValueError("must be PORT or HOST:PORT, such as 8080 or 0.0.0.0:8080")
+
+
+def _local_ranks(text: str) -> set[int]:
+    with contextlib.suppress(ValueError):
+        return set(map(int, text.split(",")))
+    raise ValueError("must be numbers, as 0,1,2")
+
+
+# ---------------------------------------------------------------- the table
+
+
+class Option(NamedTuple):
+    """One row of the table.
+
+    Attributes:
+        usage: the name and a placeholder for the value. N and STEPS stand for an integer, SECONDS
+            for a number, and {a,b} for a choice. An option that torchrun has keeps torchrun's type.
+        text: the description for the help and the documentation.
+        default: None leaves torchrun's default. An option with the default [] may be repeated.
+        minimum: the smallest allowed number.
+        needs_checkpoint_dir: the option has no meaning without --checkpoint-dir.
+        read: checks and converts the value, unless it is empty. Its exception says what is wrong.
+        is_common: `--help` shows the option.
+    """
+
+    usage: str
+    text: str
+    default: Any = None
+    minimum: int | None = None
+    needs_checkpoint_dir: bool = False
+    read: Callable[[Any], Any] | None = None
+    is_common: bool = False
+
+    @property
+    def name(self) -> str:
+        return self.usage.split()[0]
+
+    @property
+    def attribute(self) -> str:
+        """The name under which argparse stores the value."""
+        return self.name.removeprefix("--").replace("-", "_")
+
+    @property
+    def description(self) -> str:
+        """The text, followed by what the other columns mean for a user."""
+        needs = " It needs --checkpoint-dir." if self.needs_checkpoint_dir else ""
+        repeated = " It may be repeated." if self.default == [] else ""
+        default = f" The default is {self.default}." if self.default else ""
+        return self.text + needs + repeated + default
+
+    def add_to(self, parser: ArgumentParser) -> None:
+        """Add the option as torchrun would: also with underscores, and as a PET_ variable."""
+        names, value = sorted({self.name, f"--{self.attribute}"}), self.usage.partition(" ")[2]
+        if not value:
+            parser.add_argument(*names, action=check_env)
+            return
+        parser.add_argument(
+            *names,
+            action="append" if self.default == [] else env,
+            type={"N": int, "STEPS": int, "SECONDS": float}.get(value, str),
+            choices=value[1:-1].split(",") if value.startswith("{") else None,
+            default=self.default,
+        )
+
+    def value_in(self, args: Namespace) -> Any:
+        """Return the checked and converted value. A mistake raises a ConfigError."""
+        value = getattr(args, self.attribute)
+        if value and self.needs_checkpoint_dir and not args.checkpoint_dir:
+            raise ConfigError(f"{self.name} needs --checkpoint-dir")
+        if self.minimum is not None and value is not None and not value >= self.minimum:
+            rule = f"be at least {self.minimum}" if self.minimum else "not be negative"
+            raise ConfigError(f"{self.name} must {rule}")
+        if self.read is None:
+            return value
+        value = self.default if value == "" else value
+        try:
+            return value if value in (None, "") else self.read(value)
+        except ConfigError:
+            raise
+        except Exception as error:  # the parsers of torchrun raise all kinds of exceptions
+            raise ConfigError(f"{self.name} {_shown(value)}: {str(error) or repr(error)}") from None
+
+
+# fmt: off
+TABLE = {
+  "Processes": (
+    Option("--nproc-per-node N", "The number of ranks on this node. The values gpu, cpu and auto "
+           "start one rank for each device.", default="1", read=_num_slots, is_common=True),
+    Option("--standalone", "Run on this node alone, without a rendezvous.", is_common=True),
+    Option("--module", "Run SCRIPT as a Python module. The short form is -m."),
+    Option("--no-python", "Run SCRIPT as a command, without Python."),
+    Option("--start-method {fork,spawn,forkserver}", "With fork or forkserver, workers are forked "
+           "from a process that has imported torch. With spawn, each worker is a fresh "
+           "interpreter, for scripts that cannot be forked.", default="fork"),
+    Option("--preload MODULE", "Import this module before the workers are forked.", default=[]),
+    Option("--role NAME", "The role of this node's ranks, which they find in ROLE_NAME."),
+    Option("--numa-binding MODE", "Bind each rank to the cores near its GPU, as torchrun does."),
+    Option("--virtual-local-rank", "Set LOCAL_RANK to 0, and show each rank only its own GPU."),
+    Option("--signals-to-handle NAMES", "The signals that stop the job, separated by commas.",
+           default="SIGTERM,SIGINT,SIGHUP,SIGQUIT"),
+  ),
+  "Several nodes": (
+    Option("--nnodes MIN:MAX", "The number of nodes. N is the same as N:N.", default="1:1",
+           read=_node_range, is_common=True),
+    Option("--rdzv-backend NAME", "Where the nodes meet: in etcd (etcd3), or at one of the nodes "
+           "(c10d or static).", default="static", is_common=True),
+    Option("--rdzv-endpoint HOST:PORT", "The address at which the nodes meet. Several addresses of "
+           "etcd are separated by commas.", is_common=True),
+    Option("--rdzv-id ID", "The id of the job. Give each job an id of its own.", is_common=True),
+    Option("--rdzv-conf KEY=VALUE,...", "The settings of the rendezvous.", read=rdzv.read_conf),
+    Option("--node-rank N", "The number of this node, for the backend static."),
+    Option("--master-addr HOST", "The address of node 0, for the backend static."),
+    Option("--master-port PORT", "The port of node 0, for the backend static. On one node or with "
+           "etcd, it is the first MASTER_PORT of the ranks."),
+    Option("--local-addr HOST", "The address of this node. It is detected by default."),
+    Option("--port-range LOW-HIGH", "The ports on which this node may listen, for firewalls.",
+           read=addresses.parse_port_range),
+  ),
+  "Fault tolerance": (
+    Option("--spares N", "The number of processes that each node keeps ready to replace a rank.",
+           default=1),
+    Option("--rehearse", "Let each spare run the train function for one step that is thrown away, "
+           "so that a replacement need not compile the model."),
+    Option("--replace {yes,no}", "Whether to replace a dead rank. With no, the other ranks "
+           "continue without it.", default="yes"),
+    Option("--min-world-size N", "Allow the job to continue on as few as N ranks. By default it "
+           "needs all ranks, unless --nnodes MIN:MAX or --replace no allows fewer."),
+    Option("--max-restarts N", "How often a script without @resilient.train is restarted after a "
+           "failure. By default it is not restarted."),
+    Option("--slow-ranks {report,replace,rebalance,off}", "Whether to report a rank that is slower "
+           "than the others. With replace, it also gets a new process, and its device is excluded "
+           "if it stays very slow. With rebalance, it gets fewer samples.", default="report"),
+    Option("--verify-every STEPS", "The steps between two comparisons of the state of all ranks, "
+           "which find silent data corruption. By default there are none.", default=0, minimum=0),
+    Option("--health-check WHAT", "Run your own check: module:function or ./script.", default=[]),
+    Option("--health-interval SECONDS", "The time between two health checks of this node. With 0, "
+           "the node is checked only at the start.", default=10, minimum=0),
+    Option("--inject FAULT", "Practise with a fault, such as kill:rank=2,step=40. The kinds are "
+           f"{', '.join(KINDS)}. With at=optimizer, the fault comes at another point of the step. "
+           "With times=3, it comes three times.", default=[], is_common=True),
+  ),
+  "Checkpoints": (
+    Option("--checkpoint-dir DIR", "Write checkpoints to this directory, and continue from the "
+           "newest one there. All nodes must share it.", default="", read=_writable,
+           is_common=True),
+    Option("--checkpoint-every STEPS", "The steps between two checkpoints. By default there is "
+           "only one at the end.", default=0, minimum=0, needs_checkpoint_dir=True, is_common=True),
+    Option("--checkpoint-keep N", "Keep the N newest checkpoints.", default=2, minimum=1),
+    Option("--checkpoint-keep-every STEPS", "Also keep each checkpoint whose step is divisible by "
+           "this multiple of --checkpoint-every.", default=0, minimum=0),
+    Option("--checkpoint-compress", "Compress the checkpoints with zstd, for slow storage.",
+           needs_checkpoint_dir=True),
+    Option("--checkpoint-copy-to URL", "Also copy the checkpoints to object storage, such as "
+           "s3://bucket/run, and continue from there if the directory has no newer one.",
+           default="", needs_checkpoint_dir=True),
+    Option("--memory-checkpoint-every STEPS", "The steps between two checkpoints in the memory of "
+           "the node, from which the job continues if all ranks die at once. With 0, there are "
+           "none. By default they cost about 0.5 % of the time.", minimum=0),
+  ),
+  "Timeouts": (
+    Option("--hang-timeout TIME", "The seconds without progress after which a rank has hung. With "
+           "auto, they are learned from the usual step. With off, hangs are not detected.",
+           default="auto", read=_hang_timeout),
+    Option("--first-step-timeout SECONDS", "The hang timeout until the second step of a "
+           "generation, while the model is built and restored.", default=300, read=_positive),
+    Option("--start-timeout SECONDS", "The time for all workers to reach the train function, from "
+           "the first one on.", default=600, read=_positive),
+    Option("--interrupt-timeout SECONDS", "The time to leave the train function after a fault. "
+           "Then the worker is killed.", default=5),
+    Option("--kill-timeout SECONDS", "The time for a process to end after SIGKILL. Then its local "
+           "rank is not used any more.", default=10),
+    Option("--rendezvous-timeout SECONDS", "The time to wait for replacements. Then the job "
+           "continues without them, if it may train on fewer ranks.", default=60),
+    Option("--shutdown-timeout SECONDS", "The time to stop after SIGTERM. Then all workers are "
+           "killed. The default is TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or else 30."),
+  ),
+  "Logs and monitoring": (
+    Option("--log-dir DIR", "Write the logs and the journal to this directory.", is_common=True),
+    Option("--redirects STREAMS", "Write stdout (1), stderr (2) or both (3) to files instead of "
+           "the console. 0:1,1:2 chooses by local rank. The short form is -r.",
+           default="0", read=Std.from_str),
+    Option("--tee STREAMS", "Write these streams to files and to the console. The short form is "
+           "-t.", default="0", read=Std.from_str),
+    Option("--local-ranks-filter RANKS", "Show only these local ranks on the console, such as 0,1.",
+           read=_local_ranks),
+    Option("--duplicate-stdout-filters TEXTS", "Copy the stdout lines with these texts to a file."),
+    Option("--duplicate-stderr-filters TEXTS", "Copy the stderr lines with these texts to a file."),
+    Option("--log-line-prefix-template TEXT", "The prefix of the lines that --tee shows."),
+    Option("--logs-specs NAME", "The entry point of a LogsSpecs class.", read=logs_specs_class),
+    Option("--dashboard [HOST:]PORT", "Show the job on a web page at this port. Without a HOST, "
+           "only this machine can reach the page.", read=_address),
+    Option("--metrics [HOST:]PORT", "Serve metrics for Prometheus at this port. Without a HOST, "
+           "only this machine can reach them.", read=_address),
+    Option("--tensorboard DIR", "Also write the values of job.log() to this directory, for "
+           "TensorBoard.", default=""),
+  ),
+  "Accepted without effect": (
+    Option("--monitor-interval SECONDS", "The end of a worker is always noticed at once."),
+    Option("--event-log-handler NAME", "The events of a job always go to its journal."),
+    Option("--run-path", "A forked worker always runs the script in its own interpreter."),
+  ),
+}
+# fmt: on
+OPTIONS = tuple(option for section in TABLE.values() for option in section)
+
+_INTRODUCTION = """\
+usage: resilient-run [option ...] SCRIPT [argument of the script ...]
+
+Launches a distributed training script. It takes every option of torchrun. If the main function of
+the script is decorated with @resilient.train, the job continues when ranks fail.
+
+Train on four GPUs, and write a checkpoint every 100 steps:
+  resilient-run --standalone --nproc-per-node 4 --checkpoint-dir DIR --checkpoint-every 100 train.py
+
+Kill rank 2 at step 40, to see whether the script survives it:
+  resilient-run --standalone --nproc-per-node 4 --inject kill:rank=2,step=40 train.py
+
+--help shows the options that most jobs need, and --help-all shows all options."""
+
+
+def help_text(shows_all: bool) -> str:
+    lines = [_INTRODUCTION]
+    for title, section in TABLE.items():
+        shown = [option for option in section if option.is_common or shows_all]
+        if shown:
+            lines.append(f"\n{title.lower()}:")
+        for option in shown:
+            text = textwrap.wrap(option.description, 74, break_on_hyphens=False)
+            lines.append("\n      ".join([f"  {option.usage}", *text]))
+    return "\n".join(lines) + "\n"
+
+
+def read_values(args: Namespace) -> None:
+    """Check and convert the values in `args`. A mistake raises a ConfigError."""
+    for option in OPTIONS:
+        setattr(args, option.attribute, option.value_in(args))
+    _check_checkpoints(args)
+    _check_exclusions(args)
+
+
+def _shown(value: Any) -> str:
+    return f"{value:.15g}" if isinstance(value, float) else str(value)
+
+
+def _check_checkpoints(args: Namespace) -> None:
+    every = args.checkpoint_every
+    if args.checkpoint_keep_every and (not every or args.checkpoint_keep_every % every):
+        raise ConfigError("--checkpoint-keep-every must be a multiple of --checkpoint-every")
+    if args.verify_every and every % args.verify_every:  # a checkpoint must hold a verified step
+        raise ConfigError("--checkpoint-every must be a multiple of --verify-every")
+    if args.checkpoint_compress and importlib.util.find_spec("zstandard") is None:
+        raise ConfigError("--checkpoint-compress needs zstandard: pip install zstandard")
+    if re.search("//[^/]*:[^/]*@", args.checkpoint_copy_to):
+        raise ConfigError(
+            "--checkpoint-copy-to: all users of this machine can see the password in this URL. Use "
+            "the environment variables of the storage's client"
+        )
+
+
+def _check_exclusions(args: Namespace) -> None:
+    if args.no_python and args.module:
+        raise ConfigError("--no-python and -m exclude each other: give one of them")
+    if args.slow_ranks == "replace" and args.replace == "no":
+        raise ConfigError("--slow-ranks replace and --replace no exclude each other")
+    if args.verify_every and args.replace == "no":
+        raise ConfigError("--verify-every must be able to replace processes: remove --replace no")
+    if args.verify_every and args.memory_checkpoint_every is not None:
+        raise ConfigError(
+            "--verify-every also sets the steps of the memory checkpoints: remove "
+            "--memory-checkpoint-every"
         )

@@ -1,10 +1,8 @@
-"""Reads and checks `--nnodes` and the `--rdzv-...` options, which say how the nodes of a job find
-each other.
+"""Reads and checks the `--rdzv-...` options, which say how the nodes of a job find each other.
 
 The options have the same meaning as for torchrun. A job on one node needs no rendezvous, whatever
 backend is given. The nodes of a larger job meet in etcd, or in a rendezvous that the agent at the
-endpoint serves. The table `_TIMES` and the constants above it show how each key of `--rdzv-conf` is
-used.
+endpoint serves. The constants below show how each key of `--rdzv-conf` is used.
 """
 
 from __future__ import annotations
@@ -17,12 +15,15 @@ import re
 import secrets
 import shlex
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from resilient.errors import ConfigError
+from resilient.rendezvous import etcd_options
 from resilient.stderr import one_line, write
+from resilient.torch_private.elastic import parse_rendezvous_config
+from resilient_run.addresses import join_host_port, split_host_port
 
 DEFAULT_PORT = 29400  # the default of torchrun's backend c10d
 DEFAULT_MASTER_PORT = 29500  # the default of torchrun's backend static
@@ -40,8 +41,16 @@ _IGNORED = (
     "use_libuv",
 )
 """Keys of torchrun that have no effect here, because `resilient-run` does not need them."""
-_C10D_KEYS = ("is_host", "lease", "secret_file")
+_C10D_KEYS = ("is_host", "secret_file")
 """Keys that only the backend c10d has."""
+_TIMES = {
+    "join_timeout": "min_nodes_timeout_s",
+    "timeout": "min_nodes_timeout_s",
+    "last_call_timeout": "last_call_s",
+    "grow_delay": "grow_delay_s",
+    "orphan_timeout": "orphan_timeout_s",
+}
+"""The field of `Config` that each time in --rdzv-conf sets."""
 
 
 @dataclass(frozen=True)
@@ -76,80 +85,46 @@ class RendezvousOptions:
     def has_peers(self) -> bool:
         return self.backend != "memory"
 
-
-@dataclass(frozen=True)
-class RendezvousArguments:
-    """The options of the command line that concern other nodes.
-
-    Attributes:
-        nodes: the minimum and the maximum number of nodes.
-        endpoints: hosts of the rendezvous. The address of this node is the one from which it
-            reaches them. Empty for a job on one node.
-        times: times in seconds, by their names in `Config`.
-        master_port: port of the first TCPStore. 0: any port.
-    """
-
-    options: RendezvousOptions
-    nodes: tuple[int, int]
-    endpoints: tuple[str, ...]
-    times: Mapping[str, float]
-    master_port: int
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The addresses of the rendezvous as "host:port". A job on one node has none."""
+        if self.backend == "c10d":
+            return (join_host_port(self.host, self.port),)
+        return self.etcd.endpoints if self.has_peers else ()
 
 
-_TIMES = {
-    "join_timeout": "min_nodes_timeout_s",
-    "timeout": "min_nodes_timeout_s",
-    "last_call_timeout": "last_call_s",
-    "grow_delay": "grow_delay_s",
-    "orphan_timeout": "orphan_timeout_s",
-}
-"""The field of `Config` that each time in --rdzv-conf sets."""
-
-
-def read(
-    args: Any, translated: Callable[..., Any], secret: str | None = None
-) -> RendezvousArguments:
-    """Read the options from the result of torchrun's parser.
+def read(args: Any, secret: str | None) -> RendezvousOptions:
+    """Return how the nodes find each other. A mistake raises a ConfigError.
 
     Args:
-        translated: calls a parser of torchrun, and turns its exceptions into a ConfigError.
+        args: the values of all options, after `options.read_values`.
         secret: the value of RESILIENT_RDZV_SECRET. None: it is not set.
-
-    Raises:
-        ConfigError: an option is wrong.
     """
-    from torch.distributed.run import parse_min_max_nnodes
-
-    from resilient.torch_private.elastic import parse_rendezvous_config
-
-    nodes = translated(parse_min_max_nnodes, args.nnodes, f"--nnodes {args.nnodes}")
-    args.rdzv_conf = _without_quotes(args.rdzv_conf)
-    if not 1 <= nodes[0] <= nodes[1]:
-        raise ConfigError(f"--nnodes {args.nnodes}: must be MIN:MAX with 1 <= MIN <= MAX")
-    conf = translated(parse_rendezvous_config, args.rdzv_conf, f"--rdzv-conf {args.rdzv_conf}")
-    backend = args.rdzv_backend
-    if conf:
-        conf = _without_unknown_keys(conf)
-    if args.standalone and nodes[1] > 1:
+    backend, conf = args.rdzv_backend, args.rdzv_conf or {}
+    run_id = "" if args.rdzv_id == "none" else args.rdzv_id  # "none" is torchrun's default
+    if args.standalone and args.nnodes != "1:1":
         raise ConfigError(f"--standalone is for one node, but --nnodes is {args.nnodes}")
-    alone = args.standalone or (nodes == (1, 1) and backend in ("static", "c10d"))
-    if alone:
+    if args.standalone or (args.nnodes == "1:1" and backend in ("static", "c10d")):
         if args.node_rank:
             raise ConfigError(f"--node-rank {args.node_rank}: with one node it can only be 0")
-        run_id = args.rdzv_id if args.rdzv_id not in ("", "none") else _new_run_id(args)
-        times = _times(conf, others=conf)
-        options = RendezvousOptions(run_id=run_id)
-        return RendezvousArguments(options, (1, 1), (), times, args.master_port or 0)
-    spec = _spec(args, nodes)
+        return RendezvousOptions(run_id=run_id or _new_run_id(args))
     if backend == "etcd3":
-        return _etcd_meeting(args, nodes, conf, spec)
-    if backend in ("c10d", "static"):
-        return _c10d_meeting(args, nodes, conf, spec, secret)
-    if backend in ("etcd", "etcd-v2"):
+        options = _etcd(args, conf, run_id)
+    elif backend in ("c10d", "static"):
+        options = _c10d(args, conf, run_id or "none", secret)
+    elif backend in ("etcd", "etcd-v2"):
         raise ConfigError(
             f"--rdzv-backend {backend} uses the v2 API, which etcd has removed. Use etcd3"
         )
-    raise ConfigError(f"--rdzv-backend {backend}: must be etcd3, c10d or static")
+    else:
+        raise ConfigError(f"--rdzv-backend {backend}: must be etcd3, c10d or static")
+    _check_run_id(options.run_id)
+    return replace(
+        options,
+        spec=_spec(args),
+        ttl_s=etcd_options.parse_lease(conf.get("lease", str(etcd_options.DEFAULT_TTL_S))),
+        connect_timeout_s=_seconds("connect_timeout", conf.get("connect_timeout", "60")),
+    )
 
 
 def _new_run_id(args: Any) -> str:
@@ -160,7 +135,7 @@ def _new_run_id(args: Any) -> str:
     return f"{readable}-{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
 
 
-def _spec(args: Any, nodes: tuple[int, int]) -> dict[str, str]:
+def _spec(args: Any) -> dict[str, str]:
     """Return the options that must be the same on all nodes.
 
     If they differed, a new leader would take other decisions than the old one.
@@ -168,7 +143,7 @@ def _spec(args: Any, nodes: tuple[int, int]) -> dict[str, str]:
     script = [args.training_script, *args.training_script_args]
     return {
         "the release of resilient": _installed_version(),
-        "--nnodes": f"{nodes[0]}:{nodes[1]}",
+        "--nnodes": args.nnodes,
         "the script and its arguments": shlex.join((["-m"] if args.module else []) + script),
         "--min-world-size": str(args.min_world_size or "not set"),
         "--replace": args.replace,
@@ -184,35 +159,17 @@ def _installed_version() -> str:
         return "a source tree"
 
 
-def _etcd_meeting(
-    args: Any, nodes: tuple[int, int], conf: Mapping[str, str], spec: Mapping[str, str]
-) -> RendezvousArguments:
-    from resilient.rendezvous import etcd_options
-
+def _etcd(args: Any, conf: Mapping[str, str], run_id: str) -> RendezvousOptions:
     if not args.rdzv_endpoint:
         raise ConfigError("--rdzv-backend etcd3 needs --rdzv-endpoint HOST:PORT[,HOST:PORT...]")
-    etcd, rest = etcd_options.etcd_options(args.rdzv_endpoint, conf)
-    options = RendezvousOptions(
-        backend="etcd3",
-        run_id=check_run_id(args.rdzv_id),
-        spec=spec,
-        etcd=etcd,
-        ttl_s=etcd.ttl_s,
-        connect_timeout_s=_connect_timeout_s(rest),
-    )
-    return RendezvousArguments(options, nodes, etcd.endpoints, _times(rest), args.master_port or 0)
+    etcd, _ = etcd_options.etcd_options(args.rdzv_endpoint, conf)
+    if not run_id:  # two jobs in one etcd would have the same id
+        raise ConfigError("give the job an --rdzv-id of its own, and use it on all nodes")
+    _refuse_keys(conf, _C10D_KEYS)
+    return RendezvousOptions("etcd3", run_id, etcd=etcd)
 
 
-def _c10d_meeting(
-    args: Any,
-    nodes: tuple[int, int],
-    conf: Mapping[str, str],
-    spec: Mapping[str, str],
-    secret: str | None,
-) -> RendezvousArguments:
-    from resilient.rendezvous import etcd_options
-    from resilient_run.addresses import join_host_port, split_host_port
-
+def _c10d(args: Any, conf: Mapping[str, str], run_id: str, secret: str | None) -> RendezvousOptions:
     endpoint, is_host = args.rdzv_endpoint, None
     what = f"--rdzv-endpoint {endpoint}"
     if args.rdzv_backend == "static":
@@ -232,26 +189,14 @@ def _c10d_meeting(
         raise ConfigError(f"{what}: must be HOST or HOST:PORT") from None
     if "is_host" in conf:
         is_host = _yes_or_no("is_host", conf["is_host"])
-    run_id = args.rdzv_id if args.rdzv_id not in ("", "none") else "none"
-    options = RendezvousOptions(
-        backend="c10d",
-        run_id=check_run_id(run_id, needed=False),
-        spec=spec,
-        secret=_secret(conf, secret),
-        host=host,
-        port=port,
-        is_host=is_host,
-        ttl_s=etcd_options.parse_lease(conf.get("lease", str(etcd_options.DEFAULT_TTL_S))),
-        connect_timeout_s=_connect_timeout_s(conf),
+    _refuse_keys(conf, [key for key in etcd_options.KEYS if key != "lease"])
+    return RendezvousOptions(
+        "c10d", run_id, secret=_secret(conf, secret), host=host, port=port, is_host=is_host
     )
-    rest = {key: value for key, value in conf.items() if key not in _C10D_KEYS}
-    return RendezvousArguments(options, nodes, (endpoint,), _times(rest, _C10D_KEYS), 0)
 
 
 def _secret(conf: Mapping[str, str], secret: str | None) -> bytes:
     """Return the secret of the job, from the file in --rdzv-conf or from the environment."""
-    from resilient.rendezvous import etcd_options
-
     source = "RESILIENT_RDZV_SECRET"
     if "secret_file" in conf:
         source = f"--rdzv-conf secret_file={conf['secret_file']}"
@@ -266,17 +211,7 @@ def _secret(conf: Mapping[str, str], secret: str | None) -> bytes:
     return secret.encode(errors="surrogateescape")
 
 
-def check_run_id(run_id: str, *, needed: bool = True) -> str:
-    """Return the id of the job.
-
-    Args:
-        needed: an id must be given. Otherwise two jobs could have the same one.
-
-    Raises:
-        ConfigError: the id cannot be used.
-    """
-    if needed and run_id in ("", "none"):
-        raise ConfigError("give the job an --rdzv-id of its own, and use it on all nodes")
+def _check_run_id(run_id: str) -> None:
     if run_id == "torchrun":
         raise ConfigError("--rdzv-id torchrun is reserved: choose another id")
     if "/" in run_id or not run_id.isprintable() or len(run_id) > MAX_ID_LENGTH:
@@ -284,27 +219,20 @@ def check_run_id(run_id: str, *, needed: bool = True) -> str:
             f"--rdzv-id {run_id[:60]!r}: must be up to {MAX_ID_LENGTH} printable characters "
             "without a slash"
         )
-    return run_id
 
 
 # ---------------------------------------------------------------- --rdzv-conf
 
 
-def _without_quotes(text: str) -> str:
-    """Remove quotes around the whole value. A shell leaves them there if they are doubled."""
-    if len(text) < 2 or text[0] != text[-1] or text[0] not in "'\"":
-        return text
-    write("resilient-run: ignoring the quotes around the value of --rdzv-conf")
-    return text[1:-1]
+def read_conf(text: str) -> dict[str, str]:
+    """Return the settings without the keys that no backend has, which torchrun ignores too.
 
-
-def _without_unknown_keys(conf: Mapping[str, str]) -> dict[str, str]:
-    """Remove the keys that no backend has, as torchrun does, and print their names.
-
-    The values are not printed, because one of them may be a password.
+    One line names these keys. Their values are not printed, because one may be a password.
     """
-    from resilient.rendezvous import etcd_options
-
+    if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":  # a shell keeps doubled quotes
+        write("resilient-run: ignoring the quotes around the value of --rdzv-conf")
+        text = text[1:-1]
+    conf = parse_rendezvous_config(text)
     known = {*_TIMES, *_IGNORED, *_C10D_KEYS, *etcd_options.KEYS, "connect_timeout"}
     unknown = []
     for key in conf.keys() - known:
@@ -316,25 +244,16 @@ def _without_unknown_keys(conf: Mapping[str, str]) -> dict[str, str]:
     return {key: value for key, value in conf.items() if key in known}
 
 
-def _times(
-    conf: Mapping[str, str], others: Sequence[str] | Mapping[str, str] = ()
-) -> dict[str, float]:
-    """Return the times in --rdzv-conf by their names in `Config`, in seconds.
+def times(conf: Mapping[str, str]) -> dict[str, float]:
+    """Return the times in --rdzv-conf by their names in `Config`, in seconds."""
+    return {_TIMES[key]: _seconds(key, value) for key, value in conf.items() if key in _TIMES}
 
-    Args:
-        others: further keys that are allowed.
 
-    Raises:
-        ConfigError: a time is impossible, or a key belongs to another backend. Such a key may be a
-            secret or a certificate, and the job would run without that protection.
-    """
-    times = {}
-    for key, value in conf.items():
-        if key in _TIMES:
-            times[_TIMES[key]] = _seconds(key, value)
-        elif key not in (*_IGNORED, "connect_timeout", *others):
+def _refuse_keys(conf: Mapping[str, str], keys: Sequence[str]) -> None:
+    """Refuse keys of another backend. The job would run without their secret or certificate."""
+    for key in keys:
+        if key in conf:
             raise ConfigError(f"--rdzv-conf {key}=… belongs to another --rdzv-backend: remove it")
-    return times
 
 
 def _seconds(key: str, value: str) -> float:
@@ -347,10 +266,6 @@ def _seconds(key: str, value: str) -> float:
     ):
         raise ConfigError(f"--rdzv-conf {key}={value}: must be a positive number")
     return seconds
-
-
-def _connect_timeout_s(conf: Mapping[str, str]) -> float:
-    return _seconds("connect_timeout", conf.get("connect_timeout", "60"))
 
 
 def _yes_or_no(key: str, value: str) -> bool:

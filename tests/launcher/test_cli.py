@@ -35,6 +35,8 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     ("arguments", "message"),
     [
         ("--sparse 2 script.py", "unknown option --sparse; did you mean --spares?"),
+        ("--sparse=2 --spares 1 script.py", "unknown option --sparse; did you mean --spares?"),
+        ("--standalone -x script.py", "unknown option -x"),
         ("--frobnicate script.py", "unknown option --frobnicate ("),
         ("--checkpoint a script.py", "--checkpoint is ambiguous: write --checkpoint-dir or"),
         ("", "required: training_script"),
@@ -79,6 +81,8 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             "--start-timeout nan: must be a positive number",
         ),
         ("--checkpoint-every 5 script.py", "needs --checkpoint-dir"),
+        ("--checkpoint-compress script.py", "--checkpoint-compress needs --checkpoint-dir"),
+        ("--health-interval nan script.py", "--health-interval must not be negative"),
         ("--verify-every -1 script.py", "--verify-every must not be negative"),
         ("--verify-every 4 --replace no script.py", "remove --replace no"),
         ("--verify-every 4 --memory-checkpoint-every 2 script.py", "remove --memory-checkpoint"),

@@ -98,11 +98,15 @@ def test_a_port_that_is_taken_is_one_line(launch: Launcher) -> None:
 def test_mistakes_in_the_options_are_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert cli._parse_address("--metrics", "8080") == ("127.0.0.1", 8080)
-    assert cli._parse_address("--metrics", "[::]:80") == ("::", 80)
+    def address(text: str) -> tuple[str, int] | None:
+        return cli.parse([f"--metrics={text}", f"--log-dir={tmp_path}", __file__]).metrics
+
+    assert address("8080") == ("127.0.0.1", 8080)
+    assert address("[::]:80") == ("::", 80)
+    assert address("") is None
     for text in ("http", "10.0.0.1", "::1", ":80", "65536"):
         with pytest.raises(ConfigError, match="must be PORT or HOST:PORT"):
-            cli._parse_address("--metrics", text)
+            address(text)
     monkeypatch.setitem(sys.modules, "resilient_run.metrics", None)  # as without prometheus-client
     options = replace(OPTIONS, dashboard=None, metrics=("127.0.0.1", 0))
     server = web.Web(options, str(tmp_path / "journal.jsonl"), dict, print)
