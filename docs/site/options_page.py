@@ -23,6 +23,10 @@ in bold here. `resilient-run --help-all` shows all options.
 
 As with `torchrun`, an environment variable such as `PET_SPARES=2` sets the default of an option.
 There is no such variable for `--logs-specs`, `--numa-binding` and the options that may be repeated.
+
+The column *scope* matters on several nodes. An option of the *job* must be the same on all nodes.
+An option of the *node* may differ. [Several nodes](multi-node.md#options) describes the
+comparison, also for `--checkpoint-dir` and for the keys of `--rdzv-conf`.
 """
 FURTHER_READING = {
     "Several nodes": "[Several nodes](multi-node.md#options) lists the keys of `--rdzv-conf`.",
@@ -46,13 +50,13 @@ CODE = re.compile(
 def row(option: Option) -> str:
     usage = f"**`{option.usage}`**" if option.is_common else f"`{option.usage}`"
     description = CODE.sub(r"`\1`", option.description)
-    return f"| {usage} | {description} |"
+    return f"| {usage} | {option.scope} | {description} |"
 
 
 def page() -> str:
     lines = [INTRODUCTION]
     for title, section in TABLE.items():
-        lines += [f"## {title}", "", "| option | meaning |", "|---|---|"]
+        lines += [f"## {title}", "", "| option | scope | meaning |", "|---|---|---|"]
         lines += [*map(row, section), ""]
         if title in FURTHER_READING:
             lines += [FURTHER_READING[title], ""]

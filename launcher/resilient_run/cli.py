@@ -23,7 +23,7 @@ import socket
 import sys
 import traceback
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from resilient.core import injections
@@ -196,12 +196,13 @@ def parse(arguments: Sequence[str]) -> Options:
 
 def _make_options(args: argparse.Namespace, argv: tuple[str, ...]) -> Options:
     from resilient_run import rdzv
-    from resilient_run.options import HealthOptions, KubeflowOptions, Options
+    from resilient_run.options import HealthOptions, KubeflowOptions, Options, job_spec
 
     # Removed, so that workers do not inherit it: scripts often log their whole environment.
     rendezvous = rdzv.read(args, os.environ.pop("RESILIENT_RDZV_SECRET", None))
     hang_timeout_s = None if args.hang_timeout in ("auto", "off") else args.hang_timeout
     config = _make_config(args, rdzv.times(args.rdzv_conf or {}), hang_timeout_s)
+    spec = job_spec(args) | rdzv.job_settings(config, rendezvous.ttl_s)
     launch = _make_launch(args)
     _check_ranks(args, args.nproc_per_node * config.max_nodes)
     for what in args.health_check:
@@ -228,7 +229,7 @@ def _make_options(args: argparse.Namespace, argv: tuple[str, ...]) -> Options:
         host=host,
         ports=args.port_range,
         interface=interface,
-        rendezvous=rendezvous,
+        rendezvous=replace(rendezvous, spec=spec),
         detect_hangs=args.hang_timeout != "off",
         injections=tuple(args.inject),
         health=HealthOptions(tuple(args.health_check), args.health_interval, args.checkpoint_dir),

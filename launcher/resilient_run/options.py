@@ -1,16 +1,18 @@
 """The options of `resilient-run`: one table of them, and their checked values for the agent.
 
-The parser, the help, the checks of the values and docs/options.md all come from `TABLE`. To add an
-option, add a row to the table and an attribute of the same name to `Options`.
+The parser, the help, the checks of the values, the comparison between nodes and docs/options.md all
+come from `TABLE`. To add an option, add a row and an attribute of the same name in `Options`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import importlib.metadata
 import importlib.util
 import math
 import os
 import re
+import shlex
 import textwrap
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable
@@ -213,6 +215,12 @@ def _local_ranks(text: str) -> set[int]:
 
 # ---------------------------------------------------------------- the table
 
+# The scope of an option. It is JOB if a leader decides by the option, or if all ranks must act
+# alike. If such an option differed, a new leader would decide differently than the old one.
+JOB, NODE = "job", "node"
+JOB_EXCEPT_PATH = "job, except the path"  # nodes may mount one directory at different paths
+BY_KEY = "by key"  # see `rdzv.job_settings`
+
 
 class Option(NamedTuple):
     """One row of the table.
@@ -220,6 +228,7 @@ class Option(NamedTuple):
     Attributes:
         usage: the name and a placeholder for the value. N and STEPS stand for an integer, SECONDS
             for a number, and {a,b} for a choice. An option that torchrun has keeps torchrun's type.
+        scope: whether all nodes of a job must agree on the value.
         text: the description for the help and the documentation.
         default: None leaves torchrun's default. An option with the default [] may be repeated.
         minimum: the smallest allowed number.
@@ -229,6 +238,7 @@ class Option(NamedTuple):
     """
 
     usage: str
+    scope: str
     text: str
     default: Any = None
     minimum: int | None = None
@@ -289,120 +299,133 @@ class Option(NamedTuple):
 # fmt: off
 TABLE = {
   "Processes": (
-    Option("--nproc-per-node N", "The number of ranks on this node. The values gpu, cpu and auto "
-           "start one rank for each device.", default="1", read=_num_slots, is_common=True),
-    Option("--standalone", "Run on this node alone, without a rendezvous.", is_common=True),
-    Option("--module", "Run SCRIPT as a Python module. The short form is -m."),
-    Option("--no-python", "Run SCRIPT as a command, without Python."),
-    Option("--start-method {fork,spawn,forkserver}", "With fork or forkserver, workers are forked "
-           "from a process that has imported torch. With spawn, each worker is a fresh "
+    Option("--nproc-per-node N", NODE, "The number of ranks on this node. The values gpu, cpu and "
+           "auto start one rank for each device.", default="1", read=_num_slots, is_common=True),
+    Option("--standalone", NODE, "Run on this node alone, without a rendezvous.", is_common=True),
+    Option("--module", JOB, "Run SCRIPT as a Python module. The short form is -m."),
+    Option("--no-python", JOB, "Run SCRIPT as a command, without Python."),
+    Option("--start-method {fork,spawn,forkserver}", NODE, "With fork or forkserver, workers are "
+           "forked from a process that has imported torch. With spawn, each worker is a fresh "
            "interpreter, for scripts that cannot be forked.", default="fork"),
-    Option("--preload MODULE", "Import this module before the workers are forked.", default=[]),
-    Option("--role NAME", "The role of this node's ranks, which they find in ROLE_NAME."),
-    Option("--numa-binding MODE", "Bind each rank to the cores near its GPU, as torchrun does."),
-    Option("--virtual-local-rank", "Set LOCAL_RANK to 0, and show each rank only its own GPU."),
-    Option("--signals-to-handle NAMES", "The signals that stop the job, separated by commas.",
+    Option("--preload MODULE", NODE, "Import this module before the workers are forked.",
+           default=[]),
+    Option("--role NAME", NODE, "The role of this node's ranks, which they find in ROLE_NAME."),
+    Option("--numa-binding MODE", NODE, "Bind each rank to the cores near its GPU, as torchrun "
+           "does."),
+    Option("--virtual-local-rank", NODE, "Set LOCAL_RANK to 0, and show each rank only its own "
+           "GPU."),
+    Option("--signals-to-handle NAMES", NODE, "The signals that stop the job, separated by commas.",
            default="SIGTERM,SIGINT,SIGHUP,SIGQUIT"),
   ),
   "Several nodes": (
-    Option("--nnodes MIN:MAX", "The number of nodes. N is the same as N:N.", default="1:1",
-           read=_node_range, is_common=True),
-    Option("--rdzv-backend NAME", "Where the nodes meet: in etcd (etcd3), or at one of the nodes "
-           "(c10d or static).", default="static", is_common=True),
-    Option("--rdzv-endpoint HOST:PORT", "The address at which the nodes meet. Several addresses of "
-           "etcd are separated by commas.", is_common=True),
-    Option("--rdzv-id ID", "The id of the job. Give each job an id of its own.", is_common=True),
-    Option("--rdzv-conf KEY=VALUE,...", "The settings of the rendezvous.", read=rdzv.read_conf),
-    Option("--node-rank N", "The number of this node, for the backend static."),
-    Option("--master-addr HOST", "The address of node 0, for the backend static."),
-    Option("--master-port PORT", "The port of node 0, for the backend static. On one node or with "
-           "etcd, it is the first MASTER_PORT of the ranks."),
-    Option("--local-addr HOST", "The address of this node. It is detected by default."),
-    Option("--port-range LOW-HIGH", "The ports on which this node may listen, for firewalls.",
+    Option("--nnodes MIN:MAX", JOB, "The number of nodes. N is the same as N:N.",
+           default="1:1", read=_node_range, is_common=True),
+    Option("--rdzv-backend NAME", JOB, "Where the nodes meet: in etcd (etcd3), or at one of the "
+           "nodes (c10d or static).", default="static", is_common=True),
+    Option("--rdzv-endpoint HOST:PORT", NODE, "The address at which the nodes meet. Several "
+           "addresses of etcd are separated by commas.", is_common=True),
+    Option("--rdzv-id ID", JOB, "The id of the job. Give each job an id of its own.",
+           is_common=True),
+    Option("--rdzv-conf KEY=VALUE,...", BY_KEY, "The settings of the rendezvous.",
+           read=rdzv.read_conf),
+    Option("--node-rank N", NODE, "The number of this node, for the backend static."),
+    Option("--master-addr HOST", NODE, "The address of node 0, for the backend static."),
+    Option("--master-port PORT", NODE, "The port of node 0, for the backend static. On one node or "
+           "with etcd, it is the first MASTER_PORT of the ranks."),
+    Option("--local-addr HOST", NODE, "The address of this node. It is detected by default."),
+    Option("--port-range LOW-HIGH", NODE, "The ports on which this node may listen, for firewalls.",
            read=addresses.parse_port_range),
   ),
   "Fault tolerance": (
-    Option("--spares N", "The number of processes that each node keeps ready to replace a rank.",
-           default=1),
-    Option("--rehearse", "Let each spare run the train function for one step that is thrown away, "
-           "so that a replacement need not compile the model."),
-    Option("--replace {yes,no}", "Whether to replace a dead rank. With no, the other ranks "
+    Option("--spares N", JOB, "The number of processes that each node keeps ready to replace a "
+           "rank.", default=1),
+    Option("--rehearse", NODE, "Let each spare run the train function for one step that is thrown "
+           "away, so that a replacement need not compile the model."),
+    Option("--replace {yes,no}", JOB, "Whether to replace a dead rank. With no, the other ranks "
            "continue without it.", default="yes"),
-    Option("--min-world-size N", "Allow the job to continue on as few as N ranks. By default it "
-           "needs all ranks, unless --nnodes MIN:MAX or --replace no allows fewer."),
-    Option("--max-restarts N", "How often a script without @resilient.train is restarted after a "
-           "failure. By default it is not restarted."),
-    Option("--slow-ranks {report,replace,rebalance,off}", "Whether to report a rank that is slower "
-           "than the others. With replace, it also gets a new process, and its device is excluded "
-           "if it stays very slow. With rebalance, it gets fewer samples.", default="report"),
-    Option("--verify-every STEPS", "The steps between two comparisons of the state of all ranks, "
-           "which find silent data corruption. By default there are none.", default=0, minimum=0),
-    Option("--health-check WHAT", "Run your own check: module:function or ./script.", default=[]),
-    Option("--health-interval SECONDS", "The time between two health checks of this node. With 0, "
-           "the node is checked only at the start.", default=10, minimum=0),
-    Option("--inject FAULT", "Practise with a fault, such as kill:rank=2,step=40. The kinds are "
-           f"{', '.join(KINDS)}. With at=optimizer, the fault comes at another point of the step. "
-           "With times=3, it comes three times.", default=[], is_common=True),
+    Option("--min-world-size N", JOB, "Allow the job to continue on as few as N ranks. By default "
+           "it needs all ranks, unless --nnodes MIN:MAX or --replace no allows fewer."),
+    Option("--max-restarts N", JOB, "How often a script without @resilient.train is restarted "
+           "after a failure. By default it is not restarted."),
+    Option("--slow-ranks {report,replace,rebalance,off}", JOB, "Whether to report a rank that is "
+           "slower than the others. With replace, it also gets a new process, and its device is "
+           "excluded if it stays very slow. With rebalance, it gets fewer samples.",
+           default="report"),
+    Option("--verify-every STEPS", JOB, "The steps between two comparisons of the state of all "
+           "ranks, which find silent data corruption. By default there are none.",
+           default=0, minimum=0),
+    Option("--health-check WHAT", NODE, "Run your own check: module:function or ./script.",
+           default=[]),
+    Option("--health-interval SECONDS", NODE, "The time between two health checks of this node. "
+           "With 0, the node is checked only at the start.", default=10, minimum=0),
+    Option("--inject FAULT", NODE, "Practise with a fault, such as kill:rank=2,step=40. The kinds "
+           f"are {', '.join(KINDS)}. With at=optimizer, the fault comes at another point of the "
+           "step. With times=3, it comes three times.", default=[], is_common=True),
   ),
   "Checkpoints": (
-    Option("--checkpoint-dir DIR", "Write checkpoints to this directory, and continue from the "
-           "newest one there. All nodes must share it.", default="", read=_writable,
-           is_common=True),
-    Option("--checkpoint-every STEPS", "The steps between two checkpoints. By default there is "
-           "only one at the end.", default=0, minimum=0, needs_checkpoint_dir=True, is_common=True),
-    Option("--checkpoint-keep N", "Keep the N newest checkpoints.", default=2, minimum=1),
-    Option("--checkpoint-keep-every STEPS", "Also keep each checkpoint whose step is divisible by "
-           "this multiple of --checkpoint-every.", default=0, minimum=0),
-    Option("--checkpoint-compress", "Compress the checkpoints with zstd, for slow storage.",
+    Option("--checkpoint-dir DIR", JOB_EXCEPT_PATH, "Write checkpoints to this directory, and "
+           "continue from the newest one there. All nodes must share it.",
+           default="", read=_writable, is_common=True),
+    Option("--checkpoint-every STEPS", JOB, "The steps between two checkpoints. By default there "
+           "is only one at the end.",
+           default=0, minimum=0, needs_checkpoint_dir=True, is_common=True),
+    Option("--checkpoint-keep N", JOB, "Keep the N newest checkpoints.", default=2, minimum=1),
+    Option("--checkpoint-keep-every STEPS", JOB, "Also keep each checkpoint whose step is "
+           "divisible by this multiple of --checkpoint-every.", default=0, minimum=0),
+    Option("--checkpoint-compress", JOB, "Compress the checkpoints with zstd, for slow storage.",
            needs_checkpoint_dir=True),
-    Option("--checkpoint-copy-to URL", "Also copy the checkpoints to object storage, such as "
+    Option("--checkpoint-copy-to URL", JOB, "Also copy the checkpoints to object storage, such as "
            "s3://bucket/run, and continue from there if the directory has no newer one.",
            default="", needs_checkpoint_dir=True),
-    Option("--memory-checkpoint-every STEPS", "The steps between two checkpoints in the memory of "
-           "the node, from which the job continues if all ranks die at once. With 0, there are "
-           "none. By default they cost about 0.5 % of the time.", minimum=0),
+    Option("--memory-checkpoint-every STEPS", JOB, "The steps between two checkpoints in the "
+           "memory of the node, from which the job continues if all ranks die at once. With 0, "
+           "there are none. By default they cost about 0.5 % of the time.", minimum=0),
   ),
   "Timeouts": (
-    Option("--hang-timeout TIME", "The seconds without progress after which a rank has hung. With "
-           "auto, they are learned from the usual step. With off, hangs are not detected.",
+    Option("--hang-timeout TIME", JOB, "The seconds without progress after which a rank has hung. "
+           "With auto, they are learned from the usual step. With off, hangs are not detected.",
            default="auto", read=_hang_timeout),
-    Option("--first-step-timeout SECONDS", "The hang timeout until the second step of a "
+    Option("--first-step-timeout SECONDS", JOB, "The hang timeout until the second step of a "
            "generation, while the model is built and restored.", default=300, read=_positive),
-    Option("--start-timeout SECONDS", "The time for all workers to reach the train function, from "
-           "the first one on.", default=600, read=_positive),
-    Option("--interrupt-timeout SECONDS", "The time to leave the train function after a fault. "
-           "Then the worker is killed.", default=5),
-    Option("--kill-timeout SECONDS", "The time for a process to end after SIGKILL. Then its local "
-           "rank is not used any more.", default=10),
-    Option("--rendezvous-timeout SECONDS", "The time to wait for replacements. Then the job "
+    Option("--start-timeout SECONDS", JOB, "The time for all workers to reach the train function, "
+           "from the first one on.", default=600, read=_positive),
+    Option("--interrupt-timeout SECONDS", JOB, "The time to leave the train function after a "
+           "fault. Then the worker is killed.", default=5),
+    Option("--kill-timeout SECONDS", JOB, "The time for a process to end after SIGKILL. Then its "
+           "local rank is not used any more.", default=10),
+    Option("--rendezvous-timeout SECONDS", JOB, "The time to wait for replacements. Then the job "
            "continues without them, if it may train on fewer ranks.", default=60),
-    Option("--shutdown-timeout SECONDS", "The time to stop after SIGTERM. Then all workers are "
-           "killed. The default is TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or else 30."),
+    Option("--shutdown-timeout SECONDS", JOB, "The time to stop after SIGTERM. Then all workers "
+           "are killed. The default is TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or else 30."),
   ),
   "Logs and monitoring": (
-    Option("--log-dir DIR", "Write the logs and the journal to this directory.", is_common=True),
-    Option("--redirects STREAMS", "Write stdout (1), stderr (2) or both (3) to files instead of "
-           "the console. 0:1,1:2 chooses by local rank. The short form is -r.",
+    Option("--log-dir DIR", NODE, "Write the logs and the journal to this directory.",
+           is_common=True),
+    Option("--redirects STREAMS", NODE, "Write stdout (1), stderr (2) or both (3) to files instead "
+           "of the console. 0:1,1:2 chooses by local rank. The short form is -r.",
            default="0", read=Std.from_str),
-    Option("--tee STREAMS", "Write these streams to files and to the console. The short form is "
-           "-t.", default="0", read=Std.from_str),
-    Option("--local-ranks-filter RANKS", "Show only these local ranks on the console, such as 0,1.",
-           read=_local_ranks),
-    Option("--duplicate-stdout-filters TEXTS", "Copy the stdout lines with these texts to a file."),
-    Option("--duplicate-stderr-filters TEXTS", "Copy the stderr lines with these texts to a file."),
-    Option("--log-line-prefix-template TEXT", "The prefix of the lines that --tee shows."),
-    Option("--logs-specs NAME", "The entry point of a LogsSpecs class.", read=logs_specs_class),
-    Option("--dashboard [HOST:]PORT", "Show the job on a web page at this port. Without a HOST, "
-           "only this machine can reach the page.", read=_address),
-    Option("--metrics [HOST:]PORT", "Serve metrics for Prometheus at this port. Without a HOST, "
-           "only this machine can reach them.", read=_address),
-    Option("--tensorboard DIR", "Also write the values of job.log() to this directory, for "
+    Option("--tee STREAMS", NODE, "Write these streams to files and to the console. The short form "
+           "is -t.", default="0", read=Std.from_str),
+    Option("--local-ranks-filter RANKS", NODE, "Show only these local ranks on the console, such "
+           "as 0,1.", read=_local_ranks),
+    Option("--duplicate-stdout-filters TEXTS", NODE, "Copy the stdout lines with these texts to a "
+           "file."),
+    Option("--duplicate-stderr-filters TEXTS", NODE, "Copy the stderr lines with these texts to a "
+           "file."),
+    Option("--log-line-prefix-template TEXT", NODE, "The prefix of the lines that --tee shows."),
+    Option("--logs-specs NAME", NODE, "The entry point of a LogsSpecs class.",
+           read=logs_specs_class),
+    Option("--dashboard [HOST:]PORT", NODE, "Show the job on a web page at this port. Without a "
+           "HOST, only this machine can reach the page.", read=_address),
+    Option("--metrics [HOST:]PORT", NODE, "Serve metrics for Prometheus at this port. Without a "
+           "HOST, only this machine can reach them.", read=_address),
+    Option("--tensorboard DIR", NODE, "Also write the values of job.log() to this directory, for "
            "TensorBoard.", default=""),
   ),
   "Accepted without effect": (
-    Option("--monitor-interval SECONDS", "The end of a worker is always noticed at once."),
-    Option("--event-log-handler NAME", "The events of a job always go to its journal."),
-    Option("--run-path", "A forked worker always runs the script in its own interpreter."),
+    Option("--monitor-interval SECONDS", NODE, "The end of a worker is always noticed at once."),
+    Option("--event-log-handler NAME", NODE, "The events of a job always go to its journal."),
+    Option("--run-path", NODE, "A forked worker always runs the script in its own interpreter."),
   ),
 }
 # fmt: on
@@ -441,6 +464,23 @@ def read_values(args: Namespace) -> None:
         setattr(args, option.attribute, option.value_in(args))
     _check_checkpoints(args)
     _check_exclusions(args)
+
+
+def job_spec(args: Namespace) -> dict[str, str]:
+    """Return what must be the same on all nodes. Options without a value are left out."""
+    try:
+        release = importlib.metadata.version("resilient-run")
+    except importlib.metadata.PackageNotFoundError:
+        release = "a source tree"
+    script = shlex.join([args.training_script, *args.training_script_args])
+    spec = {"the release of resilient": release, "the script and its arguments": script}
+    for option in OPTIONS:
+        value = getattr(args, option.attribute)
+        if option.scope == JOB_EXCEPT_PATH and value:
+            spec[option.name] = "a directory"
+        elif option.scope == JOB and value not in (None, ""):
+            spec[option.name] = _shown(value)
+    return spec
 
 
 def _shown(value: Any) -> str:

@@ -8,17 +8,16 @@ endpoint serves. The constants below show how each key of `--rdzv-conf` is used.
 from __future__ import annotations
 
 import difflib
-import importlib.metadata
 import math
 import os
 import re
 import secrets
-import shlex
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from resilient.core.model import Config
 from resilient.errors import ConfigError
 from resilient.rendezvous import etcd_options
 from resilient.stderr import one_line, write
@@ -121,7 +120,6 @@ def read(args: Any, secret: str | None) -> RendezvousOptions:
     _check_run_id(options.run_id)
     return replace(
         options,
-        spec=_spec(args),
         ttl_s=etcd_options.parse_lease(conf.get("lease", str(etcd_options.DEFAULT_TTL_S))),
         connect_timeout_s=_seconds("connect_timeout", conf.get("connect_timeout", "60")),
     )
@@ -133,30 +131,6 @@ def _new_run_id(args: Any) -> str:
     name = os.path.basename(os.path.abspath(str(args.training_script))).removesuffix(".py")
     readable = re.sub(r"[^\w.-]", "_", name)[:40]
     return f"{readable}-{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
-
-
-def _spec(args: Any) -> dict[str, str]:
-    """Return the options that must be the same on all nodes.
-
-    If they differed, a new leader would take other decisions than the old one.
-    """
-    script = [args.training_script, *args.training_script_args]
-    return {
-        "the release of resilient": _installed_version(),
-        "--nnodes": args.nnodes,
-        "the script and its arguments": shlex.join((["-m"] if args.module else []) + script),
-        "--min-world-size": str(args.min_world_size or "not set"),
-        "--replace": args.replace,
-        "--spares": str(args.spares),
-        "--max-restarts": str(args.max_restarts),
-    }
-
-
-def _installed_version() -> str:
-    try:
-        return importlib.metadata.version("resilient-run")
-    except importlib.metadata.PackageNotFoundError:
-        return "a source tree"
 
 
 def _etcd(args: Any, conf: Mapping[str, str], run_id: str) -> RendezvousOptions:
@@ -247,6 +221,16 @@ def read_conf(text: str) -> dict[str, str]:
 def times(conf: Mapping[str, str]) -> dict[str, float]:
     """Return the times in --rdzv-conf by their names in `Config`, in seconds."""
     return {_TIMES[key]: _seconds(key, value) for key, value in conf.items() if key in _TIMES}
+
+
+def job_settings(config: Config, ttl_s: int) -> dict[str, str]:
+    """Return the settings that must be the same on all nodes: the times of `Config` and the lease.
+
+    The other keys only say how one node connects, and some of them are secret.
+    """
+    seconds = {key: getattr(config, name) for key, name in _TIMES.items() if key != "timeout"}
+    seconds["lease"] = ttl_s
+    return {f"--rdzv-conf {key}": f"{value:.15g}" for key, value in seconds.items()}
 
 
 def _refuse_keys(conf: Mapping[str, str], keys: Sequence[str]) -> None:

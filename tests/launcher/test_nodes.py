@@ -10,6 +10,7 @@ import pytest
 from tests.forms import slow
 from tests.launcher.harness import Launcher, Run
 from tests.rendezvous.etcd_server import free_port
+from tests.waiting import wait_until
 
 FAKE = Path(__file__).with_name("fake_worker.py")
 PRINT_ROLE = """
@@ -49,6 +50,18 @@ def test_ranks_of_a_role(launch: Launcher, script: object) -> None:
         seen += [line["environment"] for line in lines]
     found = sorted((one["ROLE_RANK"], one["ROLE_WORLD_SIZE"], one["WORLD_SIZE"]) for one in seen)
     assert found == [("0", "1", "3"), ("0", "2", "3"), ("1", "2", "3")]
+
+
+def test_a_node_with_another_timeout_is_refused(launch: Launcher) -> None:
+    launch.script("")
+    nodes = Nodes(launch, "--nnodes=2")
+    first = nodes.start("script.py")
+    wait_until(lambda: "this node leads" in first.stderr, "a leader", lambda: first.stderr)
+    other = nodes.start("script.py", "--kill-timeout=20")
+    assert other.wait() == 2, other.stderr
+    assert "--kill-timeout '20' (theirs: '10')" in other.stderr
+    for run in (nodes.start("script.py"), first):
+        assert run.wait() == 0, run.stderr
 
 
 WAITS_FOR_ANOTHER_NODE = """

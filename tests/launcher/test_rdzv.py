@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 
 from resilient.errors import ConfigError
+from resilient.rendezvous.memory import check_spec
 from resilient_run import cli, rdzv
+from resilient_run.options import JOB, NODE, OPTIONS, Option
 
 
 @pytest.fixture
@@ -143,3 +145,76 @@ def test_one_node_meets_nobody(parse: Any) -> None:
         assert options.rendezvous.backend == "memory"
         assert options.config.max_nodes == 1
         assert options.host == "127.0.0.1"
+
+
+BASE = f"{C10D} --checkpoint-dir ck --checkpoint-every 2 --log-dir logs"
+OTHER_VALUES = {
+    "N": "2", "STEPS": "2", "SECONDS": "7", "TIME": "7", "--spares": "0", "--node-rank": "1",
+    "--nnodes": "2:3", "--rdzv-backend": "static", "--rdzv-endpoint": "127.0.0.2",
+    "--checkpoint-every": "4", "--checkpoint-keep": "3", "--rendezvous-timeout": "70",
+    "--replace": "no", "--slow-ranks": "off", "--start-method": "spawn", "--numa-binding": "node",
+    "--signals-to-handle": "SIGTERM", "--local-addr": "127.0.0.1", "--inject": "kill:rank=0",
+    "--health-check": "json:loads", "--logs-specs": "default",
+}  # fmt: skip
+"""A value that differs from `BASE`, by the name or the placeholder of an option. Otherwise 1."""
+
+
+@pytest.mark.parametrize(
+    "option",
+    # --standalone is for one node.
+    [one for one in OPTIONS if one.scope in (JOB, NODE) and one.name != "--standalone"],
+    ids=lambda option: option.name,
+)
+def test_nodes_compare_the_options_of_the_job_and_no_others(
+    parse: Any, option: Option, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An option that changes what a leader decides by must not have the scope of a node."""
+    monkeypatch.setattr(cli, "_make_launch", lambda args: None)  # train.py is no module or command
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: name)  # zstandard is optional
+    placeholder = option.usage.partition(" ")[2]
+    value = placeholder and OTHER_VALUES.get(option.name, OTHER_VALUES.get(placeholder, "1"))
+    theirs, mine = parse(BASE), parse(f"{BASE} {option.name} {value}")
+    if option.scope == JOB:
+        with pytest.raises(ConfigError, match=f"than this one: {option.name} [^,]*$"):
+            check_spec(theirs.rendezvous.spec, mine.rendezvous.spec)
+    else:
+        check_spec(theirs.rendezvous.spec, mine.rendezvous.spec)
+        assert (mine.config, mine.limits) == (theirs.config, theirs.limits)
+
+
+@pytest.mark.parametrize(
+    ("theirs", "mine", "difference"),
+    [
+        ("", "--checkpoint-dir a", "--checkpoint-dir 'a directory' (theirs: not given)"),
+        ("", "--memory-checkpoint-every 0", "--memory-checkpoint-every '0' (theirs: not given)"),
+        ("", "--rdzv-conf lease=5", "--rdzv-conf lease '5' (theirs: '10')"),
+        ("", "--rdzv-conf timeout=5", "--rdzv-conf join_timeout '5' (theirs: '600')"),
+        ("", "--rdzv-conf grow_delay=0.5", "--rdzv-conf grow_delay '0.5' (theirs: '30')"),
+        ("--checkpoint-dir a", "--checkpoint-dir b", ""),
+        ("", "--nnodes 2:2 --kill-timeout 10.0 --shutdown-timeout 30", ""),
+        ("", "--rdzv-conf join_timeout=600,connect_timeout=5,is_host=no", ""),
+    ],
+)
+def test_nodes_compare_values_and_not_spellings(
+    parse: Any, theirs: str, mine: str, difference: str
+) -> None:
+    specs = [parse(f"{C10D} {more}").rendezvous.spec for more in (theirs, mine)]
+    if difference:
+        with pytest.raises(ConfigError) as raised:
+            check_spec(*specs)
+        assert str(raised.value).endswith(f"than this one: {difference}")
+    else:
+        check_spec(*specs)
+
+
+def test_nodes_compare_a_timeout_from_the_environment(
+    parse: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "7.5")
+    assert parse(C10D).rendezvous.spec["--shutdown-timeout"] == "7.5"
+
+
+@pytest.mark.security
+def test_nodes_do_not_send_each_other_the_password(parse: Any) -> None:
+    spec = parse(f"{ETCD} --rdzv-conf user=me,password=hidden").rendezvous.spec
+    assert "hidden" not in repr(spec)
