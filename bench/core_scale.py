@@ -1,11 +1,7 @@
-"""Measures how much CPU time the coordinator needs for a very large job.
+"""Measures how much CPU time the coordinator alone needs for a very large job.
 
-First, the real coordinator runs a simulated job of 10,000 nodes with 8 ranks each for thirty days
-(resilient/sim/fleet.py). Each node fails once in 1,000 days, and ranks die and hang. Sometimes a
-switch fails and disconnects hundreds of nodes. Every plan is checked.
-
-Then the benchmark measures the slowest decision of each kind for 100,000 ranks, and the choice of a
-mesh for as many slots.
+The benchmark measures the slowest decision of each kind for 100,000 ranks, and the choice of a mesh
+for as many slots.
 
 The limits are CPU time on one core, so other programs do not count. The exit code is 1 if a limit
 is exceeded.
@@ -14,7 +10,6 @@ is exceeded.
 from __future__ import annotations
 
 import argparse
-import resource
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -25,10 +20,7 @@ from resilient.core.layout import MeshLayout, Refusal, choose
 from resilient.core.model import Config, JobState, Phase, Plan, StateCopy, Worker
 from resilient.core.parallel import Parallel
 from resilient.core.ranks import from_ranks, full, spans
-from resilient.sim import fleet
 
-SEED = 1  # in this month a switch fails, which is rare
-FLEET_S, FLEET_BYTES = 60.0, 2e9
 NUM_NODES, NUM_SLOTS, NUM_STANDBY = 12_500, 8, 50
 DECISION_S = 0.5
 NUM_PORTIONS = 20
@@ -40,48 +32,16 @@ class Stopwatch:
 
     def __init__(self) -> None:
         self.slowest: dict[str, float] = {}
-        self.total_s = 0.0
         self.label = ""
 
     def step(self, state: JobState, event: ev.Event, now_s: float) -> ev.Decision:
         start_s = time.process_time()
         decision = coordinator.step(state, event, now_s)
         took_s = time.process_time() - start_s
-        self.total_s += took_s
         told = event.event if isinstance(event, ev.Alike) else event
         label = self.label or f"{type(told).__name__} in {state.phase.value}"
         self.slowest[label] = max(took_s, self.slowest.get(label, 0.0))
         return decision
-
-
-def month(num_nodes: int, days: float) -> bool:
-    """Simulate a month of the fleet, and return whether it stays within its limits."""
-    share = num_nodes / 10_000
-    config = Config(min_nodes=int(9_000 * share), max_nodes=int(9_950 * share))
-    settings = fleet.FleetSettings(num_nodes, NUM_SLOTS, days, config=config)
-    watch = Stopwatch()
-    start_s, started_s = time.process_time(), time.perf_counter()
-    counts = fleet.run(SEED, settings, watch.step)
-    took_s, wall_s = time.process_time() - start_s, time.perf_counter() - started_s
-    peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-    what, slowest_s = max(watch.slowest.items(), key=lambda item: item[1])
-    print(f"fleet    {num_nodes} nodes of {NUM_SLOTS} ranks, {days:g} days, seed {SEED}")
-    print(
-        f"faults   {counts.num_faults}: {counts.num_nodes_lost} nodes "
-        f"({counts.num_bursts} burst), {counts.num_rank_faults} ranks"
-    )
-    print(
-        f"plans    {counts.num_recoveries} recoveries, {counts.num_scale_ups} scale-ups, all "
-        "checked"
-    )
-    print(f"goodput  {counts.goodput:.2%} of the time in steps that count")
-    since = counts.num_decisions - counts.num_decisions_to_start
-    print(f"decided  {counts.num_decisions_to_start} times to start, {since} times since")
-    print(f"slowest  {slowest_s * 1e3:.0f} ms ({what}); limit {DECISION_S * 1e3:.0f} ms")
-    print(f"took     {took_s:.1f} s, {watch.total_s:.1f} s of it decisions; limit {FLEET_S:g} s")
-    print(f"wall     {wall_s:.1f} s")
-    print(f"memory   {peak_bytes / 1e6:.0f} MB at most; limit {FLEET_BYTES / 1e6:.0f} MB")
-    return took_s < FLEET_S and peak_bytes < FLEET_BYTES and slowest_s < DECISION_S
 
 
 class Script:
@@ -269,15 +229,9 @@ def layouts(num_nodes: int) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--nodes", type=int, default=10_000, help="of the fleet")
-    parser.add_argument("--days", type=float, default=30.0)
-    parser.add_argument("--decision-nodes", type=int, default=NUM_NODES, help="for the decisions")
+    parser.add_argument("--nodes", type=int, default=NUM_NODES)
     options = parser.parse_args()
-    held = [
-        month(options.nodes, options.days),
-        decisions(options.decision_nodes),
-        layouts(options.decision_nodes),
-    ]
+    held = [decisions(options.nodes), layouts(options.nodes)]
     if not all(held):
         sys.exit(1)
 

@@ -195,6 +195,22 @@ def test_cut_off_from_its_peers_only(make_job, etcd, alpha, beta, nemesis, unbro
 
 
 @pytest.mark.slow
+def test_a_leader_that_is_cut_off_from_its_peers_expels_none(
+    make_job, etcd, alpha, beta, gamma, nemesis, unbroken
+):
+    job = make_job(etcd, nnodes="2:3", arguments=LONG, conf=SHORT_LEASE)
+    leader, *_ = start(job, alpha, beta, gamma)
+    nemesis.cut([alpha], [beta, gamma])
+    before = job.history.generations[-1]
+    job.wait_generation(before + 1, 60)
+    job.wait_progress(3)
+    assert leader.said("it is this one that is cut off"), job.seen()
+    assert not leader.said("continuing without it"), job.seen()
+    nemesis.heal()
+    job.finished(unbroken(2, LONG), exact=False, num_steps=LONG_STEPS, etcd=etcd)
+
+
+@pytest.mark.slow
 def test_cut_off_one_way(make_job, etcd, alpha, beta, nemesis, unbroken):
     """It hears everybody, and nobody hears it."""
     job = make_job(etcd, nnodes="1:2", arguments=RUN, conf=SHORT_LEASE)

@@ -212,7 +212,7 @@ def _replay(arguments: argparse.Namespace) -> int:
     journal = read_journal(path)
     config, notes = read_config(journal)
     records, of_one, more_notes = read_records(journal)
-    replayed = replay(config, records, wire.effect_to_json)
+    replayed = replay(config, records)
     if not records:
         raise ConfigError(_nothing_text(journal))
     if path != arguments.journal:  # the newest journal in this directory
@@ -269,7 +269,7 @@ def read_config(journal: Journal) -> tuple[Config, list[str]]:
     value = journal.header.get("config")
     if not isinstance(value, dict):
         raise ConfigError(f"{journal.path!r} does not have the configuration of the job")
-    known = {field.name for field in dataclasses.fields(Config)}
+    known = set(Config.__struct_fields__)
     try:
         config = msgspec.convert({key: value[key] for key in value if key in known}, Config)
     except msgspec.ValidationError as error:
@@ -297,7 +297,7 @@ def read_records(journal: Journal) -> tuple[list[Recorded], Counter[str], list[s
             records.append(
                 Recorded(record.line, record.now_s, record.event, record.phase, record.effects)
             )
-            of_one.update(fields_of_one(record.event_json, wire.event_to_json(record.event)))
+            of_one.update(fields_of_one(record.event_json, msgspec.to_builtins(record.event)))
         elif record.event_json.get("type") == failover_record.TYPE:
             try:
                 inputs = failover_record.from_json(record.event_json)

@@ -14,6 +14,7 @@ from typing import Any, Union
 import msgspec
 
 from resilient.core import events
+from resilient.core.events import Message as Message
 from resilient.core.model import ErrorInfo, ResumePoint, StateCopy
 from resilient.core.parallel import Parallel
 from resilient.errors import ResilientError
@@ -34,10 +35,6 @@ class WireError(ResilientError):
 
 class UnknownEvent(WireError):
     """The journal has an event whose type this release does not know."""
-
-
-class Message(msgspec.Struct, frozen=True, tag=True, tag_field="type"):
-    """Base class of the datagrams. The name of the class is the tag of the message."""
 
 
 # ---------------------------------------------------------------- worker -> agent
@@ -155,7 +152,7 @@ class Imported(Message, frozen=True):
     """The modules that the script has imported, and the environment variables that it has set."""
 
     modules: tuple[str, ...]
-    environment: dict[str, str] = {}
+    environment: dict[str, str] = msgspec.field(default_factory=dict)
 
 
 # ---------------------------------------------------------------- agent -> worker
@@ -342,44 +339,19 @@ def decode_from_agent(data: bytes) -> FromAgent:
 
 # ---------------------------------------------------------------- journal
 
-_EVENTS: dict[str, Any] = {cls.__name__: cls for cls in events.Event.__args__}
-
-
-def event_to_json(event: events.Event) -> dict[str, Any]:
-    """Return the event as JSON values. `event_from_json` is the inverse."""
-    value = {"type": type(event).__name__, **msgspec.to_builtins(event)}
-    if isinstance(event, events.Alike):
-        value["event"] = event_to_json(event.event)
-    return value
+_EVENT_TYPES = {cls.__name__ for cls in events.Event.__args__}
 
 
 def event_from_json(value: dict[str, Any]) -> events.Event:
-    """Return the event. Unknown fields are ignored.
+    """Return the event that has these JSON values. Unknown fields are ignored.
 
     Raises:
         UnknownEvent: this release does not know the type of the event.
         WireError: the content does not fit the type.
     """
-    fields = dict(value)
-    cls = _EVENTS.get(fields.pop("type", ""))
-    if cls is None:
-        raise UnknownEvent(f"unknown event {value.get('type')!r}")
+    if (name := value.get("type", "")) not in _EVENT_TYPES:
+        raise UnknownEvent(f"unknown event {name!r}")
     try:
-        if cls is events.Alike:
-            return _alike_from_json(fields)
-        event: events.Event = msgspec.convert(fields, cls)
+        return msgspec.convert(value, events.Event)  # type: ignore[no-any-return]
     except msgspec.ValidationError as error:
-        raise WireError(f"bad {cls.__name__}: {error}") from None
-    return event
-
-
-def _alike_from_json(value: dict[str, Any]) -> events.Alike:
-    event = event_from_json(value.get("event", {}))
-    if not isinstance(event, events.MemberEvent):
-        raise WireError(f"not an event of members: {type(event).__name__}")
-    return events.Alike(event, msgspec.convert(value.get("ranks"), tuple[tuple[int, int], ...]))
-
-
-def effect_to_json(effect: events.Effect) -> dict[str, Any]:
-    """Return the effect as JSON values, for people and tools that read the journal."""
-    return {"type": type(effect).__name__, **msgspec.to_builtins(effect)}
+        raise WireError(f"bad {name}: {error}") from None

@@ -18,12 +18,14 @@ import os
 import signal
 import time
 from collections import deque
-from dataclasses import replace
 from typing import Any
+
+from msgspec.structs import replace
 
 from resilient.core import events as ev
 from resilient.core import failover, leader, node
 from resilient.core import log as ch
+from resilient.core.liveness import judge_silence
 from resilient.core.log import NodeArrived
 from resilient.core.model import Fault, FaultKind, JobState, Outcome, Phase, Plan
 from resilient.core.slow_ranks import SlowRanks
@@ -109,9 +111,8 @@ class Agent:
         self.peers = peers.Peers(
             self._hello,
             self.key,
-            silent_after_s=options.rendezvous.ttl_s,
             dead=self._peer_is_dead,
-            silent=self._peer_is_silent,
+            silent=self._peers_are_silent,
         )
         first = node.initial(options.node_config)
         self.state = first.state
@@ -121,6 +122,7 @@ class Agent:
         self._advancing = False
         self._wake: asyncio.TimerHandle | None = None
         self._logged: set[str] = set()
+        self._expelled: set[NodeArrived] = set()
         self._drains: list[tuple[float, int]] = []
         self._start_s = time.monotonic()
 
@@ -409,13 +411,16 @@ class Agent:
         """Carry out an effect of the leader on workers of this node."""
         if isinstance(effect, ev.Release):
             self._finish(effect.reason, Outcome.DRAINED)
-            return
-        self.pool.carry_out(effect)
+        elif isinstance(effect, ev.StartWorker):
+            plan = self.state.newest_plan
+            self.pool.start_worker(effect, plan)
+            if plan is not None and not self.pool.managed:
+                self._close_stores(plan.generation)
+        else:
+            self.pool.carry_out(effect)
         if isinstance(effect, ev.AbortGeneration):
             # This frees the workers that are still blocked in the store.
             self._close_stores(effect.generation + 1)
-        elif isinstance(effect, ev.StartWorker) and effect.plan and not self.pool.managed:
-            self._close_stores(effect.plan.generation)
 
     def _enter(self, plan: Plan) -> None:
         self.pool.enter(plan)
@@ -496,7 +501,7 @@ class Agent:
         plan, own = self.pool.plan, self.options.node
         if plan is None or self.meeting is None or own not in plan.nodes:
             return None
-        nodes = sorted(plan.nodes, key=lambda name: plan.ranks_on(name)[0])
+        nodes = list(plan.nodes)
         other = self.meeting.addresses.get(nodes[(nodes.index(own) + 1) % len(nodes)])
         if other is None:
             return None
@@ -513,7 +518,7 @@ class Agent:
             return
         nodes, leader = self.meeting.addresses, self.meeting.leader
         if leader != self.options.node:
-            nodes = {name: known for name, known in nodes.items() if name == leader}
+            nodes = {leader: nodes[leader]} if leader in nodes else {}
         self.peers.watch(k for name, k in nodes.items() if name != self.options.node)
 
     def _peer_is_dead(self, other: NodeArrived) -> None:
@@ -527,17 +532,22 @@ class Agent:
         if not self._done.done():
             self.console.say(f"node {name}: its agent is gone")
 
-    def _peer_is_silent(self, other: NodeArrived) -> None:
-        """Remove a node that keeps its lease but cannot be reached."""
-        leading = self.leading
-        if leading is None or self.meeting is None:
+    def _peers_are_silent(self, silent_s: dict[NodeArrived, float], num_peers: int) -> None:
+        """Remove the nodes that keep their leases but cannot be reached, or else this node."""
+        leading, meeting = self.leading, self.meeting
+        if leading is None or meeting is None or not meeting.lease_is_renewed:
             return
-        if 2 * self.peers.num_silent > self.peers.num_watched > 1:
+        by_name = {other.node: its_s for other, its_s in silent_s.items()}
+        verdict = judge_silence(by_name, num_peers, self.options.rendezvous.ttl_s)
+        if verdict.abstains:
             self.console.say("most other nodes cannot be reached: it is this one that is cut off")
-            self.meeting.abstain()
-            return
-        self.console.say(f"node {other.node} cannot be reached: continuing without it")
-        self.meeting.expel(leading.term, other, certain=False)
+            meeting.abstain()
+        for other in silent_s:
+            if other.node in verdict.expelled:
+                if other not in self._expelled:  # the request is repeated until it succeeds
+                    self._expelled.add(other)
+                    self.console.say(f"node {other.node} cannot be reached: continuing without it")
+                meeting.expel(leading.term, other, certain=False)
 
     # ------------------------------------------------------------ ends that nobody decides
 

@@ -28,7 +28,7 @@ from resilient.core.model import (
     Worker,
 )
 from resilient.core.policy import CONFIG_ERROR
-from resilient.core.ranks import describe, from_ranks
+from resilient.core.ranks import describe, from_ranks, from_spans, iterate
 from resilient.core.resume_point import lost_text
 from resilient.errors import ConfigError
 from resilient.report.journal import read_journal
@@ -168,7 +168,8 @@ class Console:
             source = {ResumeKind.INITIAL: "the beginning", ResumeKind.DISK: "disk"}.get(
                 plan.resume_point.kind
             )
-            lost, num_shards = plan.resume_point.lost, plan.resume_point.num_shards
+            lost = list(iterate(from_spans(plan.resume_point.lost)))
+            num_shards = plan.resume_point.num_shards
             note = f"; in memory {lost_text(lost, num_shards)}" if lost else ""
             after = f", after {fault_text(cause)}" if cause is not None else ""
             if cause is not None and cause.hang:  # the text would make the next line too long

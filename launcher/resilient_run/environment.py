@@ -28,7 +28,7 @@ def of_member(
     options: Options, plan: Plan, member: Member, roles: Mapping[str, str], restart_count: int
 ) -> dict[str, str]:
     """Return the variables that depend on the rank and the generation. roles: by node."""
-    nodes = sorted(plan.nodes, key=lambda node: plan.ranks_on(node)[0])
+    nodes = list(plan.nodes)
     local = plan.ranks_on(member.slot.node)
     role = roles.get(member.slot.node)
     other_nodes = [node for node in nodes if roles.get(node) != role]
@@ -98,7 +98,7 @@ def of_process(
         environment["RESILIENT_METRICS"] = directory
     member = None
     if plan is not None and slot is not None:
-        member = next((m for m in plan.members if m.slot == slot), None)
+        member = next((m for m in plan.members_on(slot.node) if m.slot == slot), None)
     if plan is not None and member is not None:
         environment.update(of_member(options, plan, member, roles, restart_count))
     else:

@@ -18,7 +18,6 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from resilient import wire
 from resilient.core.events import Decision, Event
 from resilient.core.failover import FailoverInputs
 from resilient.core.model import Config, JobState
@@ -58,7 +57,7 @@ class JournalWriter:
         self._write(
             {
                 "version": VERSION,
-                "config": msgspec.to_builtins(config),
+                "config": config,
                 "start_unix_s": unix_s,
                 "now": now_s,
                 "argv": list(argv),
@@ -70,9 +69,9 @@ class JournalWriter:
         self._write(
             {
                 "now": now_s,
-                "event": wire.event_to_json(event),
+                "event": event,
                 "phase": decision.state.phase.value,
-                "effects": [wire.effect_to_json(effect) for effect in decision.effects],
+                "effects": decision.effects,
                 "reason": decision.reason,
             }
         )
@@ -103,7 +102,7 @@ class JournalWriter:
 
     def _write(self, line: dict[str, object]) -> None:
         data = _encode(line) + b"\n"
-        if len(self.unwritten) + len(data) <= MAX_UNWRITTEN_BYTES:
+        if len(self.unwritten) <= MAX_UNWRITTEN_BYTES:  # only a full disk loses lines
             self.unwritten += data
         try:
             # A disk that becomes full takes only a part of the bytes. The rest follows later.

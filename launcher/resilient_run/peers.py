@@ -3,8 +3,8 @@
 When a process dies, its machine closes the connections of the process at once, and refuses new ones
 to its port. So if a connection ends, the agent connects again to find out why. The other agent
 counts as dead only if its port refuses the connection, or if another program answers there. A reset
-from a firewall proves nothing. Silence does not prove anything either, but after the time of a
-lease it is reported as well.
+from a firewall proves nothing. Silence does not prove anything either. It is only reported, and
+resilient/core/liveness.py decides what it means.
 
 The leader keeps a connection to every other agent. Every other agent keeps one to the leader. Each
 connection begins with the handshake of resilient/rendezvous/handshake.py, because an agent tells
@@ -39,6 +39,8 @@ from resilient_run.addresses import join_host_port, listen, split_host_port
 
 PING_S = 1.0
 DIAL_TIMEOUT_S = 1.0
+REPORT_S = 0.05
+"""Seconds in which the missed pings of all agents are collected for one report."""
 FORGET_S = 60.0
 """Seconds without a ping after which a connection is closed. The peer may connect again."""
 FIRST_PAUSE_S = 0.005
@@ -182,15 +184,11 @@ class _Peer:
 
     Attributes:
         silent_s: seconds without an answer.
-        has_answered: it has answered at least once.
-        is_silent: `Peers.silent` was called, and the agent has not answered since then.
     """
 
     node: NodeArrived
     task: asyncio.Task[None] | None = None
     silent_s: float = 0.0
-    has_answered: bool = False
-    is_silent: bool = False
 
 
 class Peers:
@@ -198,10 +196,9 @@ class Peers:
 
     Args:
         me, key: see Listener.
-        silent_after_s: seconds without an answer after which an agent is reported as silent.
         dead: is called once when an agent has certainly died.
-        silent: is called when an agent has become silent. It is called again only if the agent has
-            answered in between.
+        silent: is called again and again while any agent misses its pings. It gets the seconds
+            without an answer of each such agent, and the number of all agents that are watched.
     """
 
     def __init__(
@@ -209,12 +206,11 @@ class Peers:
         me: Callable[[], AgentHello],
         key: bytes,
         *,
-        silent_after_s: float,
         dead: Callable[[NodeArrived], None],
-        silent: Callable[[NodeArrived], None],
+        silent: Callable[[dict[NodeArrived, float], int], None],
     ) -> None:
         self._me, self._key = me, key
-        self._silent_after_s = silent_after_s
+        self._next_report: asyncio.TimerHandle | None = None
         self._dead, self._silent = dead, silent
         self._peers: dict[tuple[str, int], _Peer] = {}
 
@@ -229,14 +225,8 @@ class Peers:
 
     def close(self) -> None:
         self.watch(())
-
-    @property
-    def num_silent(self) -> int:
-        return sum(peer.is_silent for peer in self._peers.values())
-
-    @property
-    def num_watched(self) -> int:
-        return len(self._peers)
+        if self._next_report is not None:
+            self._next_report.cancel()
 
     @staticmethod
     def _drop(peer: _Peer) -> None:
@@ -316,13 +306,17 @@ class Peers:
                 return
 
     def _on_answer(self, peer: _Peer) -> None:
-        peer.silent_s, peer.has_answered, peer.is_silent = 0.0, True, False
+        peer.silent_s = 0.0
 
     def _on_silence(self, peer: _Peer, seconds: float) -> None:
         peer.silent_s += min(seconds, MAX_GAP_S)
-        if peer.silent_s >= self._silent_after_s and not peer.is_silent:
-            peer.is_silent = True
-            self._silent(peer.node)
+        if self._next_report is None:
+            self._next_report = asyncio.get_running_loop().call_later(REPORT_S, self._report)
+
+    def _report(self) -> None:
+        self._next_report = None
+        if silent_s := {peer.node: peer.silent_s for peer in self._peers.values() if peer.silent_s}:
+            self._silent(silent_s, len(self._peers))
 
 
 def _allow_many_files() -> None:

@@ -55,10 +55,11 @@ class RankPages:
 
     def enter(self, plan: Plan, pages: dict[Worker, Page]) -> None:
         """Note which worker has which rank from now on."""
-        for member in plan.members:
-            held = self._by_rank.setdefault(member.rank, [])
-            if member.worker in pages and not (held and held[-1][0] == member.worker):
-                held.append((member.worker, pages[member.worker]))
+        for worker, page in pages.items():
+            if (rank := plan.rank_of(worker)) is not None:
+                held = self._by_rank.setdefault(rank, [])
+                if not (held and held[-1][0] == worker):
+                    held.append((worker, page))
         self._prune()
 
     def predecessor(self, plan: Plan, rank: int, worker: Worker) -> Page | None:

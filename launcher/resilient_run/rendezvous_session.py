@@ -373,7 +373,7 @@ class RendezvousSession:
     async def _follow(self) -> None:
         while True:
             try:
-                async for change in self.rendezvous.watch():
+                async for change in self.rendezvous.watch(reports=False):
                     self._update_nodes(change)
                     if self._early_changes is None:
                         self._feed(node.Changed(change))
@@ -393,11 +393,12 @@ class RendezvousSession:
             except (RendezvousError, ConfigError) as error:
                 self._raise_if_permanent(error)
                 await asyncio.sleep(RETRY_S)
-            # The next watch begins with the complete current state.
+            # The next watch begins with everything that is there, and does not say what has gone.
+            self.addresses.clear()
+            self.leader = None
+            self._changed()
             if self._early_changes is not None:
                 self._early_changes = []
-                self.addresses.clear()
-                self.leader = None
 
     def _update_nodes(self, change: object) -> None:
         if isinstance(change, NodeArrived):
@@ -413,8 +414,8 @@ class RendezvousSession:
             if isinstance(change, Published):
                 self._say_if_standby(change.plan)
             elif isinstance(change, Ordered):
-                starts = (e.plan for e in change.effects if isinstance(e, ev.StartWorker))
-                self._say_if_standby(next(starts, None))
+                plans = (e.plan for e in change.effects if isinstance(e, ev.AnnouncePlan))
+                self._say_if_standby(next(plans, None))
             return
         self._changed()
 

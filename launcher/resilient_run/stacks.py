@@ -16,9 +16,9 @@ import re
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import replace
 
 import torch
+from msgspec.structs import replace
 
 from resilient import imports, wire
 from resilient.core.model import Plan, RankStack

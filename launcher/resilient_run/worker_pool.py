@@ -20,8 +20,9 @@ import os
 import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import replace
 from typing import Any
+
+from msgspec.structs import replace
 
 from resilient import wire
 from resilient.core import events as ev
@@ -139,7 +140,6 @@ class WorkerPool:
         self._all_gone: asyncio.Future[None] | None = None
         self._num_oom_kills = num_oom_kills()
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
-            ev.StartWorker: self._start_worker,
             ev.AbortGeneration: self._abort_generation,
             ev.DumpStacks: self._dump_stacks,
             ev.TerminateWorker: self._terminate,
@@ -206,32 +206,33 @@ class WorkerPool:
     # ------------------------------------------------------------ effects
 
     def carry_out(self, effect: ev.Effect) -> None:
-        """Carry out an effect.
+        """Carry out an effect, except StartWorker.
 
         Raises:
             ConnectionError: the zygote has ended.
         """
         self._handlers[type(effect)](effect)
 
-    def _start_worker(self, effect: ev.StartWorker) -> None:
-        """Start a worker, or a spare after SPARE_DELAY_S."""
+    def start_worker(self, effect: ev.StartWorker, plan: Plan | None) -> None:
+        """Start a worker with the rank that its slot has in the plan, or a spare after
+        SPARE_DELAY_S. Raises the same error as `carry_out`."""
         self.restart_count = max(self.restart_count, effect.restart_count)
         if effect.slot is None:
             timer = self.loop.call_later(SPARE_DELAY_S, self._launch_spare, effect)
             self._delayed_spares[effect.worker] = (timer, effect)
         else:
-            self._launch(effect)
+            self._launch(effect, plan)
 
     def _launch_spare(self, effect: ev.StartWorker) -> None:
         if self._delayed_spares.pop(effect.worker, None) is not None and not self._is_closed:
             try:
-                self._launch(effect)
+                self._launch(effect, None)
             except ConnectionError:
                 self._lost()
 
-    def _launch(self, effect: ev.StartWorker) -> None:
+    def _launch(self, effect: ev.StartWorker, plan: Plan | None) -> None:
         try:
-            self._fork(effect)
+            self._fork(effect, plan)
         except ConnectionError:
             raise
         except OSError as error:
@@ -239,8 +240,8 @@ class WorkerPool:
             # worker.
             self._see(ev.WorkerExited(effect.worker, 1, note=f"could not be started: {error}"))
 
-    def _fork(self, effect: ev.StartWorker) -> None:
-        worker, slot, plan = effect.worker, effect.slot, effect.plan
+    def _fork(self, effect: ev.StartWorker, plan: Plan | None) -> None:
+        worker, slot = effect.worker, effect.slot
         has_rank = plan is not None and plan.rank_of(worker) is not None
         if has_rank and slot is not None:
             logs = self.logs.of_slot(effect.restart_count, slot.local_rank)
@@ -324,7 +325,7 @@ class WorkerPool:
 
     def _local_members(self, plan: Plan) -> list[Member]:
         """Return the members of the plan that are on this node."""
-        return [plan.members[rank] for rank in plan.ranks_on(self.options.node)]
+        return plan.members_on(self.options.node)
 
     def enter(self, plan: Plan) -> None:
         """Tell this node's members of the plan to enter the generation."""
@@ -645,7 +646,7 @@ class WorkerPool:
         """Let the spares rehearse, because the recovery is over and torch's caches are filled."""
         plan = self.plan
         if plan is not None and self._rehearsal is None:
-            last = plan.members[-1]
+            last = plan.members_on(plan.runs[-1].node)[-1]
             values = environment.of_member(self.options, plan, last, self.roles, self.restart_count)
             del values["MASTER_PORT"]  # a rehearsal must not reach the store of the ranks
             size = plan.first_world_size or plan.world_size
@@ -709,9 +710,7 @@ class WorkerPool:
 
     def _is_member(self, worker: Worker) -> bool:
         """Return whether the worker has a rank in the newest generation."""
-        return self.plan is not None and any(
-            m.worker == worker for m in self._local_members(self.plan)
-        )
+        return self.plan is not None and self.plan.rank_of(worker) is not None
 
     # ------------------------------------------------------------ polling of the progress pages
 

@@ -6,7 +6,8 @@ A worker does not have to answer for this, because its progress page is shared m
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from resilient.core.detector import Activity, Pulse
 from resilient.core.events import WorkersHung

@@ -67,10 +67,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from msgspec.structs import replace
+
 from resilient.core import events as ev
 from resilient.core.draft import DecisionDraft, describe_status
 from resilient.core.events import Decision, Event
-from resilient.core.frozen import replace
 from resilient.core.model import (
     INSIDE,
     NEEDS_RANK,
@@ -125,8 +126,8 @@ def step(state: JobState, event: Event, now_s: float) -> Decision:
         now_s: the monotonic clock of the caller, which never goes back.
 
     Returns:
-        The effects in their order: PublishPlan comes before its StartGeneration, and DumpStacks
-        before the abort. After Finish, nothing more is decided.
+        The effects in their order: AnnouncePlan comes before the start of its workers, and
+        DumpStacks before the abort. After Finish, nothing more is decided.
     """
     if state.finished:
         return Decision(state, reason="the job has ended")
@@ -333,6 +334,14 @@ def _store_opened(draft: DecisionDraft, event: ev.StoreOpened) -> None:
 
 def _pace(draft: DecisionDraft, event: ev.PaceMeasured) -> None:
     draft.set(usual_step_s=event.usual_step_s)
+
+
+def _delayed(draft: DecisionDraft, event: ev.OrdersDelayed) -> None:
+    """Extend the time limit of the phase by the delay. Otherwise ranks could be killed for not
+    obeying an order that they could not read."""
+    if draft.state.deadline_s is not None:
+        draft.set(deadline_s=draft.state.deadline_s + event.delay_s)
+        draft.why(f"the rendezvous took {event.delay_s:.1f} s to store the orders")
 
 
 def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
@@ -962,6 +971,7 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.Persisted: _row(
         _persisted,   _no,          _no,          _persisted,   _no,          _no),
     ev.DrainRequested: _always(_drain),
+    ev.OrdersDelayed: _always(_delayed),
     ev.TimePassed: _always(_no),
     ev.Alike: _always(_alike),
 }

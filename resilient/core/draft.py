@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from resilient.core import events as ev
 from resilient.core.events import Effect
-from resilient.core.frozen import replace
 from resilient.core.model import (
     Fault,
     FaultKind,
@@ -173,7 +174,7 @@ class DecisionDraft:
         worker = Worker(node, self.state.next_number)
         self.own_unranked()[worker] = WorkerState(slot=slot)
         self.set(next_number=worker.number + 1)
-        self.do(ev.StartWorker(worker, slot, self.state.plan, self.state.num_restarts))
+        self.do(ev.StartWorker(worker, slot, self.state.num_restarts))
 
     def kill_ranks(self, ranks: Ranks, reason: str) -> None:
         """Kill the workers with these ranks, except those that were killed already."""

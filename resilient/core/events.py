@@ -8,8 +8,9 @@ what the coordinator knows about this process.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from resilient.core.model import (
     ErrorInfo,
@@ -25,12 +26,18 @@ from resilient.core.model import (
     WorkerReport,
 )
 from resilient.core.parallel import Parallel
+from resilient.core.ranks import Spans, check_spans
+
+
+class Message(Struct, frozen=True, tag=True):
+    """Base class of events, effects, changes and the datagrams of the workers. The name of the
+    class is the `type` of the encoded message."""
+
 
 # ---------------------------------------------------------------- events
 
 
-@dataclass(frozen=True)
-class NodeJoined:
+class NodeJoined(Message, frozen=True):
     """A node has joined the job, with the workers that run on it.
 
     Attributes:
@@ -58,8 +65,7 @@ class NodeJoined:
     committed_step: int = 0
 
 
-@dataclass(frozen=True)
-class NodeLeft:
+class NodeLeft(Message, frozen=True):
     """A node has left the job.
 
     Attributes:
@@ -74,8 +80,7 @@ class NodeLeft:
     certain: bool = True
 
 
-@dataclass(frozen=True)
-class StoreOpened:
+class StoreOpened(Message, frozen=True):
     """The TCPStore listens that OpenStore has asked for."""
 
     generation: int
@@ -83,8 +88,7 @@ class StoreOpened:
     port: int
 
 
-@dataclass(frozen=True)
-class WorkerReady:
+class WorkerReady(Message, frozen=True):
     """The worker has reached the train function for the first time.
 
     Attributes:
@@ -97,16 +101,14 @@ class WorkerReady:
     parallel: Parallel | None = None
 
 
-@dataclass(frozen=True)
-class WorkerJoined:
+class WorkerJoined(Message, frozen=True):
     """The worker has created the process groups of the generation."""
 
     worker: Worker
     generation: int
 
 
-@dataclass(frozen=True)
-class WorkerRestored:
+class WorkerRestored(Message, frozen=True):
     """The worker has the state of the resume point, and begins to train.
 
     set_up_s: the time from the call of the train function to `job.protect`. Only rank 0 reports it,
@@ -118,8 +120,7 @@ class WorkerRestored:
     set_up_s: float | None = None
 
 
-@dataclass(frozen=True)
-class WorkerStepped:
+class WorkerStepped(Message, frozen=True):
     """The worker has committed its first step of the generation. step: number of committed
     steps."""
 
@@ -128,8 +129,7 @@ class WorkerStepped:
     step: int
 
 
-@dataclass(frozen=True)
-class WorkerInterrupted:
+class WorkerInterrupted(Message, frozen=True):
     """The worker has left its train function because of an abort, and waits."""
 
     worker: Worker
@@ -139,8 +139,7 @@ class WorkerInterrupted:
     persisted_step: int | None = None
 
 
-@dataclass(frozen=True)
-class WorkerFailed:
+class WorkerFailed(Message, frozen=True):
     """The train function raised an exception before the worker had noticed any abort.
 
     The worker waits. If it can no longer use its device, it ends.
@@ -167,8 +166,7 @@ class WorkerFailed:
         return FaultKind.COLLECTIVE if self.in_collective else FaultKind.RAISED
 
 
-@dataclass(frozen=True)
-class WorkerFinished:
+class WorkerFinished(Message, frozen=True):
     """The train function has returned, and the worker waits for the other ranks."""
 
     worker: Worker
@@ -178,8 +176,7 @@ class WorkerFinished:
     persisted_step: int | None = None
 
 
-@dataclass(frozen=True)
-class WorkerExited:
+class WorkerExited(Message, frozen=True):
     """The process has ended.
 
     Attributes:
@@ -203,8 +200,7 @@ class WorkerExited:
     place: str = ""
 
 
-@dataclass(frozen=True)
-class CheckpointsInMemory:
+class CheckpointsInMemory(Message, frozen=True):
     """The complete checkpoints in the memory of a node.
 
     The node reports them before it reports that a worker has left its generation or has ended.
@@ -214,8 +210,7 @@ class CheckpointsInMemory:
     state_copies: tuple[StateCopy, ...]
 
 
-@dataclass(frozen=True)
-class WorkersHung:
+class WorkersHung(Message, frozen=True):
     """Workers have made no progress during the hang timeout.
 
     Attributes:
@@ -231,16 +226,14 @@ class WorkersHung:
     stopped: tuple[Worker, ...] = ()
 
 
-@dataclass(frozen=True)
-class StacksRead:
+class StacksRead(Message, frozen=True):
     """The answer of a node to DumpStacks. It comes before its ranks leave the generation."""
 
     generation: int
     stacks: tuple[RankStack, ...]
 
 
-@dataclass(frozen=True)
-class RankWork:
+class RankWork(Struct, frozen=True):
     """How a rank has spent its newest steps. The work is the time in which it does not wait for the
     other ranks.
 
@@ -260,8 +253,7 @@ class RankWork:
     num_samples: float
 
 
-@dataclass(frozen=True)
-class WorkMeasured:
+class WorkMeasured(Message, frozen=True):
     """The work of the ranks on one node has changed. The journal leaves this event out."""
 
     node: str
@@ -269,8 +261,7 @@ class WorkMeasured:
     ranks: tuple[RankWork, ...]
 
 
-@dataclass(frozen=True)
-class WorkerSlow:
+class WorkerSlow(Message, frozen=True):
     """A rank needs more time for its work than the other ranks. Noted in the journal.
 
     replace: a new process should take its rank.
@@ -282,30 +273,26 @@ class WorkerSlow:
     replace: bool = False
 
 
-@dataclass(frozen=True)
-class PaceMeasured:
+class PaceMeasured(Message, frozen=True):
     """The usual time of a step is now about this long."""
 
     usual_step_s: float
 
 
-@dataclass(frozen=True)
-class HealthCheckFailed:
+class HealthCheckFailed(Message, frozen=True):
     """A health check has failed, so the slot must not get a rank any more."""
 
     slot: Slot
     note: str
 
 
-@dataclass(frozen=True)
-class HealthRestored:
+class HealthRestored(Message, frozen=True):
     """The health check that had excluded the slot passes again."""
 
     slot: Slot
 
 
-@dataclass(frozen=True)
-class HealthNoted:
+class HealthNoted(Message, frozen=True):
     """A health check has found something that people should know. It is only written to the
     journal.
 
@@ -321,8 +308,7 @@ class HealthNoted:
     slot: int | None = None
 
 
-@dataclass(frozen=True)
-class Persisted:
+class Persisted(Message, frozen=True):
     """The answer to Persist and to ScanCheckpoints.
 
     Attributes:
@@ -336,8 +322,7 @@ class Persisted:
     attempt: int = 0
 
 
-@dataclass(frozen=True)
-class DrainRequested:
+class DrainRequested(Message, frozen=True):
     """The job or a node was asked to stop after the current step, by a signal or by a notice.
 
     Attributes:
@@ -351,16 +336,20 @@ class DrainRequested:
     node: str = ""
 
 
-@dataclass(frozen=True)
-class TimePassed:
+class OrdersDelayed(Message, frozen=True):
+    """The last decisions have been written to the rendezvous, but this took so long."""
+
+    delay_s: float
+
+
+class TimePassed(Message, frozen=True):
     """A time at which the decision asked to be woken has come."""
 
 
 MemberEvent = WorkerJoined | WorkerRestored | WorkerStepped | WorkerInterrupted | WorkerFinished
 
 
-@dataclass(frozen=True)
-class Alike:
+class Alike(Message, frozen=True):
     """The same event of many ranks of one generation.
 
     In a world of 80,000 ranks, each phase of a recovery brings 80,000 equal events. To handle them
@@ -368,11 +357,14 @@ class Alike:
 
     Attributes:
         event: the event of the first of these ranks.
-        ranks: the ranks in the generation of the event, as ascending spans (first, last).
+        ranks: the ranks in the generation of the event.
     """
 
     event: MemberEvent
-    ranks: tuple[tuple[int, int], ...]
+    ranks: Spans
+
+    def __post_init__(self) -> None:
+        check_spans(self.ranks)
 
 
 Event = (
@@ -398,6 +390,7 @@ Event = (
     | HealthNoted
     | Persisted
     | DrainRequested
+    | OrdersDelayed
     | TimePassed
     | Alike
 )
@@ -405,44 +398,42 @@ Event = (
 # ---------------------------------------------------------------- effects
 
 
-@dataclass(frozen=True)
-class OpenStore:
+class OpenStore(Message, frozen=True):
     """Open a new TCPStore for that generation, and answer with StoreOpened."""
 
     generation: int
 
 
-@dataclass(frozen=True)
-class StartWorker:
+class AnnouncePlan(Message, frozen=True):
+    """Tell the nodes the intended first plan, before its workers are started.
+
+    An unmodified script trains with this plan. A script with a train function waits for
+    PublishPlan.
+    """
+
+    plan: Plan
+
+
+class StartWorker(Message, frozen=True):
     """Start a process.
 
     Attributes:
-        slot: the worker gets the environment of the rank that this slot has in the plan. None for a
-            spare, which has no RANK in its environment.
+        slot: the worker gets the environment of the rank that this slot has in the newest plan.
+            None for a spare, which has no RANK in its environment.
     """
 
     worker: Worker
     slot: Slot | None
-    plan: Plan | None = None
     restart_count: int = 0
 
 
-@dataclass(frozen=True)
-class PublishPlan:
-    """Write the plan to the rendezvous, so that all nodes see it."""
+class PublishPlan(Message, frozen=True):
+    """Write the plan to the rendezvous, so that all nodes see it and enter its generation."""
 
     plan: Plan
 
 
-@dataclass(frozen=True)
-class StartGeneration:
-    """Record the start of a generation in the journal. The agents act on the published plan."""
-
-    plan: Plan
-
-
-@dataclass(frozen=True)
-class AbortGeneration:
+class AbortGeneration(Message, frozen=True):
     """Let these workers abort their process groups and leave the generation."""
 
     generation: int
@@ -450,16 +441,14 @@ class AbortGeneration:
     reason: str
 
 
-@dataclass(frozen=True)
-class DumpStacks:
+class DumpStacks(Message, frozen=True):
     """Write the stacks of these workers to the log directory, and answer with StacksRead. The
     effects that follow have to wait for it, because an abort changes the stacks."""
 
     workers: tuple[Worker, ...]
 
 
-@dataclass(frozen=True)
-class TerminateWorker:
+class TerminateWorker(Message, frozen=True):
     """Send SIGTERM or another signal to the worker. KillWorker follows when the grace period is
     over."""
 
@@ -467,8 +456,7 @@ class TerminateWorker:
     signum: int = 15
 
 
-@dataclass(frozen=True)
-class KillWorker:
+class KillWorker(Message, frozen=True):
     """Send SIGKILL to the worker and to everything that it has started.
 
     Attributes:
@@ -480,16 +468,14 @@ class KillWorker:
     after_s: float = 0.0
 
 
-@dataclass(frozen=True)
-class ExcludeSlot:
+class ExcludeSlot(Message, frozen=True):
     """Report that the slot gets no rank any more."""
 
     slot: Slot
     reason: str
 
 
-@dataclass(frozen=True)
-class Persist:
+class Persist(Message, frozen=True):
     """Let this worker write its copy of a step to the checkpoint directory, and answer with
     Persisted.
 
@@ -508,23 +494,20 @@ class Persist:
     from_memory: bool = False
 
 
-@dataclass(frozen=True)
-class ScanCheckpoints:
+class ScanCheckpoints(Message, frozen=True):
     """Let this waiting worker find the newest step that is complete on disk, and answer with
     Persisted."""
 
     worker: Worker
 
 
-@dataclass(frozen=True)
-class Close:
+class Close(Message, frozen=True):
     """Tell these workers that every rank has finished, so that their `main()` returns."""
 
     workers: tuple[Worker, ...]
 
 
-@dataclass(frozen=True)
-class Stop:
+class Stop(Message, frozen=True):
     """Tell these workers that the job has failed or was asked to stop. The worker whose train
     function raised raises this error again out of `main()`, and the others exit."""
 
@@ -533,16 +516,14 @@ class Stop:
     reason: str
 
 
-@dataclass(frozen=True)
-class Release:
+class Release(Message, frozen=True):
     """Let this node kill its workers and leave the job. The job continues without it."""
 
     node: str
     reason: str
 
 
-@dataclass(frozen=True)
-class Finish:
+class Finish(Message, frozen=True):
     """End the agents, because all processes have ended."""
 
     outcome: Outcome
@@ -552,9 +533,9 @@ class Finish:
 
 Effect = (
     OpenStore
+    | AnnouncePlan
     | StartWorker
     | PublishPlan
-    | StartGeneration
     | AbortGeneration
     | DumpStacks
     | TerminateWorker
@@ -574,7 +555,7 @@ class Decision(NamedTuple):
 
     Attributes:
         state: the new state.
-        effects: what to do, in this order. PublishPlan comes before StartGeneration.
+        effects: what to do, in this order.
         wake_s: call `step` again with TimePassed at this time; None if that is not needed.
         reason: one sentence for people. It is never parsed.
     """

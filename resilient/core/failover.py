@@ -11,12 +11,13 @@ same generation has no effect.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from resilient.core import events as ev
 from resilient.core.draft import DecisionDraft
-from resilient.core.frozen import replace
 from resilient.core.log import Published
 from resilient.core.model import (
     INSIDE,
@@ -54,8 +55,7 @@ class Resumed(NamedTuple):
     events: tuple[ev.Event, ...]
 
 
-@dataclass(frozen=True)
-class FailoverInputs:
+class FailoverInputs(Struct, frozen=True):
     """Everything that a new leader has read. The attributes are the arguments of `resume`."""
 
     published: Published | None

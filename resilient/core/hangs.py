@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from resilient.core.frozen import replace
+from msgspec.structs import replace
+
 from resilient.core.model import Fault, RankStack, Worker
 from resilient.core.ranks import describe, from_ranks
 

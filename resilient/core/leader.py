@@ -16,13 +16,14 @@ order.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from resilient.core import coordinator, failover
 from resilient.core import events as ev
 from resilient.core import log as ch
-from resilient.core.frozen import replace
 from resilient.core.model import Config, JobState, Outcome, Plan, Worker
 from resilient.core.ranks import from_ranks, spans
 
@@ -35,8 +36,7 @@ LISTEN_S = 10.0
 by then as cut off. They join again when they report."""
 
 
-@dataclass(frozen=True)
-class Known:
+class Known(Struct, frozen=True):
     """What the leader has read about one node.
 
     Attributes:
@@ -52,8 +52,7 @@ class Known:
     joined: ev.NodeJoined | None = None
 
 
-@dataclass(frozen=True)
-class LeaderState:
+class LeaderState(Struct, frozen=True):
     """Everything that a leader remembers between two events.
 
     Attributes:
@@ -78,8 +77,8 @@ class LeaderState:
     config: Config
     node: str
     term: int
-    nodes: Mapping[str, Known] = field(default_factory=dict)
-    dead: Mapping[str, int] = field(default_factory=dict)
+    nodes: Mapping[str, Known] = {}
+    dead: Mapping[str, int] = {}
     leads: bool = False
     published: ch.Published | None = None
     newest_worker: int = -1
@@ -100,34 +99,29 @@ class LeaderState:
 # ---------------------------------------------------------------- events that are not in the log
 
 
-@dataclass(frozen=True)
-class ChangeBatch:
+class ChangeBatch(Struct, frozen=True):
     """Changes that arrived together. Equal reports among them are merged into one event."""
 
     changes: tuple[ch.Change, ...]
 
 
-@dataclass(frozen=True)
-class Written:
+class Written(Struct, frozen=True):
     """The record has been written to the rendezvous."""
 
 
-@dataclass(frozen=True)
-class WriteFailed:
+class WriteFailed(Struct, frozen=True):
     """It is not known whether the record was written, so the same record is written again."""
 
     note: str = ""
 
 
-@dataclass(frozen=True)
-class WriteRefused:
+class WriteRefused(Struct, frozen=True):
     """The rendezvous says that this agent does not lead, or that a newer plan exists."""
 
     note: str = ""
 
 
-@dataclass(frozen=True)
-class Local:
+class Local(Struct, frozen=True):
     """An event from this agent and not from the changes: the store has been opened."""
 
     event: ev.Event
@@ -138,8 +132,7 @@ LeaderEvent = ch.Change | ChangeBatch | Written | WriteFailed | WriteRefused | L
 # ---------------------------------------------------------------- effects
 
 
-@dataclass(frozen=True)
-class Write:
+class Write(Struct, frozen=True):
     """Write the record if this agent still leads in its term. Answer with Written, WriteFailed or
     WriteRefused.
 
@@ -149,8 +142,7 @@ class Write:
     record: Record
 
 
-@dataclass(frozen=True)
-class Stopped:
+class Stopped(Struct, frozen=True):
     """This agent does not lead any more. Its later decisions have no effect."""
 
 
@@ -212,14 +204,21 @@ class _Turn:
         self.took_over: tuple[JobState, failover.FailoverInputs] | None = None
         # For each node, the number of its newest report among these events.
         self.read: dict[str, int] = {}
+        self._nodes: dict[str, Known] | None = None  # the copy that this step may change
 
     def set(self, **changes: Any) -> None:
         self.state = replace(self.state, **changes)
 
     def know(self, node: str, **changes: Any) -> None:
         """Change what is known of a node."""
-        known = replace(self.state.nodes[node], **changes)
-        self.set(nodes={**self.state.nodes, node: known})
+        self.own_nodes()[node] = replace(self.state.nodes[node], **changes)
+
+    def own_nodes(self) -> dict[str, Known]:
+        """Return the nodes as a dictionary that may be changed. It is copied once in a step."""
+        if self._nodes is None:
+            self._nodes = dict(self.state.nodes)
+            self.set(nodes=self._nodes)
+        return self._nodes
 
     def tell(self, event: ev.Event, report: ch.Reported | None = None) -> None:
         """Give an event to the coordinator. Events of ranks wait until they can be merged with
@@ -279,8 +278,8 @@ class _Turn:
                     orders = []
                     assert self.state.job is not None
                     self.write(ch.Closed(reason, outcome, cause, self.state.job.draining))
-                case ev.StartGeneration() | ev.ExcludeSlot():
-                    pass  # no record is needed: the agents see the plan itself
+                case ev.ExcludeSlot():
+                    pass  # it is only for the journal and the console
                 case _:
                     orders.append(effect)
         self.order(orders)
@@ -354,8 +353,7 @@ def _node_arrived(turn: _Turn, change: ch.NodeArrived) -> None:
     known = turn.state.nodes.get(change.node)
     if known is not None and known.incarnation == change.incarnation:
         return
-    known = Known(change.incarnation, change.num_slots)
-    turn.set(nodes={**turn.state.nodes, change.node: known})
+    turn.own_nodes()[change.node] = Known(change.incarnation, change.num_slots)
 
 
 def _node_gone(turn: _Turn, change: ch.NodeGone) -> None:
@@ -364,7 +362,7 @@ def _node_gone(turn: _Turn, change: ch.NodeGone) -> None:
         turn.set(dead={**turn.state.dead, change.node: change.incarnation})
     if known is None or known.incarnation != change.incarnation:
         return
-    turn.set(nodes={n: k for n, k in turn.state.nodes.items() if n != change.node})
+    del turn.own_nodes()[change.node]
     if turn.state.job is not None and (known.joined is not None or change.certain):
         turn.tell(_left(change.node, change.incarnation, change.certain))
 
@@ -382,6 +380,8 @@ def _nodes_of(effect: ev.Effect) -> set[str]:
             return {effect.worker.node}
         case ev.AbortGeneration() | ev.DumpStacks() | ev.Close() | ev.Stop():
             return {worker.node for worker in effect.workers}
+        case ev.AnnouncePlan(plan):
+            return set(plan.nodes)
         case ev.Release(node):
             return {node}
     return set()
@@ -525,14 +525,10 @@ def _written(turn: _Turn, event: Written) -> None:
         turn.set(published=record)
     job, queued_s = turn.state.job, turn.state.queued_s
     if not rest and job is not None and queued_s is not None:
-        # The agents learn of a decision only when it has been written. So extend the time limit of
-        # the phase by the time that this took. Otherwise ranks could be killed for not obeying an
-        # order that they could not read.
         late_s = turn.now_s - queued_s
         turn.set(queued_s=None)
         if job.deadline_s is not None and late_s > REPEAT_S:
-            job = replace(job, deadline_s=job.deadline_s + late_s)
-            turn.set(job=job, wake_s=job.deadline_s)
+            turn.tell(ev.OrdersDelayed(late_s))
 
 
 def _write_failed(turn: _Turn, event: WriteFailed) -> None:

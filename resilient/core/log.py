@@ -9,14 +9,12 @@ new leader is complete.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 
-from resilient.core.events import Effect, Event
+from resilient.core.events import Effect, Event, Message
 from resilient.core.model import Fault, JobState, Outcome, Plan
 
 
-@dataclass(frozen=True)
-class NodeArrived:
+class NodeArrived(Message, frozen=True):
     """A node has joined the job.
 
     Attributes:
@@ -31,8 +29,7 @@ class NodeArrived:
     role: str = ""
 
 
-@dataclass(frozen=True)
-class NodeGone:
+class NodeGone(Message, frozen=True):
     """A node has left, or its lease has ended.
 
     Attributes:
@@ -44,16 +41,14 @@ class NodeGone:
     certain: bool = False
 
 
-@dataclass(frozen=True)
-class LeaderChanged:
+class LeaderChanged(Message, frozen=True):
     """Another node leads now. node: None if no node leads."""
 
     node: str | None
     term: int
 
 
-@dataclass(frozen=True)
-class Reported:
+class Reported(Message, frozen=True):
     """A node has reported an event to the leader.
 
     Attributes:
@@ -66,8 +61,7 @@ class Reported:
     event: Event
 
 
-@dataclass(frozen=True)
-class Published:
+class Published(Message, frozen=True):
     """A plan, with everything that a later leader must know.
 
     Attributes:
@@ -81,13 +75,12 @@ class Published:
     """
 
     plan: Plan
-    answered: Mapping[str, tuple[int, int]] = field(default_factory=dict)
-    incarnations: Mapping[str, int] = field(default_factory=dict)
+    answered: Mapping[str, tuple[int, int]] = {}
+    incarnations: Mapping[str, int] = {}
     archive: JobState | None = None
 
 
-@dataclass(frozen=True)
-class Ordered:
+class Ordered(Message, frozen=True):
     """Effects of the leader. Each agent carries out those that concern its own workers.
 
     Attributes:
@@ -102,12 +95,11 @@ class Ordered:
     term: int
     number: int
     effects: tuple[Effect, ...]
-    incarnations: Mapping[str, int] = field(default_factory=dict)
+    incarnations: Mapping[str, int] = {}
     managed: bool = False
 
 
-@dataclass(frozen=True)
-class Closed:
+class Closed(Message, frozen=True):
     """The job has ended. Nothing follows in the stream.
 
     Attributes:

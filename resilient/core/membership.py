@@ -1,8 +1,7 @@
 """The members of the next generation: the slots of the last plan, filled with living workers.
 
 These are pure functions over the state of the coordinator. Until the members are final, a rank here
-is a rank of the last plan. A worker that stays keeps its rank and its `Member` object. So a plan
-for 80,000 ranks costs only as much as the ranks that have changed.
+is a rank of the last plan. A worker that stays keeps its rank.
 """
 
 from __future__ import annotations
@@ -402,8 +401,7 @@ def _dense(filled: Ranks) -> dict[int, int]:
 
 
 def members_of(state: JobState, chosen: Membership) -> tuple[Member, ...]:
-    """Return the members of the next plan, when the job waits for no rank any more. Members that
-    stay are the same objects as before."""
+    """Return the members of the next plan, when the job waits for no rank any more."""
     assert state.plan is not None and not chosen.waiting
     last = state.plan.members
     size = chosen.world_size

@@ -14,10 +14,13 @@ These are pure functions over the state of the coordinator.
 
 from __future__ import annotations
 
+import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain
+
+from msgspec.structs import replace
 
 from resilient.core.layout import Mesh, MeshLayout, Refusal, choose, fastest
 from resilient.core.membership import Membership
@@ -33,7 +36,7 @@ from resilient.core.model import (
     Worker,
 )
 from resilient.core.parallel import Parallel
-from resilient.core.ranks import bit, from_ranks, full, iterate
+from resilient.core.ranks import bit, from_ranks, from_spans, full, iterate, spans
 from resilient.core.resume_point import is_newer_with, newest_resume_point, newest_whole
 from resilient.errors import ConfigError
 
@@ -45,8 +48,7 @@ class PlacedMesh:
     """A mesh with its members.
 
     Attributes:
-        members: in the order of their ranks. A member whose rank, slot and worker have not changed
-            is the same object as before.
+        members: in the order of their ranks.
         idle: slots that have no place, and whose worker waits or is still starting.
         held: the copies of the state that the members have, by their new ranks.
         others: the workers of idle slots, with the copies that they have.
@@ -81,7 +83,7 @@ def allowed(state: JobState) -> Parallel | Refusal | None:
     if parallel is None or parallel.min_world_size >= least:
         return parallel
     try:
-        return replace(parallel, min_world_size=least)
+        return dataclasses.replace(parallel, min_world_size=least)
     except ConfigError as error:
         return Refusal(f"--min-world-size: {error}")
 
@@ -120,7 +122,7 @@ def without_waiting(state: JobState, chosen: Membership) -> Membership:
     awaited = [in_memory_of(state, node) for node in _counts(_waited_for(state, chosen))]
     if any(awaited) and is_newer_with(held_by_all(state, chosen), awaited):
         return chosen
-    return replace(
+    return dataclasses.replace(
         chosen, waiting=0, to_start=(), dropped=chosen.dropped | chosen.waiting, moves={}
     )
 
@@ -135,12 +137,7 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
     layout = choose(parallel, _by_node(workers), layout_of(state.plan))
     if isinstance(layout, Refusal):
         return layout
-    known = {member.worker: member for member in state.plan.members}
-    members = []
-    for rank, slot in enumerate(layout.slots):
-        member, worker = known.get(workers[slot]), workers[slot]
-        same = member is not None and member.rank == rank and member.slot == slot
-        members.append(member if member and same else Member(rank, slot, worker))
+    members = [Member(rank, slot, workers[slot]) for rank, slot in enumerate(layout.slots)]
     held, others = _held_by(state, chosen, workers, layout)
     in_memory = {node: in_memory_of(state, node) for node in _counts(workers)}
     if is_newer_with(_held_by_workers(state, chosen), in_memory.values()):
@@ -195,11 +192,8 @@ def resume_point_with_donors(
             given |= bit(first)
             worker = placed.others[first - size][0]
             donors.append((worker, _taker(placed, worker, len(donors))))
-    taken = {rank for _, rank in donors}
-    source_ranks = tuple(
-        sorted(taken.union(rank for rank in resume_point.source_ranks if rank < size))
-    )
-    return replace(resume_point, source_ranks=source_ranks), tuple(donors)
+    sources = from_spans(resume_point.sources) & inside | from_ranks(rank for _, rank in donors)
+    return replace(resume_point, sources=spans(sources)), tuple(donors)
 
 
 def in_memory_of(state: JobState, node: str) -> tuple[StateCopy, ...]:

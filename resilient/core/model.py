@@ -7,17 +7,28 @@ caller's monotonic clock.
 
 from __future__ import annotations
 
-import operator
-from collections.abc import Container, Mapping, Set
-from dataclasses import dataclass, field
+from collections.abc import Container, Iterable, KeysView, Mapping
 from enum import Enum
 from functools import cached_property
-from itertools import compress, count
+from math import prod
 from typing import NamedTuple, TypeAlias
 
-from resilient.core.frozen import replace
+from msgspec import Struct
+from msgspec.structs import replace
+
 from resilient.core.parallel import Parallel
-from resilient.core.ranks import Ranks, has, show
+from resilient.core.ranks import (
+    MAX_RANKS,
+    Ranks,
+    Spans,
+    check_spans,
+    from_ranks,
+    from_spans,
+    has,
+    iterate,
+    show,
+    spans,
+)
 from resilient.errors import ConfigError
 
 
@@ -97,8 +108,7 @@ class Harm(Enum):
     HARDWARE = "hardware"  # the same, and the device reports that it is broken
 
 
-@dataclass(frozen=True)
-class Mismatch:
+class Mismatch(Struct, frozen=True):
     """A difference between the states of the ranks, which `--verify-every` has found.
 
     Attributes:
@@ -124,8 +134,7 @@ class Mismatch:
         return f"{noun} {', '.join(map(str, self.wrong_ranks))} had wrong values in {self.tensor}"
 
 
-@dataclass(frozen=True)
-class ErrorInfo:
+class ErrorInfo(Struct, frozen=True):
     """One exception. The coordinator compares errors to recognize one that repeats.
 
     Attributes:
@@ -160,8 +169,7 @@ class ErrorInfo:
         return self.harm in (Harm.CONTEXT, Harm.HARDWARE)
 
 
-@dataclass(frozen=True)
-class Fault:
+class Fault(Struct, frozen=True):
     """One fault, as an agent observed it.
 
     Attributes:
@@ -191,8 +199,7 @@ class Fault:
     place: str = ""
 
 
-@dataclass(frozen=True)
-class RankStack:
+class RankStack(Struct, frozen=True):
     """Where a rank was when its stack was read.
 
     Attributes:
@@ -219,15 +226,14 @@ class ResumeKind(Enum):
     DISK = "disk"  # the newest complete checkpoint on disk has the state
 
 
-@dataclass(frozen=True)
-class ResumePoint:
+class ResumePoint(Struct, frozen=True):
     """A resume point: the step from which a generation continues, and the ranks that have its
     state.
 
     Attributes:
         step: number of committed steps.
-        source_ranks: ranks of the new generation that have the state of this step in memory,
-            ascending. Empty unless kind is MEMORY. All other ranks receive the state from them;
+        sources: ranks of the new generation that have the state of this step in memory.
+            Empty unless kind is MEMORY. All other ranks receive the state from them;
             `resume_point.rounds_of` says who sends to whom.
         lost: shards that no rank has any more. This is why an older step has to do.
         num_shards: the number of shards that `lost` counts in.
@@ -238,15 +244,28 @@ class ResumePoint:
 
     kind: ResumeKind
     step: int
-    source_ranks: tuple[int, ...] = ()
-    lost: tuple[int, ...] = ()
+    sources: Spans = ()
+    lost: Spans = ()
     num_shards: int = 1
     sharding_id: int = 0
     mismatch: Mismatch | None = None
 
+    def __post_init__(self) -> None:
+        check_spans(self.sources)
+        check_spans(self.lost)
 
-@dataclass(frozen=True)
-class Member:
+    @classmethod
+    def in_memory(cls, step: int, source_ranks: Iterable[int]) -> ResumePoint:
+        """Return the resume point whose whole state each of these ranks has."""
+        return cls(ResumeKind.MEMORY, step, spans(from_ranks(source_ranks)))
+
+    @property
+    def source_ranks(self) -> tuple[int, ...]:
+        """The ranks of `sources`, ascending."""
+        return tuple(iterate(from_spans(self.sources)))
+
+
+class Member(Struct, frozen=True):
     """One rank of a plan, with its slot and its process."""
 
     rank: int
@@ -254,12 +273,40 @@ class Member:
     worker: Worker
 
 
-@dataclass(frozen=True)
-class Plan:
-    """The description of a generation.
+class RankRun(NamedTuple):
+    """Consecutive ranks on one node, whose local ranks and workers' numbers are consecutive too.
 
     Attributes:
-        members: one for each rank, in the order of the ranks 0..world_size-1.
+        local_rank, number: those of the first of these ranks.
+    """
+
+    node: str
+    local_rank: int
+    number: int
+    length: int
+
+
+def runs_of(members: Iterable[Member]) -> tuple[RankRun, ...]:
+    """Return the runs of members that are in the order of their ranks."""
+    runs: list[RankRun] = []
+    for member in members:
+        node, local_rank = member.slot
+        number, last = member.worker.number, runs[-1] if runs else None
+        if last and last[:3] == (node, local_rank - last.length, number - last.length):
+            runs[-1] = RankRun(*last[:3], last.length + 1)
+        else:
+            runs.append(RankRun(node, local_rank, number, 1))
+    return tuple(runs)
+
+
+class Plan(Struct, frozen=True, dict=True):
+    """The description of a generation.
+
+    Every node reads every plan. So a plan has about one entry for each node, and only the leader
+    expands it to a `Member` for each rank.
+
+    Attributes:
+        runs: the slots and the workers, in the order of the ranks 0..world_size-1.
         store: (host, port) of the TCPStore of this generation.
         resume_point: the resume point.
         first_world_size: world size of the first generation, which determines the size of the
@@ -275,7 +322,7 @@ class Plan:
     """
 
     generation: int
-    members: tuple[Member, ...]
+    runs: tuple[RankRun, ...]
     store: tuple[str, int]
     resume_point: ResumePoint
     first_world_size: int = 0
@@ -285,82 +332,66 @@ class Plan:
     donors: tuple[tuple[Worker, int], ...] = ()
     in_new_processes: bool = False
 
-    @property
+    def __post_init__(self) -> None:
+        if min((run.length for run in self.runs), default=1) < 1 or self.world_size > MAX_RANKS:
+            raise ValueError("impossible runs of ranks")
+        if self.mesh is not None and (min(self.mesh) < 1 or prod(self.mesh) != self.world_size):
+            raise ValueError("the mesh does not fit the number of ranks")
+        if not all(0 <= rank < self.world_size for _, rank in self.donors):
+            raise ValueError("a donor for a rank that does not exist")
+
+    @cached_property
     def world_size(self) -> int:
-        return len(self.members)
+        return sum(run.length for run in self.runs)
 
-    def rank_of(self, worker: Worker) -> int | None:
-        """Return the rank of the worker in this plan, or None."""
-        for rank in self.ranks_on(worker.node):
-            if self.members[rank].worker == worker:
-                return rank
-        return None
-
-    def rank_at(self, slot: Slot) -> int | None:
-        """Return the rank that has this slot, or None."""
-        for rank in self.ranks_on(slot.node):
-            if self.members[rank].slot == slot:
-                return rank
-        return None
+    @cached_property
+    def members(self) -> tuple[Member, ...]:
+        """One member for each rank, in the order of the ranks."""
+        everywhere = (member for node in self.nodes for member in self.members_on(node))
+        return tuple(sorted(everywhere, key=lambda member: member.rank))
 
     @property
-    def nodes(self) -> Set[str]:
-        """The nodes that have a rank."""
+    def nodes(self) -> KeysView[str]:
+        """The nodes that have a rank, in the order of their lowest ranks."""
         return self._by_node.keys()
 
     @property
     def num_nodes(self) -> int:
         return len(self._by_node)
 
-    def has_slot(self, slot: Slot) -> bool:
-        return self.rank_at(slot) is not None
+    def members_on(self, node: str) -> list[Member]:
+        """Return the members on that node, in the order of their ranks."""
+        return [
+            Member(first + i, Slot(node, run.local_rank + i), Worker(node, run.number + i))
+            for first, run in self._by_node.get(node, ())
+            for i in range(run.length)
+        ]
 
     def ranks_on(self, node: str) -> tuple[int, ...]:
         """Return the ranks on that node, ascending."""
-        return self._by_node.get(node, ())
+        runs = self._by_node.get(node, ())
+        return tuple([rank for first, run in runs for rank in range(first, first + run.length)])
+
+    def rank_of(self, worker: Worker) -> int | None:
+        """Return the rank of the worker in this plan, or None."""
+        for first, run in self._by_node.get(worker.node, ()):
+            if 0 <= (offset := worker.number - run.number) < run.length:
+                return first + offset
+        return None
+
+    def has_slot(self, slot: Slot) -> bool:
+        runs = self._by_node.get(slot.node, ())
+        return any(0 <= slot.local_rank - run.local_rank < run.length for _, run in runs)
 
     @cached_property
-    def _by_node(self) -> Mapping[str, tuple[int, ...]]:
-        """The ranks of each node. An index by worker would not survive a replacement, but few plans
-        move a slot to another node."""
-        found: dict[str, list[int]] = {}
-        for member in self.members:
-            found.setdefault(member.slot.node, []).append(member.rank)
-        return {node: tuple(ranks) for node, ranks in found.items()}
-
-    def changes_since(self, older: Plan) -> tuple[int, ...]:
-        """Return the ranks that are new, or have another slot or worker than in the older plan.
-
-        This is fast if the plans share their `Member` objects, as the plans of the coordinator do.
-        """
-        differ = map(operator.is_not, self.members, older.members)
-        changed = [
-            rank for rank in compress(count(), differ) if self.members[rank] != older.members[rank]
-        ]
-        return (*changed, *range(older.world_size, self.world_size))
-
-    def share_index(self, older: Plan, changed: tuple[int, ...]) -> None:
-        """Reuse the index by node of the older plan, and update it for the ranks that changed.
-
-        Rebuilding the index would take time for every rank, although only a few change.
-
-        Args:
-            changed: the result of `changes_since(older)`.
-        """
-        both = min(self.world_size, older.world_size)
-        moved = [r for r in changed if r >= both or self.members[r].slot != older.members[r].slot]
-        gone = range(both, older.world_size)
-        index = older._by_node
-        if moved or gone:
-            found = dict(index)
-            for rank in (*(r for r in moved if r < both), *gone):
-                node = older.members[rank].slot.node
-                found[node] = tuple(other for other in found[node] if other != rank)
-            for rank in moved:
-                node = self.members[rank].slot.node
-                found[node] = tuple(sorted((*found.get(node, ()), rank)))
-            index = {node: ranks for node, ranks in found.items() if ranks}
-        self.__dict__["_by_node"] = index  # cached_property looks here first
+    def _by_node(self) -> dict[str, list[tuple[int, RankRun]]]:
+        """The runs of each node, each with its first rank."""
+        found: dict[str, list[tuple[int, RankRun]]] = {}
+        first = 0
+        for run in self.runs:
+            found.setdefault(run.node, []).append((first, run))
+            first += run.length
+        return found
 
 
 BEGINNING = "beginning"
@@ -368,8 +399,7 @@ BEGINNING = "beginning"
 memory checkpoint is complete, and it is used only if there is no other copy."""
 
 
-@dataclass(frozen=True)
-class StateCopy:
+class StateCopy(Struct, frozen=True):
     """One copy of the state that a worker can give.
 
     Attributes:
@@ -398,8 +428,7 @@ class StateCopy:
         return self if self.generation >= 0 else replace(self, generation=generation)
 
 
-@dataclass(frozen=True)
-class WorkerReport:
+class WorkerReport(Struct, frozen=True):
     """A living worker, as its node reports it to a new leader.
 
     Attributes:
@@ -433,8 +462,7 @@ class Outcome(Enum):
     SIGNALLED = "signalled"  # an unmodified script was stopped by a signal
 
 
-@dataclass(frozen=True)
-class Config:
+class Config(Struct, frozen=True):
     """The options of the user. Times are in seconds.
 
     Attributes:
@@ -508,8 +536,7 @@ class Config:
             )
 
 
-@dataclass(frozen=True)
-class WorkerState:
+class WorkerState(Struct, frozen=True):
     """What the coordinator knows of one living worker.
 
     Attributes:
@@ -539,8 +566,7 @@ Group: TypeAlias = tuple[Ranks, tuple[StateCopy, ...]]
 """A set of ranks that have the same copies of the state."""
 
 
-@dataclass(frozen=True, repr=False)
-class Roster:
+class Roster(Struct, frozen=True):
     """What the members of the current plan are doing, as sets of ranks.
 
     Each living rank is in exactly one of the sets that are named like the values of `Status`. A
@@ -624,8 +650,7 @@ class Roster:
         return f"Roster({'; '.join(shown)})"
 
 
-@dataclass(frozen=True)
-class JobState:
+class JobState(Struct, frozen=True):
     """Everything that the coordinator remembers between two events.
 
     Attributes:
@@ -704,15 +729,15 @@ class JobState:
 
     config: Config
     phase: Phase = Phase.FORMING
-    nodes: Mapping[str, int] = field(default_factory=dict)
-    incarnations: Mapping[str, int] = field(default_factory=dict)
-    losses: Mapping[str, int] = field(default_factory=dict)
+    nodes: Mapping[str, int] = {}
+    incarnations: Mapping[str, int] = {}
+    losses: Mapping[str, int] = {}
     num_asked_ranks: int = 1
     next_number: int = 0
     plan: Plan | None = None
     roster: Roster = Roster()
-    unranked: Mapping[Worker, WorkerState] = field(default_factory=dict)
-    stores: Mapping[int, tuple[str, int]] = field(default_factory=dict)
+    unranked: Mapping[Worker, WorkerState] = {}
+    stores: Mapping[int, tuple[str, int]] = {}
     excluded: frozenset[Slot] = frozenset()
     unhealthy: frozenset[Slot] = frozenset()
     managed: bool = False
@@ -721,12 +746,12 @@ class JobState:
     reached_step: int = 0
     mismatch: Mismatch | None = None
     persisted_step: int | None = None
-    in_memory: Mapping[str, tuple[StateCopy, ...]] = field(default_factory=dict)
+    in_memory: Mapping[str, tuple[StateCopy, ...]] = {}
     resume_steps: tuple[tuple[int, int], ...] = ()
     usual_step_s: float | None = None
     began_s: float = 0.0
     unreachable_nodes: frozenset[str] = frozenset()
-    ranks_possibly_training: Ranks = field(default=0, repr=False)
+    ranks_possibly_training: Ranks = 0
     checkpoint_scan_needed: bool = False
     checkpoint_scan_done: bool = False
     commit_status_unknown: bool = False
@@ -741,7 +766,7 @@ class JobState:
     stacks: tuple[RankStack, ...] = ()
     root_cause: Fault | None = None
     errors_seen: frozenset[tuple[int, str, str]] = frozenset()
-    deaths: Mapping[Slot, int] = field(default_factory=dict)
+    deaths: Mapping[Slot, int] = {}
     num_spare_deaths: int = 0
     can_have_spares: bool = True
     num_without_progress: int = 0

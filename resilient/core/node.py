@@ -28,12 +28,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Any, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from resilient.core import events as ev
 from resilient.core import log as ch
-from resilient.core.frozen import replace
 from resilient.core.model import (
     INSIDE,
     Outcome,
@@ -116,8 +117,7 @@ _OF_THE_NODE = (ev.DrainRequested,)
 """Events that a new incarnation must report again. The inventory contains everything else."""
 
 
-@dataclass(frozen=True)
-class NodeConfig:
+class NodeConfig(Struct, frozen=True):
     """The options of one agent. Times are in seconds.
 
     Attributes:
@@ -158,8 +158,7 @@ class NodeConfig:
             )
 
 
-@dataclass(frozen=True)
-class Report:
+class Report(Struct, frozen=True):
     """One event for the coordinator, in the outbox.
 
     Attributes:
@@ -173,8 +172,7 @@ class Report:
     stored: bool = False
 
 
-@dataclass(frozen=True)
-class NodeState:
+class NodeState(Struct, frozen=True):
     """Everything that an agent remembers between two events.
 
     Attributes:
@@ -185,7 +183,8 @@ class NodeState:
         leader_term: the term of the newest leader.
         inventory_reported: (incarnation, term) for which the inventory was last reported.
         last_order: (term, number) of the newest order that was carried out.
-        plan: the newest plan.
+        plan: the newest plan that was published.
+        announced: the newest plan that was only announced.
         is_meant: the plan was made for this incarnation of the node.
         entered: the last generation that the members on this node were told to enter.
         aborted: the newest generation that an order has aborted.
@@ -221,11 +220,12 @@ class NodeState:
     inventory_reported: tuple[int, int] | None = None
     last_order: tuple[int, int] = (0, 0)
     plan: Plan | None = None
+    announced: Plan | None = None
     is_meant: bool = False
     entered: int = -1
     aborted: int = -1
     outbox: tuple[Report, ...] = ()
-    unfit: Mapping[Slot, str] = field(default_factory=dict)
+    unfit: Mapping[Slot, str] = {}
     sent_s: float | None = None
     next_number: int = 1
     fenced: bool = False
@@ -234,7 +234,7 @@ class NodeState:
     has_killed: bool = False
     waits_s: float | None = None
     usual_step_s: float = 0.0
-    workers: Mapping[Worker, WorkerReport] = field(default_factory=dict)
+    workers: Mapping[Worker, WorkerReport] = {}
     persisted_step: int | None = None
     committed_step: int = 0
     in_memory: tuple[StateCopy, ...] = ()
@@ -244,6 +244,11 @@ class NodeState:
     asked: tuple[float, int] | None = None
     has_forwarded: bool = False
     closed: bool = False
+
+    @property
+    def newest_plan(self) -> Plan | None:
+        """The plan from which a new worker gets its rank."""
+        return self.plan or self.announced
 
 
 class NodeDecision(NamedTuple):
@@ -436,7 +441,7 @@ def _enter_if_due(state: NodeState, now_s: float) -> _Result:
     if not may_enter(state, now_s) or state.fenced:
         return state, [], "no lease: enters no generation"
     workers = dict(state.workers)
-    for member in plan.members:
+    for member in plan.members_on(state.config.node):
         known = workers.get(member.worker)
         if known is not None and known.status not in INSIDE:
             workers[member.worker] = replace(
@@ -451,6 +456,9 @@ def _ordered(state: NodeState, change: ch.Ordered, now_s: float) -> _Result:
     """Carry out the part of an order that concerns this node."""
     if change.term < state.leader_term or (change.term, change.number) <= state.last_order:
         return state, [], ""
+    for effect in change.effects:
+        if isinstance(effect, ev.AnnouncePlan):  # a later incarnation of this node needs it, too
+            state = replace(state, announced=effect.plan)
     meant = change.incarnations.get(state.config.node)
     if meant is None or meant != state.incarnation:
         return state, [], "the order does not concern this node"
@@ -625,8 +633,8 @@ _HANDLERS: dict[type[Any], Callable[[NodeState, Any, float], _Result]] = {
 
 def _members(state: NodeState) -> list[Worker]:
     """Return the workers of this node that are members of the newest plan."""
-    members = state.plan.members if state.plan is not None else ()
-    return [member.worker for member in members if member.slot.node == state.config.node]
+    members = state.plan.members_on(state.config.node) if state.plan is not None else ()
+    return [member.worker for member in members]
 
 
 def _donors(state: NodeState) -> list[Worker]:
@@ -657,8 +665,7 @@ def _generation_inside(state: NodeState) -> int | None:
 
 def _is_alone(state: NodeState) -> bool:
     """Return whether all ranks of the newest plan are on this node."""
-    members = state.plan.members if state.plan is not None else ()
-    return all(member.slot.node == state.config.node for member in members)
+    return state.plan is None or state.plan.nodes <= {state.config.node}
 
 
 # ---------------------------------------------------------------- rules after every event

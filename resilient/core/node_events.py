@@ -7,7 +7,7 @@ order, and so does the simulated agent.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from resilient.core import events as ev
 from resilient.core import log as ch
@@ -16,8 +16,7 @@ from resilient.core.model import Fault, Outcome, Plan
 # ---------------------------------------------------------------- events
 
 
-@dataclass(frozen=True)
-class Registered:
+class Registered(Struct, frozen=True):
     """The rendezvous has given this node a lease, as a new incarnation.
 
     Attributes:
@@ -28,8 +27,7 @@ class Registered:
     ends_s: float | None
 
 
-@dataclass(frozen=True)
-class Renewed:
+class Renewed(Struct, frozen=True):
     """The lease was renewed.
 
     Attributes:
@@ -40,35 +38,30 @@ class Renewed:
     ends_s: float
 
 
-@dataclass(frozen=True)
-class LeaseEnded:
+class LeaseEnded(Struct, frozen=True):
     """The rendezvous says that the lease has ended, or the agent can no longer follow the
     changes."""
 
 
-@dataclass(frozen=True)
-class Elected:
+class Elected(Struct, frozen=True):
     """This node was elected as leader, in this term."""
 
     term: int
 
 
-@dataclass(frozen=True)
-class Changed:
+class Changed(Struct, frozen=True):
     """The next change from the rendezvous."""
 
     change: ch.Change
 
 
-@dataclass(frozen=True)
-class Seen:
+class Seen(Struct, frozen=True):
     """The agent has observed something that the coordinator must know, whichever node leads."""
 
     event: ev.Event
 
 
-@dataclass(frozen=True)
-class ReportsStored:
+class ReportsStored(Struct, frozen=True):
     """The rendezvous has all reports up to that number."""
 
     number: int
@@ -81,22 +74,19 @@ NodeEvent = (
 # ---------------------------------------------------------------- effects
 
 
-@dataclass(frozen=True)
-class Register:
+class Register(Struct, frozen=True):
     """Get a lease as a new incarnation, and answer with Registered."""
 
     node: str
     num_slots: int
 
 
-@dataclass(frozen=True)
-class Campaign:
+class Campaign(Struct, frozen=True):
     """Stand for election, unless the node already does, and answer with Elected when it is won. If
     the rendezvous takes this node for the leader already, a new term begins."""
 
 
-@dataclass(frozen=True)
-class SendReports:
+class SendReports(Struct, frozen=True):
     """Write these reports to the rendezvous in one transaction, and answer with ReportsStored.
 
     There is only one such request at a time, and a repeated request contains all earlier reports
@@ -107,43 +97,37 @@ class SendReports:
     reports: tuple[tuple[int, ev.Event], ...]
 
 
-@dataclass(frozen=True)
-class Advise:
+class Advise(Struct, frozen=True):
     """Pass the event to the leader. Nothing is lost if it does not arrive."""
 
     event: ev.Event
 
 
-@dataclass(frozen=True)
-class Forget:
+class Forget(Struct, frozen=True):
     """Remove the reports of this node up to that number from the rendezvous, because a plan has
     answered them."""
 
     up_to: int
 
 
-@dataclass(frozen=True)
-class Lead:
+class Lead(Struct, frozen=True):
     """Begin to lead: feed core/leader.py with all changes, from the first one on."""
 
     term: int
 
 
-@dataclass(frozen=True)
-class StepDown:
+class StepDown(Struct, frozen=True):
     """Stop leading. Give the leadership back if the rendezvous has not taken it away already,
     because a leader cannot resume a term."""
 
 
-@dataclass(frozen=True)
-class EnterGeneration:
+class EnterGeneration(Struct, frozen=True):
     """Let the members of the plan on this node enter the generation."""
 
     plan: Plan
 
 
-@dataclass(frozen=True)
-class Fence:
+class Fence(Struct, frozen=True):
     """Let the workers of this node leave the generation and any older one, and keep their state.
     They must not write any checkpoint."""
 
@@ -151,15 +135,13 @@ class Fence:
     reason: str
 
 
-@dataclass(frozen=True)
-class CarryOut:
+class CarryOut(Struct, frozen=True):
     """Carry out an effect of the leader that concerns workers of this node."""
 
     effect: ev.Effect
 
 
-@dataclass(frozen=True)
-class End:
+class End(Struct, frozen=True):
     """End the agent, and kill what is left on this node, because the job is over. The attributes
     are those of log.Closed."""
 

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from resilient.core import hangs
-from resilient.core.frozen import replace
 from resilient.core.model import (
     DEVICE_LOST_EXIT_CODE,
     SIGKILL_STATUS,

@@ -16,6 +16,12 @@ from typing import TypeAlias
 Ranks: TypeAlias = int
 """A set of ranks. `a & b`, `a | b`, `a & ~b` are the set operations; 0 is the empty set."""
 
+Spans: TypeAlias = tuple[tuple[int, int], ...]
+"""A set of ranks in a message: its unbroken runs as (first, last), ascending."""
+
+MAX_RANKS = 2**20
+"""No message has a higher rank, so invalid data cannot take all memory."""
+
 _FEW = 16  # for so few ranks, setting each bit is faster than writing all digits
 
 
@@ -64,7 +70,7 @@ def from_spans(spans: Iterable[tuple[int, int]]) -> Ranks:
     return found
 
 
-def spans(ranks: Ranks) -> tuple[tuple[int, int], ...]:
+def spans(ranks: Ranks) -> Spans:
     """Return the unbroken runs of the set as (first, last), ascending. This is the inverse of
     `from_spans`."""
     # The digit of rank 0 comes first; str.find is a fast search in memory.
@@ -78,6 +84,15 @@ def spans(ranks: Ranks) -> tuple[tuple[int, int], ...]:
         found.append((first, end - 1))
         first = digits.find("1", end)
     return tuple(found)
+
+
+def check_spans(spans: Spans) -> None:
+    """Raise ValueError if the spans are not ascending and disjoint, or have impossible ranks."""
+    end = 0
+    for first, last in spans:
+        if not end <= first <= last < MAX_RANKS:
+            raise ValueError("an impossible set of ranks")
+        end = last + 1
 
 
 def iterate(ranks: Ranks) -> Iterator[int]:

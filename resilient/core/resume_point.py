@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from resilient.core.model import BEGINNING, Group, ResumeKind, ResumePoint, StateCopy
-from resilient.core.ranks import Ranks, bit, iterate, union
+from resilient.core.ranks import Ranks, bit, from_ranks, spans, union
 from resilient.core.reshard import FEW
 
 
@@ -55,12 +55,12 @@ def newest_resume_point(
         return ResumePoint(
             ResumeKind.MEMORY,
             newest.step,
-            tuple(iterate(union(newest.source_ranks.values()))),
+            spans(union(newest.source_ranks.values())),
             sharding_id=newest.sharding_id,
         )
     if persisted_step is not None:
         lost, num_shards = lost_shards(held)
-        return ResumePoint(ResumeKind.DISK, persisted_step, lost=lost, num_shards=num_shards)
+        return ResumePoint(ResumeKind.DISK, persisted_step, (), spans(from_ranks(lost)), num_shards)
     is_young = any(its.source == BEGINNING for _, state_copies in held for its in state_copies)
     if committed_step == 0 or is_young:
         return ResumePoint(ResumeKind.INITIAL, 0)

@@ -13,9 +13,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from resilient.core import events as ev
 from resilient.core.draft import DecisionDraft
-from resilient.core.frozen import replace
 from resilient.core.membership import (
     Membership,
     choose_members,
@@ -53,9 +54,10 @@ from resilient.core.model import (
     Slot,
     Status,
     Worker,
+    runs_of,
 )
 from resilient.core.policy import count_deaths, is_too_full_to_recover, judge
-from resilient.core.ranks import Ranks, bit, from_ranks, full, iterate
+from resilient.core.ranks import Ranks, bit, from_ranks, from_spans, full, iterate
 from resilient.core.ranks import count as count_ranks
 from resilient.core.resume_point import (
     Whole,
@@ -296,7 +298,7 @@ def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
         for rank, slot in enumerate(slots)
     )
     generation = draft.state.num_restarts
-    plan = Plan(generation, members, store, ResumePoint(ResumeKind.INITIAL, 0))
+    plan = Plan(generation, runs_of(members), store, ResumePoint(ResumeKind.INITIAL, 0))
     statuses: dict[Status, list[int]] = {Status.STARTING: [], Status.READY: []}
     for member in members:
         known = draft.state.unranked.get(member.worker)
@@ -308,8 +310,9 @@ def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
     new = [member for member in members if member.worker not in draft.state.unranked]
     draft.set(plan=plan, roster=roster, unranked=unranked, next_number=first + len(members))
     draft.set(began_s=draft.now_s)
+    draft.do(ev.AnnouncePlan(plan))
     for member in new:
-        draft.do(ev.StartWorker(member.worker, member.slot, plan, generation))
+        draft.do(ev.StartWorker(member.worker, member.slot, generation))
     draft.why(f"starting {len(new)} workers")
     if draft.state.managed:
         draft.enter(Phase.FORMING, draft.state.config.start_timeout_s)
@@ -391,7 +394,7 @@ def _has_unreported_source(draft: DecisionDraft) -> bool:
         return False
     joined = draft.workers(state.roster.alive & ~state.roster.entered)
     heard = {fault.worker.node for fault in state.faults} | {worker.node for worker in joined}
-    entered = from_ranks(state.plan.resume_point.source_ranks) & state.roster.entered
+    entered = from_spans(state.plan.resume_point.sources) & state.roster.entered
     return any(worker.node not in heard for worker in draft.workers(entered))
 
 
@@ -617,7 +620,7 @@ def _try_plan(draft: DecisionDraft) -> None:
             draft.set(mismatch=mismatch)
         resume_point = replace(resume_point, mismatch=mismatch)
     first_world_size = last.first_world_size or len(members)
-    plan = Plan(generation, members, store, resume_point, first_world_size)
+    plan = Plan(generation, runs_of(members), store, resume_point, first_world_size)
     _publish(draft, plan, chosen.substitutes.values())
 
 
@@ -641,7 +644,7 @@ def _publish_placed(draft: DecisionDraft, chosen: Membership, template: Plan) ->
         return
     plan = replace(
         template,
-        members=placed.members,
+        runs=runs_of(placed.members),
         resume_point=resume_point,
         first_world_size=last.first_world_size or placed.layout.dp,
         mesh=placed.layout.mesh,
@@ -776,7 +779,7 @@ def _may_hold_more(
     if not state.unreachable_nodes:
         return False
     if resume_point is not None and (
-        resume_point.kind is ResumeKind.DISK or (needs_checkpoint and resume_point.source_ranks)
+        resume_point.kind is ResumeKind.DISK or (needs_checkpoint and resume_point.sources)
     ):
         return _wait_until(
             draft, state.newer_copy_deadline_s, "unreachable nodes may have a newer step"
@@ -911,7 +914,7 @@ def _publish(draft: DecisionDraft, plan: Plan, newcomers: Iterable[Worker]) -> N
     draft.set(reached_step=draft.state.committed_step)
     if plan.resume_point.kind is not ResumeKind.INITIAL:
         draft.know(plan.resume_point.step)
-    draft.do(ev.PublishPlan(plan), ev.StartGeneration(plan), ev.OpenStore(plan.generation + 1))
+    draft.do(ev.PublishPlan(plan), ev.OpenStore(plan.generation + 1))
     draft.enter(Phase.RESTORING)
     mesh = f" ({show(plan)})" if plan.mesh is not None else ""
     ranks = f"{plan.world_size} ranks{mesh}"
@@ -940,13 +943,10 @@ def _hand_over(draft: DecisionDraft, plan: Plan, newcomers: Iterable[Worker]) ->
     """
     last = draft.state.plan
     assert last is not None
-    changed = plan.changes_since(last)
-    plan.share_index(last, changed)
-    maybe_out = from_ranks((*changed, *range(plan.world_size, last.world_size)))
     unranked = draft.own_unranked()
-    for rank in iterate(maybe_out & draft.state.roster.alive):
-        worker, known = last.members[rank].worker, draft.state.member_state(rank)
-        if known is not None and plan.rank_of(worker) is None:
+    for member in last.members:
+        worker = member.worker
+        if plan.rank_of(worker) is None and (known := draft.state.member_state(member.rank)):
             if known.status is Status.FINISHED:
                 # A worker that has finished can enter the next generation like one that is ready.
                 known = replace(known, status=Status.READY)

@@ -224,8 +224,8 @@ class Rendezvous(Protocol):
     async def forget(
         self, lease: Lease, up_to: int, *, timeout_s: float = DEFAULT_TIMEOUT_S
     ) -> None:
-        """Delete the reports of this node up to this number. Raise LeaseLost or
-        RendezvousTimeout."""
+        """Delete the reports of this node up to this number. Those that were stored in the same
+        call as a later one may stay. Raise LeaseLost or RendezvousTimeout."""
 
     async def write(
         self, lease: Lease, term: int, record: Record, *, timeout_s: float = DEFAULT_TIMEOUT_S
@@ -241,7 +241,7 @@ class Rendezvous(Protocol):
             StaleGeneration: the generation of the plan is not newer than the last one.
         """
 
-    def watch(self) -> AsyncIterator[Change]:
+    def watch(self, *, reports: bool = True) -> AsyncIterator[Change]:
         """Yield everything that is there now, and then every change, in order.
 
         It begins with the nodes of the last plan that are known to be dead. The nodes with a lease,
@@ -249,6 +249,10 @@ class Rendezvous(Protocol):
 
         Every watcher sees the same order. The stream ends after `Closed`. A lost connection does
         not end it. Raises Compacted, StoreLost, or ConfigError if the credentials are wrong.
+
+        Args:
+            reports: if False, the store does not send the reports of the nodes. Only the leader
+                needs them, and their number times the number of nodes would be too much.
         """
 
     async def close(self) -> None:

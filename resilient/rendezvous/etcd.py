@@ -376,11 +376,11 @@ class EtcdRendezvous:
 
     # ------------------------------------------------------------ the stream
 
-    async def watch(self) -> AsyncIterator[Change]:
+    async def watch(self, *, reports: bool = True) -> AsyncIterator[Change]:
         keys = self._keys
-        job_watch = JobWatch()
+        job_watch, end = JobWatch(), keys.end if reports else keys.reports
         try:
-            there = await self._run(self._job.follow, job_watch, deadline(DEFAULT_TIMEOUT_S))
+            there = await self._run(self._job.follow, job_watch, end, deadline(DEFAULT_TIMEOUT_S))
             stream = ChangeStream(keys)
             for change in stream.begin(there.kvs):
                 job_watch.is_over = isinstance(change, Closed)
@@ -388,7 +388,7 @@ class EtcdRendezvous:
                 if job_watch.is_over:
                     return
             batches = events_of(
-                self._client.watch(keys.root, range_end=keys.end, start_revision=there.revision + 1)
+                self._client.watch(keys.root, range_end=end, start_revision=there.revision + 1)
             )
             try:
                 async for batch in batches:

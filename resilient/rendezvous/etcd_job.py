@@ -107,18 +107,16 @@ class EtcdJob:
                 return joined
         raise self._unstable()
 
-    def follow(self, watch: JobWatch, deadline_s: float) -> etcd.Ranged:
-        """Return all keys of the job at one revision, also if the job is just ending. Raises the
-        same errors as `join`."""
+    def follow(self, watch: JobWatch, end: bytes, deadline_s: float) -> etcd.Ranged:
+        """Return the keys of the job before `end` at one revision, also if the job is just ending.
+        Raises the same errors as `join`."""
         keys = self._keys
         with self._lock:
             for _ in range(MAX_ROUNDS):
                 found = self._find(deadline_s)
                 if found is None:
                     continue
-                there = self._client.get(
-                    keys.root, range_end=keys.end, timeout_s=left_s(deadline_s)
-                )
+                there = self._client.get(keys.root, range_end=end, timeout_s=left_s(deadline_s))
                 joined, _ = found
                 if (keys.job, joined.value) in map(_item, there.kvs):
                     self._set_job(joined)
@@ -223,7 +221,7 @@ class EtcdJob:
         """Renew the lease of the job. Errors are ignored, because other nodes do this too, and many
         attempts follow.
 
-        ticks: also write the key `tick`.
+        ticks: also write the key `heartbeat`.
         """
         job = self._job
         if job is None:
@@ -231,8 +229,8 @@ class EtcdJob:
         try:
             self._client.keep_alive(job.lease, timeout_s=timeout_s)
             if ticks:
-                tick = etcd.Put(self._keys.tick, b"", job.lease)
-                self._client.txn([self.is_there()], [tick], timeout_s=timeout_s)
+                beat = etcd.Put(self._keys.heartbeat, b"", job.lease)
+                self._client.txn([self.is_there()], [beat], timeout_s=timeout_s)
         except RendezvousError:
             pass
 

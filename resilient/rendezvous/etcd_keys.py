@@ -10,12 +10,14 @@ job, or that of a node.
     leader                    node   the leader
     plan                      job    the last plan
     orders/TERM/NUMBER        job    the orders since the plan before the last one
-    reports/NODE/INC/NUMBER   node   reports that no plan has taken into account yet; NUMBER is that
-                                     of the last report in the value
-    advice/NODE/INC           node   the last event that is not stored (see Rendezvous.advise)
-    tick                      job    written every minute, so that a watch always has an event
+    heartbeat                 job    written every minute, so that a watch always has an event
                                      that is newer than the last compaction of etcd
     closed                    job    how the job has ended
+    reports/NODE/INC/NUMBER   node   reports that no plan has taken into account yet; NUMBER is that
+                                     of the last report in the value
+    reports/NODE/INC/advice   node   the last event that is not stored (see Rendezvous.advise)
+
+The reports come last in the alphabet, so one range has all other keys.
 
 The keys of a node are deleted when its lease ends. Every node renews the lease of the job. The last
 node that leaves after the end of the job deletes the keys of the job. If all nodes have crashed,
@@ -80,7 +82,8 @@ class Keys:
         self.leader = self.root + b"leader"
         self.plan = self.root + b"plan"
         self.closed = self.root + b"closed"
-        self.tick = self.root + b"tick"
+        self.heartbeat = self.root + b"heartbeat"
+        self.reports = self.root + b"reports/"
         self.nodes = self.root + b"nodes/"
         self.nodes_end = prefix_end(self.nodes)
         self.orders = self.root + b"orders/"
@@ -96,11 +99,13 @@ class Keys:
         return self.orders + b"%020d/%010d" % (term, number)
 
     def report(self, lease: Lease, number: int) -> bytes:
-        of_node = b"reports/%s/%020d/" % (lease.node.encode(), lease.incarnation)
-        return self.root + of_node + b"%010d" % number
+        return self._of_incarnation(lease) + b"%010d" % number
 
     def advice(self, lease: Lease) -> bytes:
-        return self.root + b"advice/%s/%020d" % (lease.node.encode(), lease.incarnation)
+        return self._of_incarnation(lease) + b"advice"
+
+    def _of_incarnation(self, lease: Lease) -> bytes:
+        return self.reports + b"%s/%020d/" % (lease.node.encode(), lease.incarnation)
 
 
 def check_name(what: str, name: str) -> None:

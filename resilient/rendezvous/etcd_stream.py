@@ -134,7 +134,8 @@ class ChangeStream:
         return changes
 
     def _kind(self, key: bytes) -> str:
-        return key[len(self.keys.root) :].split(b"/")[0].decode(errors="replace")
+        kind, *rest = key[len(self.keys.root) :].decode(errors="replace").split("/")
+        return "advice" if kind == "reports" and rest[2:] == ["advice"] else kind
 
     def _put(self, kv: etcd.KeyValue) -> list[Change]:
         try:
@@ -145,8 +146,8 @@ class ChangeStream:
             return []
 
     def _read(self, kv: etcd.KeyValue) -> list[Change]:
-        kind, *rest = kv.key[len(self.keys.root) :].decode().split("/")
-        match kind:
+        _, *rest = kv.key[len(self.keys.root) :].decode().split("/")
+        match kind := self._kind(kv.key):
             case "nodes":
                 (node,) = rest
                 about = decoded(kv.value, NodeValue)

@@ -45,7 +45,6 @@ from resilient.rendezvous.etcd_keys import (
 from resilient.wire import WireError
 
 RETRY_S = 0.1
-MAX_OPERATIONS = 100  # in a transaction; etcd accepts 128
 MAX_BYTES = 1_000_000  # in a transaction; etcd accepts 1.5 MiB
 
 
@@ -314,29 +313,19 @@ class Transactions:
         reports: Sequence[tuple[int, Event]],
         deadline_s: float,
     ) -> None:
-        """Store reports in one transaction, or in several if they are too large for etcd."""
-        size = max(1, -(-len(reports) // MAX_OPERATIONS))
-        puts: list[etcd.Put] = []
-        num_bytes = 0
-        for start in range(0, len(reports), size):
-            some = reports[start : start + size]
-            value = codec.encode_reports(some)
-            if puts and num_bytes + len(value) > MAX_BYTES:
-                self._put_own(lease, puts, deadline_s)
-                puts, num_bytes = [], 0
-            puts.append(etcd.Put(self._keys.report(lease, some[-1][0]), value, lease_id))
-            num_bytes += len(value)
-        if puts:
-            self._put_own(lease, puts, deadline_s)
+        """Store reports under one key, or under several if they are too large for etcd."""
+        for group in codec.in_groups(reports, MAX_BYTES):
+            key = self._keys.report(lease, group[-1][0])
+            self._put_own(lease, etcd.Put(key, codec.encode(group), lease_id), deadline_s)
 
     def advise(self, lease: Lease, lease_id: int, event: Event, deadline_s: float) -> None:
-        value = codec.encode_reports([(0, event)])
-        self._put_own(lease, [etcd.Put(self._keys.advice(lease), value, lease_id)], deadline_s)
+        value = codec.encode([(0, event)])
+        self._put_own(lease, etcd.Put(self._keys.advice(lease), value, lease_id), deadline_s)
 
-    def _put_own(self, lease: Lease, puts: Sequence[etcd.Put], deadline_s: float) -> None:
-        """Write keys that belong to the lease of this node."""
+    def _put_own(self, lease: Lease, put: etcd.Put, deadline_s: float) -> None:
+        """Write a key that belongs to the lease of this node."""
         try:
-            done = self._client.txn(self._conditions(lease), puts, timeout_s=left_s(deadline_s))
+            done = self._client.txn(self._conditions(lease), [put], timeout_s=left_s(deadline_s))
         except etcd.LeaseNotFound:
             raise lost(lease) from None
         if not done.succeeded:

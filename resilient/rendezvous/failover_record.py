@@ -48,8 +48,8 @@ def to_json(inputs: FailoverInputs, term: int) -> dict[str, Any]:
     line = _Line(
         term,
         published,
-        tuple(map(wire.event_to_json, inputs.inventories)),
-        tuple(map(wire.event_to_json, inputs.backlog)),
+        tuple(map(msgspec.to_builtins, inputs.inventories)),
+        tuple(map(msgspec.to_builtins, inputs.backlog)),
         inputs.newest_worker,
         inputs.managed,
         inputs.ended,

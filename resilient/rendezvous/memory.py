@@ -130,7 +130,7 @@ class Store:
         self._orders: list[Ordered] = []  # the orders since the plan before the last one
         self._num_older = 0  # how many of these orders are older than the last plan
         self._newest_order = (0, -1)  # (term, number) of the newest order that was ever written
-        self._watchers: list[Callable[[Change], None]] = []
+        self._watchers: dict[Callable[[Change], None], bool] = {}  # whether each gets the reports
 
     @property
     def num_nodes(self) -> int:
@@ -360,15 +360,15 @@ class Store:
 
     # ------------------------------------------------------------ the stream
 
-    def follow(self, tell: Callable[[Change], None]) -> list[Change]:
+    def follow(self, tell: Callable[[Change], None], *, reports: bool = True) -> list[Change]:
         """Return everything that is there now. From now on, call `tell` with every change."""
-        self._watchers.append(tell)
-        return self.snapshot()
+        self._watchers[tell] = reports
+        return self.snapshot(reports=reports)
 
     def unfollow(self, tell: Callable[[Change], None]) -> None:
-        self._watchers.remove(tell)
+        del self._watchers[tell]
 
-    def snapshot(self) -> list[Change]:
+    def snapshot(self, *, reports: bool = True) -> list[Change]:
         nodes = [known for _, known in sorted(self._nodes.items())]
         planned = self._published.incarnations if self._published is not None else {}
         changes: list[Change] = [
@@ -382,7 +382,7 @@ class Store:
         if self._published is not None:
             changes.append(self._published)
         changes += self._orders
-        for known in nodes:
+        for known in nodes if reports else ():
             node, incarnation = known.lease.node, known.lease.incarnation
             changes += (Reported(node, incarnation, n, e) for n, e in known.reports.items())
         if self.closed is not None:
@@ -390,8 +390,9 @@ class Store:
         return changes
 
     def _tell(self, change: Change) -> None:
-        for tell in self._watchers:
-            tell(change)
+        for tell, reports in self._watchers.items():
+            if reports or not isinstance(change, Reported):
+                tell(change)
 
     # ------------------------------------------------------------ rules
 
@@ -562,11 +563,11 @@ class MemoryRendezvous:
     ) -> None:
         self._open().write(lease, term, record)
 
-    async def watch(self) -> AsyncIterator[Change]:
+    async def watch(self, *, reports: bool = True) -> AsyncIterator[Change]:
         """See `Rendezvous.watch`."""
         queue: asyncio.Queue[Change | RendezvousError] = asyncio.Queue()
         tell, store = queue.put_nowait, self._open()
-        for change in store.follow(tell):
+        for change in store.follow(tell, reports=reports):
             queue.put_nowait(change)
         self._in_flight.add(tell)
         try:

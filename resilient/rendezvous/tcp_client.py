@@ -70,7 +70,8 @@ class _Stream:
     beginning of the watch have not all arrived.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, reports: bool) -> None:
+        self.reports = reports
         self.queue: asyncio.Queue[Change | ResilientError] = asyncio.Queue()
         self.place: int | None = None
         self.present: list[Change] = []
@@ -78,7 +79,7 @@ class _Stream:
     def add_present(self, part: tcp.Present) -> list[Change]:
         """Add a part of what was there at the beginning of the watch. Return all of it after the
         last part."""
-        self.present += map(tcp.to_change, part.changes)
+        self.present += map(codec.decode_change, part.changes)
         if part.place is None:
             return []
         changes, self.present = self.present, []
@@ -89,7 +90,7 @@ class _Stream:
         """Return the new changes. Raise WireError if they do not follow the last ones."""
         if self.place is None or news.first != self.place + 1:
             raise WireError(f"change {news.first} arrived after change {self.place}")
-        changes = list(map(tcp.to_change, news.changes))
+        changes = list(map(codec.decode_change, news.changes))
         self.place += len(changes)
         return changes
 
@@ -298,7 +299,7 @@ class ServedRendezvous:
         """Repeat all requests that were not answered, in the same order."""
         for number, stream in self._streams.items():
             stream.present = []
-            writer.write(tcp.frame(tcp.BeginWatch(number, stream.place)))
+            writer.write(tcp.frame(tcp.BeginWatch(number, stream.place, stream.reports)))
         for call in self._calls.values():
             writer.write(call.data)
 
@@ -475,13 +476,13 @@ class ServedRendezvous:
         *,
         timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None:
-        data = codec.encode_reports(reports)
+        data = codec.encode(reports)
         await self._ask(tcp.ReportRequest(self._next_id(), _named(lease), data), timeout_s)
 
     async def advise(
         self, lease: Lease, event: Event, *, timeout_s: float = DEFAULT_TIMEOUT_S
     ) -> None:
-        data = codec.encode_reports([(0, event)])
+        data = codec.encode([(0, event)])
         await self._ask(tcp.AdviseRequest(self._next_id(), _named(lease), data), timeout_s)
 
     async def forget(
@@ -495,13 +496,13 @@ class ServedRendezvous:
         data = codec.encode(record)
         await self._ask(tcp.WriteRequest(self._next_id(), _named(lease), term, data), timeout_s)
 
-    async def watch(self) -> AsyncIterator[Change]:
+    async def watch(self, *, reports: bool = True) -> AsyncIterator[Change]:
         """See `Rendezvous.watch`. If the server cannot be reached, this method waits for it."""
         self._begin()
-        number, stream = self._next_id(), _Stream()
+        number, stream = self._next_id(), _Stream(reports)
         self._streams[number] = stream
         if self._writer is not None:
-            self._writer.write(tcp.frame(tcp.BeginWatch(number, None)))
+            self._writer.write(tcp.frame(tcp.BeginWatch(number, None, reports)))
         try:
             while True:
                 change = await stream.queue.get()

@@ -5,7 +5,7 @@ agent that connects to a wrong port can say so at once, instead of waiting. The 
 (handshake.py).
 
 Then come frames: four bytes with the length, and one message in MessagePack. msgspec checks every
-field of a message. Records and reports are bytes inside a message, in the format of codec.py. Data
+field of a message. Changes and reports are bytes inside a message, in the format of codec.py. Data
 that does not fit raises `WireError`, which ends the connection. Nothing is unpickled.
 """
 
@@ -25,18 +25,10 @@ from resilient.errors import (
     StaleGeneration,
 )
 from resilient.rendezvous import (
-    Change,
-    Closed,
-    LeaderChanged,
     Lease,
     LeaseLost,
     NameTaken,
-    NodeArrived,
-    NodeGone,
     NotLeader,
-    Ordered,
-    Published,
-    Reported,
     codec,
 )
 from resilient.wire import WireError
@@ -47,7 +39,7 @@ GREETING = b"RESILIENT-RENDEZVOUS\r\n\r\n"
 PURPOSE = "rendezvous"
 """The kind of port, for the key of the handshake."""
 
-VERSION = 2
+VERSION = 3
 MAX_REQUEST_BYTES = 16 * 2**20
 MAX_FRAME_BYTES = 32 * 2**20
 """A frame to the clients contains what one client has sent, so it must be larger than a request."""
@@ -177,10 +169,12 @@ class BeginWatch(TcpMessage, frozen=True):
 
     after: the position in the log of the last change that the client has read. None: begin with
     everything that is there now.
+    reports: see Rendezvous.watch.
     """
 
     watch: _Count
     after: int | None
+    reports: bool = True
 
 
 class EndWatch(TcpMessage, frozen=True):
@@ -237,48 +231,6 @@ class ErrorReply(TcpMessage, frozen=True):
     identity: str = ""
 
 
-class Arrived(TcpMessage, frozen=True):
-    """`NodeArrived` as a message."""
-
-    node: str
-    incarnation: int
-    num_slots: int
-    address: str
-    role: str
-
-
-class Gone(TcpMessage, frozen=True):
-    """`NodeGone` as a message."""
-
-    node: str
-    incarnation: int
-    certain: bool
-
-
-class Leads(TcpMessage, frozen=True):
-    """`LeaderChanged` as a message."""
-
-    node: str | None
-    term: int
-
-
-class ReportMessage(TcpMessage, frozen=True):
-    """`Reported` as a message. `reports` has a single report."""
-
-    node: str
-    incarnation: int
-    reports: bytes
-
-
-class Wrote(TcpMessage, frozen=True):
-    """`Published`, `Ordered` or `Closed` as a message."""
-
-    record: bytes
-
-
-ChangeMessage = Union[Arrived, Gone, Leads, ReportMessage, Wrote]
-
-
 class Present(TcpMessage, frozen=True):
     """Everything that is there when a watch begins, or a part of it.
 
@@ -286,7 +238,7 @@ class Present(TcpMessage, frozen=True):
     """
 
     watch: _Count
-    changes: tuple[ChangeMessage, ...]
+    changes: tuple[bytes, ...]
     place: int | None
 
 
@@ -298,7 +250,7 @@ class News(TcpMessage, frozen=True):
 
     watch: _Count
     first: int
-    changes: tuple[ChangeMessage, ...]
+    changes: tuple[bytes, ...]
 
 
 class TooOld(TcpMessage, frozen=True):
@@ -402,41 +354,6 @@ async def within(bound_s: float, work: Coroutine[Any, Any, _Result]) -> _Result:
 # ---------------------------------------------------------------- changes
 
 
-def encode_change(change: Change) -> msgspec.Raw:
-    """Encode a change of the stream. This happens only once for all clients."""
-    change_message: ChangeMessage
-    match change:
-        case NodeArrived(node, incarnation, num_slots, address, role):
-            change_message = Arrived(node, incarnation, num_slots, address, role)
-        case NodeGone(node, incarnation, certain):
-            change_message = Gone(node, incarnation, certain)
-        case LeaderChanged(leader, term):
-            change_message = Leads(leader, term)
-        case Reported(node, incarnation, number, event):
-            change_message = ReportMessage(
-                node, incarnation, codec.encode_reports([(number, event)])
-            )
-        case Published() | Ordered() | Closed():
-            change_message = Wrote(codec.encode(change))
-    return msgspec.Raw(_encoder.encode(change_message))
-
-
-def to_change(change_message: ChangeMessage) -> Change:
-    """Return the change that the message stands for. Raise WireError if it is invalid."""
-    match change_message:
-        case Arrived(node, incarnation, num_slots, address, role):
-            return NodeArrived(node, incarnation, num_slots, address, role)
-        case Gone(node, incarnation, certain):
-            return NodeGone(node, incarnation, certain)
-        case Leads(leader, term):
-            return LeaderChanged(leader, term)
-        case ReportMessage(node, incarnation, reports):
-            number, event = decode_report(reports)
-            return Reported(node, incarnation, number, event)
-        case Wrote(record):
-            return codec.decode(record)
-
-
 def decode_report(reports: bytes) -> tuple[int, Any]:
     """Return the number and the event of a single report. Raise WireError if it is invalid."""
     known = codec.decode_reports(reports)
@@ -450,16 +367,12 @@ def num_bytes_of(event: Event) -> int:
     return EVENT_BYTES + len(_encoder.encode(event))
 
 
-def size_bytes(change: msgspec.Raw) -> int:
-    return len(memoryview(change))
-
-
-def num_in_part(changes: Sequence[msgspec.Raw], first: int) -> int:
+def num_in_part(changes: Sequence[bytes], first: int) -> int:
     """Return how many changes, starting with `first`, fit into one frame. It is at least 1 if there
     is one."""
     total_bytes = 0
     for last in range(first, len(changes)):
-        total_bytes += size_bytes(changes[last])
+        total_bytes += len(changes[last])
         if total_bytes > PART_BYTES and last > first:
             return last - first
     return len(changes) - first

@@ -3,7 +3,8 @@
 The server keeps the state of the job in a `Store` (memory.py). Each request of a client is one call
 of the store, in the order of arrival. Every change goes to the end of a log, and each client reads
 the log at its own pace. After a lost connection, a client continues at its last position. The log
-is limited, so a client that is too far behind gets the message `TooOld`.
+is limited, so a client that is too far behind gets the message `TooOld`. There are two logs,
+because only the leader reads the reports.
 
 A clock of the server decides when a lease ends. If this process is stopped for a while, its clock
 advances by half a second at most. So the server reads the renewals that have arrived in the
@@ -26,10 +27,17 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
 
-import msgspec
-
 from resilient.errors import ConfigError, RendezvousError
-from resilient.rendezvous import Change, JobSpec, LeaderChanged, Lease, NodeGone, Published, codec
+from resilient.rendezvous import (
+    Change,
+    JobSpec,
+    LeaderChanged,
+    Lease,
+    NodeGone,
+    Published,
+    Reported,
+    codec,
+)
 from resilient.rendezvous import tcp_protocol as tcp
 from resilient.rendezvous.handshake import ConnectionLimiter, accept_from_job, job_key
 from resilient.rendezvous.memory import Candidacy, Store
@@ -88,10 +96,10 @@ class Server:
         self.limiter = ConnectionLimiter(say)
         self.instance = secrets.token_hex(8)
         self.store = Store(ttl_s, spec)
-        self.log = Log()
+        self.logs = {True: Log(), False: Log()}  # with the reports, and without them
         self._sessions: dict[str, _Session] = {}
         self._clients: set[_Client] = set()
-        self._present: tuple[Published, msgspec.Raw] | None = None
+        self._present: tuple[Published, bytes] | None = None
         self._clock_s = 0.0
         self._node_left = asyncio.Event()  # is set when a node has left
         self._is_closing = False
@@ -235,36 +243,38 @@ class Server:
     # ------------------------------------------------------------ the stream
 
     def _on_change(self, change: Change) -> None:
-        raw = tcp.encode_change(change)
+        raw = codec.encode(change)
         if isinstance(change, Published):
             # Keep the encoded plan, because it is large and every new client needs it.
             self._present = (change, raw)
-        self.log.append(raw)
-        for client in self._clients:
-            client.wake()
+        self.logs[True].append(raw)
+        if not isinstance(change, Reported):
+            self.logs[False].append(raw)
         if isinstance(change, NodeGone):
             self._node_left.set()
         elif isinstance(change, LeaderChanged):
             self._remove_old_sessions()
 
-    def present(self) -> list[msgspec.Raw]:
+    def present(self, *, reports: bool) -> list[bytes]:
         """Return everything that is there now, as encoded changes."""
         known = self._present
         return [
-            known[1] if known is not None and change is known[0] else tcp.encode_change(change)
-            for change in self.store.snapshot()
+            known[1] if known is not None and change is known[0] else codec.encode(change)
+            for change in self.store.snapshot(reports=reports)
         ]
 
 
 class Log:
     """The last changes of the stream, encoded.
 
-    Positions count from 0. `end` is the position of the next change.
+    Positions count from 0. `end` is the position of the next change. The events in
+    `readers` are set after each change.
     """
 
     def __init__(self, max_changes: int = MAX_LOG_CHANGES, max_bytes: int = MAX_LOG_BYTES) -> None:
         self._max_changes, self._max_bytes = max_changes, max_bytes
-        self._changes: deque[msgspec.Raw] = deque()
+        self._changes: deque[bytes] = deque()
+        self.readers: set[asyncio.Event] = set()
         self._num_bytes = 0
         self.end = 0
         self._last: tuple[tuple[int, int, int], tuple[bytes, int]] | None = None
@@ -273,14 +283,16 @@ class Log:
     def begin(self) -> int:
         return self.end - len(self._changes)
 
-    def append(self, change: msgspec.Raw) -> None:
+    def append(self, change: bytes) -> None:
         self._changes.append(change)
-        self._num_bytes += tcp.size_bytes(change)
+        self._num_bytes += len(change)
         self.end += 1
         while len(self._changes) > self._max_changes or (
             self._num_bytes > self._max_bytes and len(self._changes) > 1
         ):
-            self._num_bytes -= tcp.size_bytes(self._changes.popleft())
+            self._num_bytes -= len(self._changes.popleft())
+        for reader in self.readers:
+            reader.set()
 
     def frame(self, watch: int, first: int) -> tuple[bytes, int]:
         """Return a frame with the next changes from this position, and the position after them."""
@@ -289,8 +301,7 @@ class Log:
             skip = first - self.begin
             changes = tuple(islice(self._changes, skip, skip + MAX_CHANGES_PER_FRAME))
             num = tcp.num_in_part(changes, 0)
-            news: Any = changes[:num]
-            self._last = key, (tcp.frame(tcp.News(watch, first, news)), first + num)
+            self._last = key, (tcp.frame(tcp.News(watch, first, changes[:num])), first + num)
         return self._last[1]
 
 
@@ -311,16 +322,13 @@ class _Client:
         self._server, self._store = server, server.store
         self._reader, self._writer = reader, writer
         self._answers: deque[bytes] = deque()
-        self._positions: dict[int, int] = {}  # the next position in the log, by watch
+        self._positions: dict[int, tuple[Log, int]] = {}  # the next position in its log, by watch
         self._awake, self._has_room = asyncio.Event(), asyncio.Event()
         self._task = asyncio.current_task()
 
     def cancel(self) -> None:
         if self._task is not None:
             self._task.cancel()
-
-    def wake(self) -> None:
-        self._awake.set()
 
     async def serve(self) -> None:
         """Answer requests until the client disconnects or sends invalid data."""
@@ -339,6 +347,8 @@ class _Client:
                     await self._has_room.wait()
         finally:
             sending.cancel()
+            for log in self._server.logs.values():
+                log.readers.discard(self._awake)
 
     async def _shake_hands(self) -> bool:
         """Return whether this client belongs to the job, and open its session."""
@@ -394,29 +404,39 @@ class _Client:
             self._answers.clear()
             self._has_room.set()
             return data
-        log = self._server.log
-        for watch, place in list(self._positions.items()):
+        for watch, (log, place) in list(self._positions.items()):
             if place < log.begin:
                 del self._positions[watch]
                 return tcp.frame(tcp.TooOld(watch))
             if place < log.end:
-                data, self._positions[watch] = log.frame(watch, place)
+                data, after = log.frame(watch, place)
+                self._positions[watch] = log, after
                 return data
         return b""
 
-    def _begin_watch(self, watch: int) -> None:
-        """Send everything that is there now. New changes follow from here on."""
-        changes, first = self._server.present(), 0
-        place = self._server.log.end
+    def _begin_watch(self, request: tcp.BeginWatch) -> None:
+        """Send everything that is there now, unless the watch continues. New changes follow."""
+        log, after = self._server.logs[request.reports], request.after
+        if after is None:
+            self._send_present(
+                request.watch, self._server.present(reports=request.reports), log.end
+            )
+        elif not -1 <= after < log.end:
+            raise WireError(f"the log has no position {after}")
+        self._positions[request.watch] = log, log.end if after is None else after + 1
+        log.readers.add(self._awake)
+        self._awake.set()
+
+    def _send_present(self, watch: int, changes: list[bytes], place: int) -> None:
+        first = 0
         while True:
             num = tcp.num_in_part(changes, first)
-            part: Any = tuple(changes[first : first + num])
+            part = tuple(changes[first : first + num])
             first += num
             is_last = first == len(changes)
             self._answer(tcp.Present(watch, part, place if is_last else None))
             if is_last:
                 break
-        self._positions[watch] = place
 
     # ------------------------------------------------------------ requests
 
@@ -424,14 +444,8 @@ class _Client:
         match message:
             case tcp.Ping():
                 self._answer(tcp.Pong())
-            case tcp.BeginWatch(watch, None):
-                self._begin_watch(watch)
-            case tcp.BeginWatch(watch, after):
-                assert after is not None
-                if not -1 <= after < self._server.log.end:
-                    raise WireError(f"the log has no position {after}")
-                self._positions[watch] = after + 1
-                self.wake()
+            case tcp.BeginWatch():
+                self._begin_watch(message)
             case tcp.EndWatch(watch):
                 self._positions.pop(watch, None)
             case tcp.CampaignRequest():

@@ -18,7 +18,7 @@ from resilient.core.events import Event
 from resilient.errors import ConfigError
 
 FILE_NAME = "journal.jsonl"
-VERSION = 2
+VERSION = 3
 IN_BUCKET = "InBucket"
 """The type of the record with the newest step in the object storage. It contains no decision."""
 GAVE_UP = "GaveUp"

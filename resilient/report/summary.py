@@ -35,11 +35,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import msgspec
+from msgspec import structs
 
 from resilient.core import events as ev
 from resilient.core import hangs
 from resilient.core.mesh import in_words
-from resilient.core.model import NEEDS_RANK, Fault, FaultKind, Outcome, RankStack, Worker
+from resilient.core.model import NEEDS_RANK, Fault, FaultKind, Outcome, Plan, RankStack, Worker
 from resilient.core.policy import root_cause
 from resilient.report.journal import GAVE_UP, IN_BUCKET, Journal, Record
 
@@ -357,10 +358,10 @@ class Summarizer:
                 wrong = (w for w, rank in self.ranks.items() if rank in mismatch.wrong_ranks)
                 worker = next(wrong, worker)
             fault = self._fault(event.kind, worker, event.step, now_s)
-            return [replace(fault, error=event.error)]
+            return [structs.replace(fault, error=event.error)]
         if isinstance(event, ev.WorkersHung) and event.generation == self.generation:
             return [
-                replace(
+                structs.replace(
                     self._fault(FaultKind.HUNG, worker, event.step, now_s),
                     began_s=event.began_s,
                     note=event.note,
@@ -369,10 +370,10 @@ class Summarizer:
             ]
         if isinstance(event, ev.WorkerSlow) and event.replace and record.phase == "stopping":
             fault = self._fault(FaultKind.SLOW, event.worker, self.num_steps, now_s)
-            return [replace(fault, status=-signal.SIGKILL, note=event.note)]
+            return [structs.replace(fault, status=-signal.SIGKILL, note=event.note)]
         if isinstance(event, ev.NodeLeft):
             return [
-                replace(
+                structs.replace(
                     self._fault(FaultKind.NODE_LOST, worker, self.num_steps, now_s),
                     note=event.note,
                 )
@@ -398,7 +399,7 @@ class Summarizer:
             return []  # an unmodified script has ended
         fault = self._fault(FaultKind.DIED, event.worker, event.step, now_s)
         return [
-            replace(
+            structs.replace(
                 fault,
                 began_s=event.began_s,
                 status=event.status,
@@ -437,7 +438,7 @@ class Summarizer:
         plan = record.event_json.get("plan")
         try:
             if plan is not None:
-                self._enter(plan, record.now_s)
+                self._enter(msgspec.convert(plan, Plan), record.now_s)
             for joined in record.event_json["inventories"]:
                 self.managed |= joined["managed"]
                 steps = [report["step"] for report in joined["workers"]]
@@ -476,10 +477,10 @@ class Summarizer:
 
     def _apply(self, effect: dict[str, Any], record: Record) -> None:
         name = effect.get("type")
-        if name == "StartGeneration":
-            self._enter(effect["plan"], record.now_s)
-        elif name == "StartWorker" and self.entered_s is None:
-            self._launch(effect, record.now_s)
+        if name == "PublishPlan":
+            self._enter(msgspec.convert(effect["plan"], Plan), record.now_s)
+        elif name == "AnnouncePlan" and self.entered_s is None:
+            self._launch(msgspec.convert(effect["plan"], Plan), record.now_s)
         elif name == "KillWorker":
             self._kill(_worker(effect["worker"]), effect.get("reason", ""), record)
         elif name == "TerminateWorker" and self.entered_s is None:
@@ -502,22 +503,17 @@ class Summarizer:
         faults = self.open.attempts[-1].faults
         for index, fault in enumerate(faults):
             if fault.worker == worker and fault.kind is FaultKind.HUNG:
-                faults[index] = replace(fault, status=-signal.SIGKILL)
+                faults[index] = structs.replace(fault, status=-signal.SIGKILL)
                 return
         if self._is_corrupted or any(fault.worker == worker for fault in faults):
             return  # this rank has another fault
         fault = self._fault(FaultKind.HUNG, worker, self.num_steps, record.now_s)
-        self._add(replace(fault, status=-signal.SIGKILL, note=reason), record.now_s)
+        self._add(structs.replace(fault, status=-signal.SIGKILL, note=reason), record.now_s)
 
-    def _enter(self, plan: dict[str, Any], now_s: float) -> None:
-        self.generation = plan["generation"]
-        self.ranks = {_worker(m["worker"]): m["rank"] for m in plan["members"]}
-        self.world_size = len(self.ranks)
-        self._note_generation(now_s)
-        if plan.get("mesh"):
-            pp, dp, tp = plan["mesh"]
-            num_idle = len(plan.get("idle", ()))
-            self.meshes[self.generation] = MeshUse(self.generation, (pp, dp, tp), num_idle)
+    def _enter(self, plan: Plan, now_s: float) -> None:
+        self._note_generation(plan, now_s)
+        if plan.mesh:
+            self.meshes[self.generation] = MeshUse(self.generation, plan.mesh, len(plan.idle))
         self.first_step = None
         if self.entered_s is None:
             self.entered_s = now_s
@@ -527,31 +523,25 @@ class Summarizer:
             self.open.started_s = now_s
             self.open.joined_s = self.open.set_up_s = self.open.restored_s = None
             self.open.next_generation = self.generation
-            self.open.resume_step = plan["resume_point"]["step"]
+            self.open.resume_step = plan.resume_point.step
             # The steps of a lost node are unknown. The other nodes had the same number of steps.
-            self.open.step = max(self.open.step, plan["resume_point"]["step"])
+            self.open.step = max(self.open.step, plan.resume_point.step)
             self.open.world_size = self.world_size
             self.open.attempts.append(self._attempt())
 
-    def _launch(self, effect: dict[str, Any], now_s: float) -> None:
-        """Note the start of a worker before any train function was called."""
-        plan = effect.get("plan")
-        if plan is None or effect.get("slot") is None:
-            return
-        if plan["generation"] > self.generation:
+    def _launch(self, plan: Plan, now_s: float) -> None:
+        """Note the start of the workers before any train function was called."""
+        if plan.generation > self.generation:
             if self.open is not None:
                 self.open.started_s = now_s
-                self.open.world_size = len(plan["members"])
+                self.open.world_size = plan.world_size
                 self._close(now_s, restart=True)
-            self.generation, self.world_size = plan["generation"], len(plan["members"])
             self.num_steps = 0
-            self._note_generation(now_s)
-            self.ranks = {}
-        for member in plan["members"]:
-            self.ranks[_worker(member["worker"])] = member["rank"]
-        self.world_size = len(plan["members"])
+        self._note_generation(plan, now_s)
 
-    def _note_generation(self, now_s: float) -> None:
+    def _note_generation(self, plan: Plan, now_s: float) -> None:
+        self.generation, self.world_size = plan.generation, plan.world_size
+        self.ranks = {member.worker: member.rank for member in plan.members}
         entered = Generation(self.generation, self.world_size, now_s)
         self.generations.setdefault(self.generation, entered)
 

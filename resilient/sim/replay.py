@@ -13,16 +13,17 @@ the first one.
 
 from __future__ import annotations
 
-import dataclasses
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
+import msgspec
+
 from resilient.core import coordinator, failover
-from resilient.core.events import Effect, Event
-from resilient.core.model import Config
+from resilient.core.events import Event
+from resilient.core.model import Config, Plan
 
 TEXTS = frozenset({"reason", "note"})
 """Fields with texts for people. If only these differ, the decision is the same."""
@@ -85,15 +86,8 @@ class Replayed:
     of_one: Counter[str]
 
 
-def replay(
-    config: Config,
-    records: Iterable[Recorded],
-    to_json: Callable[[Effect], Mapping[str, Any]],
-) -> Replayed:
+def replay(config: Config, records: Iterable[Recorded]) -> Replayed:
     """Give the recorded events to `coordinator.step`, with their times, and return the differences.
-
-    Args:
-        to_json: converts an effect to the form that the journal has.
 
     Raises:
         ConfigError: the configuration is not possible with the current code.
@@ -112,7 +106,7 @@ def replay(
             differences.append(Difference(recorded, RAISED, (), where, ""))
             continue
         state = decision.state
-        effects = tuple(to_json(effect) for effect in decision.effects)
+        effects = tuple(map(msgspec.to_builtins, decision.effects))
         for then, today in zip(recorded.effects, effects, strict=False):
             of_one.update(fields_of_one(then, today))
         found = _first_difference(
@@ -198,15 +192,14 @@ def _effect_lines(effects: Iterable[Mapping[str, Any]]) -> list[str]:
 def brief(value: object) -> str:
     """Return a value as one short line.
 
-    The value is an event (a frozen dataclass), or a value from a journal (a mapping with a "type").
+    The value is an event (a struct), or a value from a journal (a mapping with a "type").
     """
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-        return _named(type(value).__name__, fields)
-    if isinstance(value, Mapping) and {"generation", "members", "resume_point"} <= value.keys():
+    if isinstance(value, msgspec.Struct):
+        return _named(type(value).__name__, msgspec.structs.asdict(value))
+    if isinstance(value, Mapping) and {"generation", "runs", "resume_point"} <= value.keys():
         try:
-            return _plan(value)
-        except (KeyError, TypeError):
+            return _plan(msgspec.convert(value, Plan))
+        except msgspec.ValidationError:
             pass  # the journal may contain anything, so show an unknown value as it is
     if isinstance(value, Mapping):
         fields = {str(key): item for key, item in value.items() if key != "type"}
@@ -232,16 +225,11 @@ def _named(name: str, fields: Mapping[str, object]) -> str:
     return f"{name}({', '.join(shown)})"
 
 
-def _plan(plan: Mapping[str, Any]) -> str:
+def _plan(plan: Plan) -> str:
     """Return a text like `1[0=a/0 1=a/3] memory 5 from [0]`: the generation, the worker of each
     rank, and the resume point."""
-    members, resume_point = plan["members"], plan["resume_point"]
-    ranks = [f"{member['rank']}={brief(member['worker'])}" for member in members[:MAX_ITEMS]]
+    members, point = plan.members, plan.resume_point
+    ranks = [f"{member.rank}={member.worker}" for member in members[:MAX_ITEMS]]
     ranks += [f"... {len(members) - MAX_ITEMS} more"] * (len(members) > MAX_ITEMS)
-    source_ranks = (
-        f" from {brief(resume_point['source_ranks'])}" if resume_point["source_ranks"] else ""
-    )
-    return (
-        f"{plan['generation']}[{' '.join(ranks)}] "
-        f"{resume_point['kind']} {resume_point['step']}{source_ranks}"
-    )
+    sources = f" from {brief(point.source_ranks)}" if point.sources else ""
+    return f"{plan.generation}[{' '.join(ranks)}] {point.kind.value} {point.step}{sources}"

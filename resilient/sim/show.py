@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import MISSING, fields, is_dataclass
+from dataclasses import fields, is_dataclass
 from enum import Enum
+from functools import cache
+from typing import Any
+
+from msgspec import Struct, structs
 
 from resilient.core import log as ch
 from resilient.core.model import ErrorInfo, JobState, Plan, Slot, StateCopy, Worker, WorkerReport
@@ -57,14 +61,22 @@ def show(value: object) -> str:
             return f"({', '.join(sorted(show(item) for item in value))})"
         case dict():
             return ", ".join(f"{key}: {show(item)}" for key, item in sorted(value.items()))
-    if is_dataclass(value):
+    kind: Any = type(value)
+    if issubclass(kind, Struct) or is_dataclass(kind):
         shown = [
-            f"{field.name}={show(item)}"
-            for field in fields(value)
-            if (item := getattr(value, field.name)) != field.default or field.default is MISSING
+            f"{name}={show(item)}"
+            for name, default in _defaults(kind)
+            if (item := getattr(value, name)) != default
         ]
-        return f"{type(value).__name__}({', '.join(shown)})"
+        return f"{kind.__name__}({', '.join(shown)})"
     return str(value)
+
+
+@cache
+def _defaults(cls: Any) -> list[tuple[str, object]]:
+    """Return the name and the default of each field. A missing default equals no value."""
+    found = structs.fields(cls) if issubclass(cls, Struct) else fields(cls)
+    return [(field.name, field.default) for field in found]
 
 
 def settings_lines(chosen: Settings) -> list[str]:

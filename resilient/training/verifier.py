@@ -9,9 +9,8 @@ core/corruption.py decides which rank is wrong.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import torch.distributed as dist
+from msgspec.structs import replace
 
 from resilient.core.corruption import find_mismatch, is_caused_by_script
 from resilient.core.model import Mismatch, ResumePoint

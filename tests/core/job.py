@@ -11,7 +11,7 @@ from resilient.core import events as ev
 from resilient.core import leader as ld
 from resilient.core import log as ch
 from resilient.core.model import Config, JobState, Phase, StateCopy
-from tests.core.scenario import parse_report, parse_worker, show_effect
+from tests.core.scenario import parse_report, parse_worker, show_effect, show_effects
 
 CONFIG = Config(min_nodes=1, max_nodes=2, num_spares=0)
 
@@ -21,7 +21,7 @@ def show(record: ld.Record) -> list[str]:
         case ch.Published(plan):
             return [show_effect(ev.PublishPlan(plan))]
         case ch.Ordered(_, _, effects):
-            return [show_effect(effect) for effect in effects]
+            return show_effects(effects)
         case ch.Closed(_, outcome):
             return [f"closed {outcome.value if outcome else None}"]
     raise AssertionError(record)

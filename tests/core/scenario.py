@@ -46,8 +46,10 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec.structs import fields, replace
 
 from resilient.core import coordinator
 from resilient.core import events as ev
@@ -66,7 +68,7 @@ from resilient.core.model import (
     Worker,
     WorkerReport,
 )
-from resilient.core.ranks import iterate
+from resilient.core.ranks import from_spans, iterate
 
 NODE = "n0"
 
@@ -92,11 +94,8 @@ def show_resume_point(resume_point: ResumePoint) -> str:
         if resume_point.source_ranks
         else ""
     )
-    lost = (
-        f" lost {','.join(map(str, resume_point.lost))}/{resume_point.num_shards}"
-        if resume_point.lost
-        else ""
-    )
+    shards = ",".join(map(str, iterate(from_spans(resume_point.lost))))
+    lost = f" lost {shards}/{resume_point.num_shards}" if shards else ""
     return f"{resume_point.kind.value} {resume_point.step}{source_ranks}{lost}"
 
 
@@ -112,7 +111,7 @@ def show_effect(effect: ev.Effect) -> str:
     match effect:
         case ev.OpenStore(generation):
             return f"open-store {generation}"
-        case ev.StartWorker(worker, slot, _, restarts):
+        case ev.StartWorker(worker, slot, restarts):
             where = "spare" if slot is None else show_slot(slot)
             return f"start {show_worker(worker)} {where}" + (
                 f" restart {restarts}" * bool(restarts)
@@ -121,8 +120,6 @@ def show_effect(effect: ev.Effect) -> str:
             ranks = " ".join(f"{m.rank}={show_worker(m.worker)}" for m in plan.members)
             where = show_resume_point(plan.resume_point) + "; new processes" * plan.in_new_processes
             return f"publish {plan.generation}: {ranks}; {where}"
-        case ev.StartGeneration(plan):
-            return f"start-generation {plan.generation}"
         case ev.AbortGeneration(generation, workers, _):
             return f"abort {generation}: {show_workers(workers)}"
         case ev.DumpStacks(workers):
@@ -146,6 +143,11 @@ def show_effect(effect: ev.Effect) -> str:
         case ev.Finish(outcome, cause, _):
             return f"finish {outcome.value}; cause: {show_fault(cause)}"
     raise AssertionError(effect)
+
+
+def show_effects(effects: tuple[ev.Effect, ...]) -> list[str]:
+    """The lines that start the workers of an announced plan show this plan, too."""
+    return [show_effect(effect) for effect in effects if not isinstance(effect, ev.AnnouncePlan)]
 
 
 def describe(state: JobState, wake_s: float | None) -> str:
@@ -352,10 +354,10 @@ def parse_config(words: list[str]) -> Config:
     for word in words:
         name, _, value = word.partition("=")
         kind = types[name]
-        if kind == "bool":
+        if kind is bool:
             values[name] = value == "yes"
         else:
-            values[name] = None if value == "none" else (float if kind == "float" else int)(value)
+            values[name] = None if value == "none" else (float if kind is float else int)(value)
     return Config(**values)
 
 
@@ -374,7 +376,7 @@ class Scenario:
         decision = coordinator.step(self.state, event, self.now_s)
         assert decision.reason
         self.state, self.wake_s = decision.state, decision.wake_s
-        return [show_effect(effect) for effect in decision.effects]
+        return show_effects(decision.effects)
 
     def line(self, text: str) -> list[str]:
         """Carries out one line that is neither comment nor expectation."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import ast
-import dataclasses
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from resilient.core import coordinator, policy, resume_point
 from resilient.core import events as ev
@@ -82,6 +82,7 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.HealthNoted("n0", "host.load", "warn", "host.load: 9.0 on 2 processors"),
         ev.Persisted(W0, 5),
         ev.DrainRequested(15),
+        ev.OrdersDelayed(4.0),
         ev.TimePassed(),
         ev.Alike(ev.WorkerInterrupted(W0, 0, 5, LIVE), ((0, 1),)),
     )
@@ -123,7 +124,7 @@ def test_every_cell_can_be_tried(phase: Phase, event: ev.Event) -> None:
     """Right, stale and future generations: no cell raises, all leave a sound state."""
     events = [event]
     if hasattr(event, "generation"):
-        events = [dataclasses.replace(event, generation=g) for g in (0, 1, 7)]
+        events = [structs.replace(event, generation=g) for g in (0, 1, 7)]
     for tried in events:
         scenario = in_phase(phase, Config(persists=True))
         before = scenario.state
@@ -197,12 +198,12 @@ def test_root_cause(faults: list[Fault], expected: int | None) -> None:
         ({}, 0, None, ResumePoint(ResumeKind.INITIAL, 0)),
         ({}, 7, None, None),
         ({}, 7, 4, ResumePoint(ResumeKind.DISK, 4)),
-        ({0: [7], 1: [7]}, 7, None, ResumePoint(ResumeKind.MEMORY, 7, (0, 1))),
-        ({0: [7], 1: [8]}, 8, None, ResumePoint(ResumeKind.MEMORY, 8, (1,))),
-        ({0: [7], 1: [6, 7], 2: [6]}, 8, 5, ResumePoint(ResumeKind.MEMORY, 7, (0, 1))),
-        ({0: [4]}, 7, 4, ResumePoint(ResumeKind.MEMORY, 4, (0,))),
+        ({0: [7], 1: [7]}, 7, None, ResumePoint.in_memory(7, (0, 1))),
+        ({0: [7], 1: [8]}, 8, None, ResumePoint.in_memory(8, (1,))),
+        ({0: [7], 1: [6, 7], 2: [6]}, 8, 5, ResumePoint.in_memory(7, (0, 1))),
+        ({0: [4]}, 7, 4, ResumePoint.in_memory(4, (0,))),
         ({0: [3]}, 7, 4, ResumePoint(ResumeKind.DISK, 4)),
-        ({0: [0], 1: [0]}, 0, None, ResumePoint(ResumeKind.MEMORY, 0, (0, 1))),
+        ({0: [0], 1: [0]}, 0, None, ResumePoint.in_memory(0, (0, 1))),
     ],
 )
 def test_the_resume_point(
@@ -237,7 +238,7 @@ def test_a_configuration_out_of_range_is_refused(config: dict[str, Any]) -> None
 
 def test_a_state_is_never_changed_in_place() -> None:
     state: JobState = in_phase(Phase.RUNNING, Config()).state
-    copies = {f.name: getattr(state, f.name) for f in dataclasses.fields(state)}
+    copies = {f.name: getattr(state, f.name) for f in structs.fields(state)}
     frozen = {name: dict(v) if isinstance(v, dict) else v for name, v in copies.items()}
     for event in EXAMPLES.values():
         coordinator.step(state, event, 50.0)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
 from typing import Any
 
 import pytest
+from msgspec.structs import fields, replace
 
 from resilient.core import coordinator, failover
 from resilient.core import events as ev
@@ -19,6 +19,7 @@ from resilient.core.model import (
     Outcome,
     Phase,
     Plan,
+    RankRun,
     ResumeKind,
     ResumePoint,
     Roster,
@@ -26,6 +27,7 @@ from resilient.core.model import (
     StateCopy,
     Worker,
     WorkerState,
+    runs_of,
 )
 from tests.core.job import CONFIG, Job, show, training
 from tests.core.scenario import parse_report, parse_worker
@@ -194,9 +196,7 @@ def test_a_node_that_went_and_came_while_nobody_led() -> None:
 def test_a_node_that_only_the_last_leader_took_for_lost_comes_in_again() -> None:
     """It read nothing for a while, and never lost its lease: its incarnation is the old one."""
     archive = JobState(CONFIG, nodes={"n0": 1}, incarnations={"n0": 2, "n1": 1}, managed=True)
-    plan = Plan(
-        2, (Member(0, Slot("n0", 0), Worker("n0", 0)),), ("h", 1), ResumePoint(ResumeKind.DISK, 45)
-    )
+    plan = Plan(2, (RankRun("n0", 0, 0, 1),), ("h", 1), ResumePoint(ResumeKind.DISK, 45))
     back = ev.NodeJoined("n1", 1, 1, (parse_report("w1@n1/0:ready:g0:s41:live41"),))
     resumed = failover.resume(CONFIG, ch.Published(plan, archive=archive), [back], [], 0.0)
     assert resumed.events[0] == back
@@ -209,7 +209,7 @@ def test_who_holds_the_state_is_known_before_ranks_are_lost() -> None:
         Member(0, Slot("n0", 0), Worker("n0", 0)),
         Member(1, Slot("n2", 0), Worker("n2", 2)),
     )
-    plan = Plan(2, members, ("h", 1), ResumePoint(ResumeKind.DISK, 45))
+    plan = Plan(2, runs_of(members), ("h", 1), ResumePoint(ResumeKind.DISK, 45))
     empty = ev.NodeJoined("n0", 1, 5)
     standing_by = ev.NodeJoined("n1", 1, 1, (parse_report("w1@n1/0:ready:g2:s40:live40"),))
     newest = ev.NodeJoined("n2", 1, 6, (parse_report("w2@n2/0:ready:g2:s50:live50"),))
@@ -230,7 +230,7 @@ def test_a_node_that_was_away_may_still_come_with_the_state(is_dead: bool) -> No
     )
     plan = Plan(
         2,
-        (Member(0, Slot("n0", 0), Worker("n0", 0)),),
+        (RankRun("n0", 0, 0, 1),),
         ("h", 1),
         ResumePoint(ResumeKind.MEMORY, 45),
     )
@@ -390,9 +390,7 @@ def test_a_copy_of_an_abandoned_branch_is_none_for_the_next_leader_either() -> N
 
 def test_nor_is_one_on_a_node_that_the_last_plan_knew_already() -> None:
     standing = Worker("n0", 0)
-    plan = Plan(
-        2, (Member(0, Slot("n1", 0), Worker("n1", 1)),), ("h", 1), ResumePoint(ResumeKind.DISK, 45)
-    )
+    plan = Plan(2, (RankRun("n1", 0, 1, 1),), ("h", 1), ResumePoint(ResumeKind.DISK, 45))
     archive = JobState(
         CONFIG,
         nodes={"n0": 1, "n1": 1},

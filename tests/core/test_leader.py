@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from resilient.core import events as ev
 from resilient.core import leader as ld
@@ -189,10 +188,10 @@ def test_many_effects_are_many_orders(monkeypatch: pytest.MonkeyPatch) -> None:
     job.elect("n0")
     job.joined("n0")
     job.joined("n1")
-    assert [(order.number, len(order.effects)) for order in job.orders] == [(1, 3), (2, 3), (3, 1)]
+    assert [(order.number, len(order.effects)) for order in job.orders] == [(1, 3), (2, 3), (3, 2)]
     assert [order.incarnations for order in job.orders] == [
+        {"n0": 1, "n1": 2},  # the announced plan concerns both nodes
         {"n0": 1},
-        {"n0": 1, "n1": 2},
         {"n1": 2},
     ]
     started = [
@@ -324,6 +323,7 @@ def test_bounds_count_from_when_the_agents_can_know() -> None:
         job.feed(answer)
     job.answers = True
     assert job.core.deadline_s == start_s + 9.0
+    assert job.events[-1] == ev.OrdersDelayed(4.0)  # so a replay of the journal decides the same
     assert job.at(start_s + 5.0) == []
     assert job.at(start_s + 9.0) != []
 

@@ -6,9 +6,10 @@ import json
 import math
 import random
 from collections.abc import Callable
-from dataclasses import replace
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 from resilient import wire
 from resilient.core import coordinator, failover
@@ -21,7 +22,6 @@ from resilient.core.model import (
     Phase,
     Plan,
     ResumeKind,
-    ResumePoint,
     Slot,
     StateCopy,
     Status,
@@ -249,9 +249,7 @@ def test_a_spare_keeps_the_mesh_and_the_places() -> None:
     world.die("b/0")
     world.out(1)
     assert (show(world.plan), world.slots) == ("pp 2 x dp 2 x tp 2", before)
-    assert world.plan.changes_since(
-        Plan(0, members, ("h", 1), ResumePoint(ResumeKind.INITIAL, 0))
-    ) == (4,)
+    assert [member.rank for member in world.plan.members if member not in members] == [4]
     assert world.plan.resume_point.source_ranks == (0, 1, 2, 3, 5, 6, 7)
 
 
@@ -596,7 +594,7 @@ def test_what_happened_can_be_decided_again() -> None:
     world = stages_on_four_nodes()
     state, effects = coordinator.initial(world.config), []
     for now_s, event in world.events:
-        read = wire.event_from_json(json.loads(json.dumps(wire.event_to_json(event))))
+        read = wire.event_from_json(json.loads(json.dumps(msgspec.to_builtins(event))))
         decision = coordinator.step(state, read, now_s)
         state = decision.state
         effects += decision.effects

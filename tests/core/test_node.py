@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from resilient.core import events as ev
 from resilient.core import log as ch
@@ -14,6 +13,7 @@ from resilient.core.model import (
     Member,
     Outcome,
     Plan,
+    RankRun,
     ResumeKind,
     ResumePoint,
     Slot,
@@ -21,6 +21,7 @@ from resilient.core.model import (
     Status,
     Worker,
     WorkerReport,
+    runs_of,
 )
 from resilient.errors import ConfigError
 
@@ -34,7 +35,7 @@ def plan(generation: int, *nodes: str) -> Plan:
     members = tuple(
         Member(rank, Slot(node, 0), Worker(node, rank)) for rank, node in enumerate(nodes)
     )
-    return Plan(generation, members, ("h", 1), ResumePoint(ResumeKind.INITIAL, 0))
+    return Plan(generation, runs_of(members), ("h", 1), ResumePoint(ResumeKind.INITIAL, 0))
 
 
 def published(plan: Plan, answered: int = 0, inc: int = 1) -> n.Changed:
@@ -372,7 +373,7 @@ def test_the_newest_generation_is_fenced() -> None:
     agent.enter(plan(0, "n0", "n1"))
     agent.tell(ordered(ev.StartWorker(Worker("n0", 2), Slot("n0", 1)), number=5))
     agent.tell(n.Seen(ev.WorkerReady(Worker("n0", 2))))
-    newer = replace(plan(1, "n0"), members=(Member(0, Slot("n0", 1), Worker("n0", 2)),))
+    newer = replace(plan(1, "n0"), runs=(RankRun("n0", 1, 2, 1),))
     agent.tell(published(newer))
     agent.store()
     inside = {worker: known.generation for worker, known in agent.state.workers.items()}

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import random
 
 import pytest
+from msgspec import structs
 
 from resilient.core import coordinator, ranks
 from resilient.core import events as ev
@@ -23,6 +23,7 @@ from resilient.core.model import (
     StateCopy,
     Status,
     Worker,
+    runs_of,
 )
 
 WIDTHS = (0, 1, 2, 17, 64, 300)
@@ -95,36 +96,30 @@ def test_a_kill_is_forgotten_with_the_process() -> None:
 def plan(*workers: Worker, generation: int = 0, slots: tuple[Slot, ...] = ()) -> Plan:
     slots = slots or tuple(Slot(w.node, rank) for rank, w in enumerate(workers))
     members = tuple(Member(r, s, w) for r, (s, w) in enumerate(zip(slots, workers, strict=True)))
-    return Plan(generation, members, ("h", 1), ResumePoint(ResumeKind.INITIAL, 0))
+    return Plan(generation, runs_of(members), ("h", 1), ResumePoint(ResumeKind.INITIAL, 0))
 
 
 def test_a_plan_finds_workers_slots_and_nodes() -> None:
     some = plan(Worker("a", 0), Worker("b", 1), Worker("a", 2))
     assert [some.rank_of(Worker("a", n)) for n in range(3)] == [0, None, 2]
-    assert (some.rank_at(Slot("b", 1)), some.rank_at(Slot("b", 0))) == (1, None)
+    assert some.has_slot(Slot("b", 1)) and not some.has_slot(Slot("b", 0))
     assert some.ranks_on("a") == (0, 2) and some.ranks_on("c") == ()
 
 
-def test_what_changed_between_plans_and_the_shared_index() -> None:
+def test_the_runs_of_a_plan_give_its_members_back() -> None:
     rng = random.Random(3)
-    old = plan(*(Worker(f"n{n % 5}", n) for n in range(20)))
-    for number in range(200):
-        members = [m for m in old.members if rng.random() < 0.9]
-        for _ in range(rng.randint(0, 3)):
-            slot = Slot(f"n{rng.randrange(6)}", number)
-            members.insert(rng.randint(0, len(members)), Member(0, slot, Worker(slot.node, -1)))
-        dense = (m if m.rank == r else Member(r, m.slot, m.worker) for r, m in enumerate(members))
-        new = Plan(number, tuple(dense), ("h", 1), old.resume_point)
-        changed = new.changes_since(old)
-        last = dict(enumerate(old.members))
-        assert changed == tuple(m.rank for m in new.members if m != last.get(m.rank))
-        new.share_index(old, changed)
-        fresh = Plan(number, new.members, ("h", 1), old.resume_point)
-        for node in (f"n{n}" for n in range(6)):
-            assert new.ranks_on(node) == fresh.ranks_on(node)
-        assert new == fresh
-        if new.members:
-            old = new
+    for _ in range(200):
+        places = [(f"n{n // 5}", n % 5, n) for n in range(20) if rng.random() < 0.9]
+        for number in range(100, 100 + rng.randint(0, 3)):
+            places.insert(rng.randint(0, len(places)), (f"n{rng.randrange(6)}", number, number))
+        members = tuple(
+            Member(rank, Slot(node, local_rank), Worker(node, number))
+            for rank, (node, local_rank, number) in enumerate(places)
+        )
+        made = Plan(0, runs_of(members), ("h", 1), ResumePoint(ResumeKind.INITIAL, 0))
+        assert made.members == members
+        assert [made.rank_of(member.worker) for member in members] == list(range(len(members)))
+        assert list(made.nodes) == list(dict.fromkeys(node for node, *_ in places))
 
 
 def test_a_new_plan_keeps_the_members_that_stay() -> None:
@@ -133,10 +128,10 @@ def test_a_new_plan_keeps_the_members_that_stay() -> None:
     state = feed(state, ev.WorkerExited(Worker("n0", 2), -9))
     state = feed(state, ev.Alike(interrupted(0), ((0, 1), (3, 5))), plans)
     assert state.phase is Phase.RESTORING and plans[-1].generation == 1
-    same = [a is b for a, b in zip(plans[0].members, plans[-1].members, strict=True)]
+    same = [a == b for a, b in zip(plans[0].members, plans[-1].members, strict=True)]
     assert same == [True, True, False, True, True, True]
     assert plans[-1].members[2].worker == Worker("n0", 6)
-    assert plans[-1].ranks_on("n0") is plans[0].ranks_on("n0")
+    assert len(plans[0].runs) == 1 and len(plans[-1].runs) == 3
 
 
 # ---------------------------------------------------------------- many ranks at once
@@ -192,6 +187,6 @@ def test_alike_is_the_same_as_one_by_one(
         at_once = feed(state, ev.Alike(event, spans))
         one_by_one = state
         for rank in (rank for a, b in spans for rank in range(a, min(b, 5) + 1)):
-            event = dataclasses.replace(event, worker=state.plan.members[rank].worker)
+            event = structs.replace(event, worker=state.plan.members[rank].worker)
             one_by_one = feed(one_by_one, event)
         assert at_once == one_by_one, event

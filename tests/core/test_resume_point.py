@@ -52,7 +52,7 @@ def test_the_newest_step_that_is_whole(
     told: list[str], step: int | None, source_ranks: tuple[int, ...]
 ) -> None:
     found = resume_point.newest_resume_point(held(*told), committed_step=41, persisted_step=None)
-    expected = None if step is None else ResumePoint(ResumeKind.MEMORY, step, source_ranks)
+    expected = None if step is None else ResumePoint.in_memory(step, source_ranks)
     assert found == expected
 
 
@@ -60,7 +60,7 @@ def test_a_lost_shard_is_named() -> None:
     told = held("0/3:41,40", "2/3:41", "2/3:40")
     assert resume_point.lost_shards(told) == ((1,), 3)
     found = resume_point.newest_resume_point(told, committed_step=41, persisted_step=30)
-    assert found == ResumePoint(ResumeKind.DISK, 30, lost=(1,), num_shards=3)
+    assert found == ResumePoint(ResumeKind.DISK, 30, lost=((1, 1),), num_shards=3)
     assert resume_point.lost_shards([]) == ((), 1)
     assert resume_point.lost_text((1,), 3) == "shard 1 of 3 is lost"
     assert resume_point.lost_text((0, 2), 3) == "shards 0, 2 of 3 are lost"
@@ -75,7 +75,7 @@ def test_the_state_of_a_worker_is_never_mixed_with_a_memory_checkpoint() -> None
     for live_step, expected in ((7, (8, (0,))), (8, (8, (1,)))):
         groups = [(bit(0), (StateCopy(8, "memory"),)), (bit(1), (StateCopy(live_step),))]
         point = resume_point.newest_resume_point(groups, committed_step=8, persisted_step=None)
-        assert point == ResumePoint(ResumeKind.MEMORY, *expected)
+        assert point == ResumePoint.in_memory(*expected)
 
 
 def test_a_job_without_its_first_checkpoint_begins_again_as_the_last_resort() -> None:
@@ -216,7 +216,7 @@ def test_an_interruption_repeats_at_most_one_step(num_ranks: int) -> None:
         told = [(bit(rank), protocol.state_copies(rank)) for rank in range(num_ranks)]
         newest = max(protocol.step)
         found = resume_point.newest_resume_point(told, committed_step=newest, persisted_step=None)
-        assert found == ResumePoint(ResumeKind.MEMORY, min(protocol.step), tuple(range(num_ranks)))
+        assert found == ResumePoint.in_memory(min(protocol.step), tuple(range(num_ranks)))
         num_repeated.add(newest - found.step)
     assert num_repeated == {0, 1}
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from resilient.core.events import WorkMeasured
-from resilient.core.model import Member, Plan, ResumeKind, ResumePoint, Slot, Worker
+from resilient.core.model import Member, Plan, ResumeKind, ResumePoint, Slot, Worker, runs_of
 from resilient.core.slow_ranks import SlownessReport, SlowRanks, WorkSummary, WorkTimes
 
 BUSY = Path(__file__).with_name("testdata") / "busy_machine.csv"
@@ -38,7 +38,9 @@ class Job:
         self.enter(0)
 
     def enter(self, generation: int) -> None:
-        self.plan = Plan(generation, self.members, ("", 0), ResumePoint(ResumeKind.INITIAL, 0))
+        self.plan = Plan(
+            generation, runs_of(self.members), ("", 0), ResumePoint(ResumeKind.INITIAL, 0)
+        )
         for node, summary in self.summaries.items():
             summary.begin(self.plan.ranks_on(node))
 

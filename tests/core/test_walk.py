@@ -69,9 +69,7 @@ def _oldest_resume_point(held: Any, **_: Any) -> ResumePoint:
     source_ranks = [
         ranks for ranks, state_copies in groups if oldest in {h.step for h in state_copies}
     ]
-    return ResumePoint(
-        ResumeKind.MEMORY, oldest, tuple(sorted(r for g in source_ranks for r in iterate(g)))
-    )
+    return ResumePoint.in_memory(oldest, (r for g in source_ranks for r in iterate(g)))
 
 
 def _no_killing(draft: DecisionDraft, inside: list[Any]) -> None:

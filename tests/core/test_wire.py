@@ -16,9 +16,9 @@ from resilient.core.model import (
     ErrorInfo,
     Fault,
     FaultKind,
-    Member,
     Outcome,
     Plan,
+    RankRun,
     ResumeKind,
     ResumePoint,
     Slot,
@@ -30,7 +30,7 @@ from tests.core.test_coordinator import EXAMPLES
 
 STATE_COPIES = (StateCopy(40, "live"), StateCopy(39, "copy"))
 ERROR = ErrorInfo("builtins.ValueError", "train.py:7 in main", "Traceback ...")
-RESUME_POINT = ResumePoint(ResumeKind.MEMORY, 40, (0, 2))
+RESUME_POINT = ResumePoint.in_memory(40, (0, 2))
 
 FROM_WORKER: list[wire.Message] = [
     wire.Ready(persisted_step=3),
@@ -130,12 +130,22 @@ def test_what_a_socket_would_refuse_is_refused_here() -> None:
         wire.encode(wire.Abort(1, "x" * wire.MAX_MESSAGE_BYTES))
 
 
+def test_the_order_to_start_does_not_grow_with_the_ranks() -> None:
+    """All but one of 100,000 ranks have the state, or all of their shards are lost."""
+    in_memory = ResumePoint.in_memory(7, (rank for rank in range(100_000) if rank != 500))
+    on_disk = ResumePoint(ResumeKind.DISK, 7, lost=((0, 99_999),), num_shards=100_000)
+    for point in (in_memory, on_disk):
+        start = wire.Start(1, 0, 0, 100_000, "host", 1, point, {})
+        assert len(wire.encode(start)) < 500
+        assert wire.decode_from_agent(wire.encode(start)) == start
+
+
 # ---------------------------------------------------------------- journal
 
 
 @pytest.mark.parametrize("event", EXAMPLES.values(), ids=lambda event: type(event).__name__)
 def test_an_event_goes_through_json_and_comes_back(event: ev.Event) -> None:
-    line = json.dumps(wire.event_to_json(event))
+    line = json.dumps(msgspec.to_builtins(event))
     back = wire.event_from_json(json.loads(line))
     assert back == event and type(back) is type(event)
     for name in ("worker", "slot"):
@@ -159,13 +169,13 @@ def test_a_wrong_event_is_refused(value: dict[str, Any]) -> None:
         wire.event_from_json(value)
 
 
-PLAN = Plan(1, (Member(0, Slot("n0", 0), Worker("n0", 0)),), ("127.0.0.1", 1), RESUME_POINT)
+PLAN = Plan(1, (RankRun("n0", 0, 0, 1),), ("127.0.0.1", 1), RESUME_POINT)
 CAUSE = Fault(FaultKind.RAISED, Worker("n0", 0), 0, 1, 40, 12.5, error=ERROR)
 EFFECTS: list[ev.Effect] = [
     ev.OpenStore(1),
-    ev.StartWorker(Worker("n0", 0), Slot("n0", 0), PLAN),
+    ev.StartWorker(Worker("n0", 0), Slot("n0", 0)),
     ev.PublishPlan(PLAN),
-    ev.StartGeneration(PLAN),
+    ev.AnnouncePlan(PLAN),
     ev.AbortGeneration(1, (Worker("n0", 0),), "why"),
     ev.DumpStacks((Worker("n0", 0),)),
     ev.TerminateWorker(Worker("n0", 0)),
@@ -182,7 +192,7 @@ EFFECTS: list[ev.Effect] = [
 
 @pytest.mark.parametrize("effect", EFFECTS, ids=lambda effect: type(effect).__name__)
 def test_every_effect_can_be_written_to_the_journal(effect: ev.Effect) -> None:
-    value = json.loads(json.dumps(wire.effect_to_json(effect)))
+    value = json.loads(json.dumps(msgspec.to_builtins(effect)))
     assert value["type"] == type(effect).__name__
 
 

@@ -9,12 +9,13 @@ to come to an end in bounded time. `run(seed)` checks every decision and gives t
 
 from __future__ import annotations
 
-import dataclasses
 import heapq
 import random
 import sys
 from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec import structs
 
 from resilient.core import coordinator
 from resilient.core import events as ev
@@ -30,7 +31,7 @@ from resilient.core.model import (
     Status,
     Worker,
 )
-from tests.core.scenario import show_effect
+from tests.core.scenario import show_effects
 
 NODE = "n0"
 HURT_S = 600.0
@@ -140,7 +141,7 @@ class Walk:
         before = self.state
         decision = coordinator.step(before, event, self.now_s)
         self.state, self.wake_s = decision.state, decision.wake_s
-        shown = ", ".join(show_effect(effect) for effect in decision.effects)
+        shown = ", ".join(show_effects(decision.effects))
         self.trace.append(
             f"{self.now_s:.3f} {event} -> {self.state.phase.value} wake={self.wake_s} [{shown}]"
         )
@@ -167,14 +168,10 @@ class Walk:
                 assert not inside or known is None or known.killed or process.doomed, (
                     "a verdict before every rank has reported or is dead"
                 )
-        plan = None
         for effect in decision.effects:
             match effect:
                 case ev.PublishPlan():
-                    plan = effect.plan
-                    self._check_plan(plan)
-                case ev.StartGeneration():
-                    assert effect.plan is plan, "started what was not published before"
+                    self._check_plan(effect.plan)
                 case ev.StartWorker() if effect.slot is not None:
                     assert effect.slot not in state.excluded
                     assert effect.worker not in self.processes
@@ -244,10 +241,10 @@ class Walk:
         else:
             process.stuck = True
 
-    def _do_PublishPlan(self, effect: ev.PublishPlan) -> None:
+    def _do_AnnouncePlan(self, effect: ev.AnnouncePlan) -> None:
         pass
 
-    def _do_StartGeneration(self, effect: ev.StartGeneration) -> None:
+    def _do_PublishPlan(self, effect: ev.PublishPlan) -> None:
         self.plan = effect.plan
         self.stalled_s = self.now_s
         for member in effect.plan.members:
@@ -519,7 +516,7 @@ class Walk:
                 worker,
                 process.generation,
                 process.step,
-                dataclasses.replace(error),
+                structs.replace(error),
                 in_collective,
                 () if error.ends_process else process.state_copies,
                 self.disk,

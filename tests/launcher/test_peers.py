@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest.mock import Mock
 
 import pytest
 
@@ -57,23 +58,23 @@ def num_files() -> int:
 
 
 class Watcher:
-    def __init__(self, silent_after_s: float = 60.0) -> None:
+    def __init__(self) -> None:
         self.told: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
+        self.silences: list[tuple[dict[NodeArrived, float], int]] = []
         self.peers = Peers(
             lambda: ME,
             KEY,
-            silent_after_s=silent_after_s,
             dead=lambda node: self.told.put_nowait(("dead", node.node)),
-            silent=lambda node: self.told.put_nowait(("silent", node.node)),
+            silent=lambda *report: self.silences.append(report),
         )
+        self.answered = self.peers._on_answer = Mock(wraps=self.peers._on_answer)
 
     async def next(self, timeout_s: float = SOON_S) -> tuple[str, str]:
         return await asyncio.wait_for(self.told.get(), timeout_s)
 
     async def connected(self) -> None:
         """A connection is there, and its first ping was answered."""
-        (peer,) = self.peers._peers.values()
-        await wait_until_async(lambda: peer.has_answered, "an answer")
+        await wait_until_async(lambda: self.answered.called, "an answer")
 
 
 def test_an_agent_that_is_killed_is_dead_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,14 +95,16 @@ def test_an_agent_that_is_killed_is_dead_at_once(monkeypatch: pytest.MonkeyPatch
 def test_one_that_stands_still_is_silent_and_not_dead() -> None:
     async def test() -> None:
         with other_agent() as (process, node):
-            watcher = Watcher(silent_after_s=1.5)
+            watcher = Watcher()
             watcher.peers.watch([node])
             await watcher.connected()
             process.send_signal(signal.SIGSTOP)
-            assert await watcher.next() == ("silent", "n1")
-            assert watcher.peers.num_silent == 1
+            await wait_until_async(lambda: len(watcher.silences) > 1, "two missed pings", SOON_S)
+            (first, num_peers), (second, _) = watcher.silences[:2]
+            assert num_peers == 1 and 0 < first[node] < second[node] and watcher.told.empty()
             process.send_signal(signal.SIGCONT)
-            await wait_until_async(lambda: not watcher.peers.num_silent, "it is heard", SOON_S)
+            (peer,) = watcher.peers._peers.values()
+            await wait_until_async(lambda: not peer.silent_s, "it is heard", SOON_S)
             process.kill()
             assert await watcher.next() == ("dead", "n1")
             watcher.peers.close()

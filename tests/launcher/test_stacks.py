@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import sysconfig
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from resilient.core import hangs
 from resilient.core.model import Fault, FaultKind, RankStack, Worker

@@ -191,7 +191,7 @@ def test_a_restart_is_fresh_and_keeps_the_logs(launch: Launcher) -> None:
         for rank in range(3):
             path = run.logs / f"attempt_{attempt}" / str(rank) / "stdout.log"
             assert path.read_text() == f"attempt {attempt} 3.0\n"
-    started = [effect["plan"]["store"] for effect in run.effects("StartWorker")]
+    started = [effect["plan"]["store"] for effect in run.effects("AnnouncePlan")]
     assert len({tuple(store) for store in started}) == 3
 
 

@@ -11,8 +11,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 import torch
 
+from resilient.core.model import Plan
 from tests.launcher.harness import Launcher, wait_steps_to_the_end
 from tests.waiting import wait_until
 
@@ -41,6 +43,9 @@ class Run:
 
     def effects(self, kind: str) -> list[dict]:
         return [e for line in self.journal for e in line.get("effects", ()) if e["type"] == kind]
+
+    def plans(self) -> list[Plan]:
+        return [msgspec.convert(effect["plan"], Plan) for effect in self.effects("PublishPlan")]
 
     @property
     def generations(self) -> int:

@@ -18,10 +18,9 @@ DDP_SCRIPT = Path(__file__).with_name("ddp_script.py")
 
 def generations(run: Run) -> list[tuple[int, list[int]]]:
     """Return the first step and the local ranks of each generation after the first one."""
-    plans = [effect["plan"] for effect in run.effects("PublishPlan")[1:]]
     return [
-        (plan["resume_point"]["step"], sorted(member["slot"][1] for member in plan["members"]))
-        for plan in plans
+        (plan.resume_point.step, sorted(member.slot.local_rank for member in plan.members))
+        for plan in run.plans()[1:]
     ]
 
 

@@ -72,7 +72,7 @@ def often(*few: tuple[str, ...], of: list[tuple[str, ...]]) -> list[object]:
 
 
 def worlds(run: Run) -> list[int]:
-    return [len(effect["plan"]["members"]) for effect in run.effects("PublishPlan")]
+    return [plan.world_size for plan in run.plans()]
 
 
 # ---------------------------------------------------------------- the unbroken run itself

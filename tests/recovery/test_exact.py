@@ -34,7 +34,7 @@ def test_four_ranks_become_three_two_and_one(launch, exact_unbroken, net):
         f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 9), (2, 17), (0, 25))
     ]
     run = launched(launch, "--replace=no", *injections, arguments=arguments)
-    assert [len(e["plan"]["members"]) for e in run.effects("PublishPlan")] == [4, 3, 2, 1]
+    assert [plan.world_size for plan in run.plans()] == [4, 3, 2, 1]
     assert_same(run, exact_unbroken(*arguments))
 
 

@@ -284,7 +284,7 @@ def test_a_slot_that_dies_three_times_is_excluded(launch, unbroken):
         tolerance=1e-4,
     )
     assert [e["slot"][1] for e in run.effects("ExcludeSlot")] == [1]
-    assert len(run.effects("PublishPlan")[-1]["plan"]["members"]) == 3
+    assert run.plans()[-1].world_size == 3
 
 
 @pytest.mark.slow
@@ -300,8 +300,7 @@ def test_replace_no_shrinks_at_once(launch, unbroken):
         generations=3,
         tolerance=1e-4,
     )
-    plan = run.effects("PublishPlan")[-1]["plan"]
-    assert [m["rank"] for m in plan["members"]] == [0, 1]
+    assert [member.rank for member in run.plans()[-1].members] == [0, 1]
 
 
 @pytest.mark.slow

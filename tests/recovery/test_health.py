@@ -9,8 +9,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from resilient.core.model import Plan
 from tests.launcher.harness import Launcher, is_alive
 from tests.recovery.harness import Run, assert_same_state
 from tests.recovery.nodes import Nodes, microbatches_of, newest
@@ -98,7 +100,7 @@ def test_a_slot_that_is_not_fit_gets_no_rank_until_it_is_clean(
     wait_until(lambda: job.events("HealthCheckFailed"), "it is told", lambda: job.stderr)
     wait_until(lambda: len(job.effects("PublishPlan")) > 1, "a generation without it")
     plan = job.effects("PublishPlan")[-1]["plan"]
-    assert {member["slot"][1] for member in plan["members"]} == {0, 2}
+    assert {member.slot.local_rank for member in msgspec.convert(plan, Plan).members} == {0, 2}
     probe.say()
     wait_until(lambda: job.events("HealthRestored"), "it is clean", lambda: job.stderr)
     (out / "hurry").touch()

@@ -170,7 +170,7 @@ def test_exact_while_the_world_shrinks_at_one_moment_after_the_other(launch, ref
     arguments = ("--variant", variant, "--exact", "--steps", "18")
     options = ("--replace=no",)
     run = struck(launch, reference, faults, *arguments, options=options, num_ranks=4)
-    worlds = [len(effect["plan"]["members"]) for effect in run.effects("PublishPlan")]
+    worlds = [plan.world_size for plan in run.plans()]
     assert worlds == [4, 3, 2, 1]
 
 

@@ -81,7 +81,7 @@ def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_rank
     run = broken(launch, whole, num_ranks, *faults)
     for number, (at, resume_point) in enumerate(zip(moments, resume_points_of(run), strict=True)):
         step = 1 + 2 * number
-        assert resume_point["source_ranks"] == list(range(num_ranks)), (at, resume_point)
+        assert resume_point["sources"] == [[0, num_ranks - 1]], (at, resume_point)
         if at in ("batch", "before") or kind == "raise":  # rank 1 has not committed the step
             assert resume_point["step"] == step, (at, resume_point)
 

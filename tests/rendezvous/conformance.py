@@ -33,13 +33,13 @@ from resilient.core.model import (
     Member,
     Outcome,
     Plan,
-    ResumeKind,
     ResumePoint,
     Slot,
     StateCopy,
     Status,
     Worker,
     WorkerReport,
+    runs_of,
 )
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout, StaleGeneration
 
@@ -68,7 +68,7 @@ def plan(generation: int, num_nodes: int = 1, slots: int = 1) -> Plan:
         Member(rank, Slot(*place), Worker(place[0], rank)) for rank, place in enumerate(places)
     )
     return Plan(
-        generation, members, ("host", 29500), ResumePoint(ResumeKind.MEMORY, 7, (0,)), len(members)
+        generation, runs_of(members), ("host", 29500), ResumePoint.in_memory(7, (0,)), len(members)
     )
 
 
@@ -632,7 +632,9 @@ class Conformance:
             large = plan(0, num_nodes=1000, slots=8)
             records: list[Any] = [
                 rdzv.Ordered(term, 1, (), managed=True),
-                rdzv.Ordered(term, 2, (ev.StartWorker(Worker("n0", 3), Slot("n0", 1), large),)),
+                rdzv.Ordered(
+                    term, 2, (ev.AnnouncePlan(large), ev.StartWorker(Worker("n0", 3), None))
+                ),
                 rdzv.Published(
                     large, {f"n{i}": (i, 5) for i in range(1000)}, {"n0": lease.incarnation}, state
                 ),
@@ -727,11 +729,28 @@ class Conformance:
 
     # ------------------------------------------------------------ the stream
 
+    def test_a_watcher_that_wants_no_reports_gets_everything_else(self) -> None:
+        async def test(agents: Agents) -> None:
+            agent, lease = agents.of[0], agents.leases[0]
+            term = await agents.campaign(0)
+            await agent.report(lease, [(1, READY)])
+            stream = agents.of[1].watch(reports=False)
+            assert (await take(stream, 3))[2] == rdzv.LeaderChanged("n0", term)
+            await agent.report(lease, [(2, EXIT)])
+            await agent.advise(lease, EXIT)
+            records: list[Any] = [order(term, 1), published(0), rdzv.Closed("over")]
+            for record in records:
+                await agent.write(lease, term, record)
+            assert await rest(stream) == records
+
+        self.run_with(2, test)
+
     def test_a_late_watcher_sees_what_is_there_in_this_order(self) -> None:
         async def test(agents: Agents) -> None:
             agent, lease = agents.of[1], agents.leases[1]
             for i in (2, 0):
-                await agents.of[i].report(agents.leases[i], [(1, READY), (2, EXIT)])
+                for report in ((1, READY), (2, EXIT)):
+                    await agents.of[i].report(agents.leases[i], [report])
             term = await agents.campaign(1)
             await agent.write(lease, term, order(term, 1))
             await agent.write(lease, term, published(0))

@@ -101,7 +101,7 @@ class LosingClient(etcd_client.EtcdClient):
     ) -> Any:
         with self._dice_lock:
             fate = self._dice.random() / self.lost
-        if b"/advice/" in request.SerializeToString():  # told again, it is told twice
+        if b"/advice" in request.SerializeToString():  # told again, it is told twice
             fate = 1
         error = etcd_client.OutcomeUnknown if is_write else etcd_client.Unavailable
         if fate < 0.5:

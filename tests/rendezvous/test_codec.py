@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import random
 import types
@@ -14,6 +13,7 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from msgspec import structs
 
 from resilient.core import events as ev
 from resilient.core import failover
@@ -25,13 +25,15 @@ from resilient.core.model import (
     Member,
     Outcome,
     Plan,
+    RankRun,
     ResumeKind,
     ResumePoint,
     Slot,
     Worker,
+    runs_of,
 )
 from resilient.core.parallel import Parallel
-from resilient.core.ranks import from_ranks, spans
+from resilient.core.ranks import MAX_RANKS, from_ranks, spans
 from resilient.rendezvous import codec
 from resilient.sim import store as sim_store
 from resilient.sim.run import run
@@ -52,13 +54,13 @@ def plan(num_nodes: int, per_node: int, generation: int = 7) -> Plan:
     )
     source_ranks = tuple(range(0, len(members), 3))
     return Plan(
-        generation, members, ("10.1.2.3", 4711), ResumePoint(ResumeKind.MEMORY, 12, source_ranks), 5
+        generation, runs_of(members), ("10.1.2.3", 4711), ResumePoint.in_memory(12, source_ranks), 5
     )
 
 
 def archive(num_nodes: int) -> JobState:
     nodes = [f"node-{number:04}.cluster" for number in range(num_nodes)]
-    state = dataclasses.replace(
+    state = structs.replace(
         initial(Config(max_nodes=num_nodes)),
         nodes=dict.fromkeys(nodes, 8),
         incarnations={node: 1000 + index for index, node in enumerate(nodes)},
@@ -91,21 +93,10 @@ def test_the_worst_order_of_ranks_is_small_too() -> None:
     numbers = list(range(10**6, 10**6 + len(members)))
     random.Random(3).shuffle(numbers)
     mixed = tuple(Member(m.rank, m.slot, Worker(m.worker.node, numbers[m.rank])) for m in members)
-    record = ch.Published(dataclasses.replace(plan(1, 1), members=mixed))
+    record = ch.Published(structs.replace(plan(1, 1), runs=runs_of(mixed)))
     data = codec.encode(record)
     assert codec.decode(data) == record
     assert len(data) < 200_000
-
-
-def test_workers_of_one_plan_share_it() -> None:
-    big = plan(100, 8)
-    starts = tuple(ev.StartWorker(m.worker, m.slot, big, 3) for m in big.members)
-    record = ch.Ordered(4, 2, starts, {"node-0001.cluster": 9})
-    data = codec.encode(record)
-    told: Any = codec.decode(data)
-    assert told == record
-    assert {id(effect.plan) for effect in told.effects} == {id(told.effects[0].plan)}
-    assert len(data) < 60_000
 
 
 def seeds(num: int, num_short: int) -> list[Any]:
@@ -126,7 +117,7 @@ def test_everything_that_a_simulated_cluster_writes_comes_back(
         write(self, node, incarnation, term, record)
 
     def note_report(self: Any, node: str, incarnation: int, reports: Any) -> None:
-        assert codec.decode_reports(codec.encode_reports(reports)) == tuple(reports)
+        assert codec.decode_reports(codec.encode(reports)) == tuple(reports)
         report(self, node, incarnation, reports)
 
     monkeypatch.setattr(sim_store.SimulatedStore, "write", note_write)
@@ -144,7 +135,7 @@ _text = st.text(max_size=20)
 _number = st.integers(0, 2**40)
 _worker = st.builds(Worker, _text, _number)
 _slot = st.builds(Slot, _text, st.integers(0, 100))
-_ranks = st.sets(st.integers(0, 50)).map(sorted).map(tuple)
+_ranks = st.sets(st.integers(0, 50)).map(from_ranks).map(spans)
 _resume_point = st.builds(
     ResumePoint,
     st.sampled_from(ResumeKind),
@@ -162,14 +153,16 @@ _parallel = st.builds(
     st.integers(1, 8),
     pipeline_microbatches=st.integers(1, 9),
 )
-_members = st.lists(st.tuples(_slot, _worker), max_size=12).map(
-    lambda pairs: tuple(Member(rank, *pair) for rank, pair in enumerate(pairs))
+_runs = st.lists(st.builds(RankRun, _text, _number, _number, st.integers(1, 9)), max_size=12).map(
+    tuple
 )
 _plan = st.builds(
     lambda with_mesh, *fields: Plan(
-        *fields[:5], (1, len(fields[1]), 1) if with_mesh and fields[1] else None, *fields[5:]
+        *fields[:5],
+        (1, sum(run.length for run in fields[1]), 1) if with_mesh and fields[1] else None,
+        *fields[5:],
     ),
-    st.booleans(), _number, _members, st.tuples(_text, st.integers(0, 65535)), _resume_point,
+    st.booleans(), _number, _runs, st.tuples(_text, st.integers(0, 65535)), _resume_point,
     _number,
     st.lists(_slot, max_size=3).map(tuple), st.none() | _parallel, st.just(()), st.booleans(),
 )  # fmt: skip
@@ -207,11 +200,11 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
         return st.dictionaries(*map(_any, args), max_size=3)
     if issubclass(hint, enum.Enum):
         return st.sampled_from(hint)
-    assert dataclasses.is_dataclass(hint), hint
+    assert issubclass(hint, msgspec.Struct), hint
     hints = get_type_hints(hint)
     left_out = _STRIPPED if hint is JobState else ()
     return st.builds(
-        hint, **{f.name: _any(hints[f.name]) for f in dataclasses.fields(hint)
+        hint, **{f.name: _any(hints[f.name]) for f in structs.fields(hint)
                  if f.name not in left_out}
     )  # fmt: skip
 
@@ -237,7 +230,7 @@ def test_any_record_comes_back(record: Any) -> None:
 @unhurried
 @given(st.lists(st.tuples(_number, _event), max_size=4).map(tuple))
 def test_any_report_comes_back(reports: Any) -> None:
-    assert codec.decode_reports(codec.encode_reports(reports)) == reports
+    assert codec.decode_reports(codec.encode(reports)) == reports
 
 
 @pytest.mark.parametrize("kind", [*get_args(ev.Event), *get_args(ev.Effect)])
@@ -247,7 +240,7 @@ def test_every_kind_of_event_and_effect_comes_back(kind: Any) -> None:
     def comes_back(value: Any) -> None:
         if kind in get_args(ev.Event):
             told = ((7, value),)
-            assert codec.decode_reports(codec.encode_reports(told)) == told
+            assert codec.decode_reports(codec.encode(told)) == told
         else:
             order = ch.Ordered(1, 2, (value,))
             assert codec.decode(codec.encode(order)) == order
@@ -260,15 +253,18 @@ def test_what_a_plan_knows_of_itself_is_not_written() -> None:
     asked = plan(3, 2)
     data = codec.encode(ch.Published(asked))
     assert asked.nodes and codec.encode(ch.Published(asked)) == data
-    order = ch.Ordered(1, 1, (ev.StartGeneration(asked),))
+    order = ch.Ordered(1, 1, (ev.AnnouncePlan(asked),))
     assert codec.decode(codec.encode(order)) == order
 
 
 def test_a_text_with_what_is_no_character_is_told_all_the_same() -> None:
     event = ev.WorkerExited(Worker("n\udcff", 1), 1, note="cannot open \udc80.txt")
-    ((number, told),) = codec.decode_reports(codec.encode_reports([(3, event)]))
+    ((number, told),) = codec.decode_reports(codec.encode([(3, event)]))
     assert number == 3
     assert told == ev.WorkerExited(Worker(r"n\udcff", 1), 1, note=r"cannot open \udc80.txt")
+    state = structs.replace(archive(9), outcome_reason="\udc80")
+    back: Any = codec.decode(codec.encode(ch.Published(plan(9, 2), archive=state)))
+    assert back.archive == structs.replace(state, outcome_reason=r"\udc80")
 
 
 @pytest.mark.slow
@@ -276,7 +272,7 @@ def test_a_plan_for_the_largest_world_fits_into_one_request() -> None:
     members = list(plan(10_000, 8).members)
     random.Random(3).shuffle(numbers := list(range(10**6, 10**6 + len(members))))
     mixed = tuple(Member(m.rank, m.slot, Worker(m.worker.node, numbers[m.rank])) for m in members)
-    big = dataclasses.replace(plan(1, 1), members=mixed)
+    big = structs.replace(plan(1, 1), runs=runs_of(mixed))
     incarnations = {node: 10**6 + number for number, node in enumerate(sorted(big.nodes))}
     answered = {node: (number, 40) for node, number in incarnations.items()}
     everybody = tuple(member.worker for member in mixed)
@@ -287,13 +283,10 @@ def test_a_plan_for_the_largest_world_fits_into_one_request() -> None:
         data = codec.encode(record)
         assert len(data) < 1_000_000  # etcd takes 1.5 MiB
         assert codec.decode(data) == record
-    starts = tuple(ev.StartWorker(m.worker, m.slot, big) for m in mixed[:500])
-    data = codec.encode(ch.Ordered(4, 2, starts, incarnations))
-    assert len(data) < 1_000_000
-    told: Any = codec.decode(data)
-    assert told.effects[0] == starts[0]
-    assert {id(effect.plan) for effect in told.effects} == {id(told.effects[0].plan)}
-    assert [(e.worker, e.slot) for e in told.effects] == [(e.worker, e.slot) for e in starts]
+    starts = [ev.StartWorker(m.worker, m.slot) for m in mixed[:500]]
+    order = ch.Ordered(4, 2, (ev.AnnouncePlan(big), *starts), incarnations)
+    assert len(codec.encode(order)) < 1_000_000
+    assert codec.decode(codec.encode(order)) == order
 
 
 @pytest.mark.security
@@ -323,12 +316,10 @@ def _written(**record: Any) -> bytes:
     return b"2" + zlib.compress(msgspec.msgpack.encode(record), 9)
 
 
-def _a_plan(runs: Any, source_ranks: Any = ()) -> Any:
-    return [1, ["n"], runs, ["h", 1], ["memory", 0, source_ranks], 1]
-
-
-def _published_bytes(plan: Any) -> bytes:
-    return _written(type="published", plan=plan, answered={}, incarnations={}, archive=None)
+def _published_bytes(runs: Any, sources: Any = (), **more: Any) -> bytes:
+    point = {"kind": "memory", "step": 0, "sources": sources}
+    plan = {"generation": 1, "runs": runs, "store": ["h", 1], "resume_point": point, **more}
+    return _written(type="Published", plan=plan)
 
 
 @pytest.mark.security
@@ -342,34 +333,16 @@ def test_what_unpacks_to_more_than_memory_should_hold_is_refused() -> None:
 
 
 @pytest.mark.security
-def test_many_large_plans_in_a_small_record_are_refused() -> None:
-    some = _a_plan([[0, 0, 0, 0, codec.MAX_RANKS]])
-    order = {"term": 1, "number": 1, "effects": [], "incarnations": {}, "managed": False}
-    with pytest.raises(WireError, match="impossible"):
-        codec.decode(_written(type="ordered", plans=[some] * 2, **order))
-    for runs in ([[0, 0, 0, 0, 0]], [[0, 0, 0, 0, -1]], [[-1, 0, 0, 0, 1]], [[1, 0, 0, 0, 1]]):
+def test_a_plan_that_cannot_be_is_refused() -> None:
+    for lengths in ([0], [-1], [MAX_RANKS, 1]):
+        with pytest.raises(WireError, match="impossible"):
+            codec.decode(_published_bytes([["n", 0, 0, length] for length in lengths]))
+    runs = [["n", 0, 0, 4]]
+    assert codec.decode(_published_bytes(runs, mesh=[2, 1, 2])).plan.mesh == (2, 1, 2)
+    wrong: list[Any] = [{"mesh": sizes} for sizes in ([2, 2, 2], [-1, -4, 1], [2, 2])]
+    for fields in (*wrong, {"parallel": {"tensor": []}}, {"donors": [[["n", 9], 4]]}):
         with pytest.raises(WireError):
-            codec.decode(_published_bytes(_a_plan(runs)))
-
-
-def test_a_plan_of_a_release_that_knew_no_mesh_is_read_and_so_is_a_mesh() -> None:
-    runs = [[0, 0, 0, 0, 4]]
-    old = _a_plan(runs)
-    assert codec.decode(_published_bytes(old)).plan.mesh is None
-    shards = [[], [], 1]
-    mesh = [[2, 1, 2], [["n", 7]], {"tensor": [2, 1], "min_world_size": 2}, 9]
-    found = codec.decode(_published_bytes([*old, shards, mesh])).plan
-    assert (found.mesh, found.idle, found.resume_point.sharding_id) == (
-        (2, 1, 2),
-        (Slot("n", 7),),
-        9,
-    )
-    assert found.parallel == Parallel(tensor=(2, 1), min_world_size=2)
-    for sizes in ([2, 2, 2], [-1, -4, 1], [2, 2]):
-        with pytest.raises(WireError):
-            codec.decode(_published_bytes([*old, shards, [sizes, [], None]]))
-    with pytest.raises(WireError):
-        codec.decode(_published_bytes([*old, shards, [None, [], {"tensor": []}]]))
+            codec.decode(_published_bytes(runs, **fields))
 
 
 @pytest.mark.parametrize(
@@ -377,10 +350,10 @@ def test_a_plan_of_a_release_that_knew_no_mesh_is_read_and_so_is_a_mesh() -> Non
 )
 def test_sets_of_ranks_that_cannot_be_are_refused(ranks: Any) -> None:
     with pytest.raises(WireError, match="impossible"):
-        codec.decode(_published_bytes(_a_plan([[0, 0, 0, 0, 1]], ranks)))
-    alike = ev.Alike(ev.WorkerJoined(Worker("n", 1), 1), tuple(map(tuple, ranks)))
+        codec.decode(_published_bytes([["n", 0, 0, 1]], ranks))
+    alike = {"type": "Alike", "event": ev.WorkerJoined(Worker("n", 1), 1), "ranks": ranks}
     with pytest.raises(WireError, match="impossible"):
-        codec.decode_reports(codec.encode_reports([(1, alike)]))
+        codec.decode_reports(codec.encode([(1, alike)]))
 
 
 @pytest.mark.security
@@ -390,7 +363,7 @@ def test_what_is_nested_without_end_is_refused(depth: int) -> None:
     data = msgspec.msgpack.encode(event)
     for _ in range(depth):  # as the encoder would, which has a limit of its own
         data = b"\x83\xa4type\xa5Alike\xa5event" + data + b"\xa5ranks\x90"
-    record = b"\x82\xa4type\xa7reports\xa7reports\x91\x92\x01" + data
+    record = b"\x91\x92\x01" + data
     with pytest.raises(WireError):
         codec.decode_reports(b"1" + record)
 
@@ -408,8 +381,8 @@ def test_less_or_more_than_a_record_is_refused() -> None:
 
 def test_reports_are_no_record_and_a_record_no_reports() -> None:
     with pytest.raises(WireError, match="expected"):
-        codec.decode(codec.encode_reports([(1, ev.TimePassed())]))
+        codec.decode(codec.encode([(1, ev.TimePassed())]))
     with pytest.raises(WireError, match="expected"):
         codec.decode_reports(codec.encode(ch.Closed("over")))
-    with pytest.raises(TypeError):
-        codec.encode(ch.NodeGone("n0", 1))  # type: ignore[arg-type]
+    with pytest.raises(WireError, match="expected"):
+        codec.decode(codec.encode(ch.NodeGone("n0", 1)))

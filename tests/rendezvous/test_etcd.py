@@ -669,15 +669,15 @@ def test_the_job_is_renewed_and_the_leader_keeps_it_ahead_of_compactions(
         await other.keep_alive(held)
         await wait_until_async(lambda: renewed.count(job.lease) >= 1, "the job is renewed")
         await marked(other, held, 1)
-        assert "tick" not in arena.names()
+        assert "heartbeat" not in arena.names()
         await agent.keep_alive(lease)
-        await wait_until_async(lambda: "tick" in arena.names(), "a tick")
+        await wait_until_async(lambda: "heartbeat" in arena.names(), "a tick")
         await agent.resign(lease, term)
-        ticks = arena.admin.get(arena.root + b"tick", timeout_s=5).kvs[0].version
+        ticks = arena.admin.get(arena.root + b"heartbeat", timeout_s=5).kvs[0].version
         await agent.keep_alive(lease)
         await wait_until_async(lambda: renewed.count(job.lease) >= 3, "the job is renewed again")
         await agent.forget(lease, 0)
-        assert arena.admin.get(arena.root + b"tick", timeout_s=5).kvs[0].version == ticks
+        assert arena.admin.get(arena.root + b"heartbeat", timeout_s=5).kvs[0].version == ticks
 
     in_arena(server, test)
 

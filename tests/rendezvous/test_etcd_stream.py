@@ -46,7 +46,7 @@ def gone(incarnation: int, certain: int) -> bytes:
 
 
 def report(number: int, *reports: Any) -> tuple[bytes, bytes]:
-    return KEYS.report(LEASE, number), codec.encode_reports(reports)
+    return KEYS.report(LEASE, number), codec.encode(reports)
 
 
 def begun(*more: KeyValue) -> ChangeStream:
@@ -67,8 +67,8 @@ def test_what_is_there_comes_in_one_order_however_it_is_read() -> None:
         kv(KEYS.order(6, 2), codec.encode(order(6, 2)), 8),
         kv(KEYS.order(6, 11), codec.encode(order(6, 11)), 10),
         kv(*report(2, (1, READY), (2, EXIT)), 11),
-        kv(KEYS.advice(LEASE), codec.encode_reports([(0, READY)]), 12),
-        kv(KEYS.tick, b"", 13),
+        kv(KEYS.advice(LEASE), codec.encode([(0, READY)]), 12),
+        kv(KEYS.heartbeat, b"", 13),
         kv(KEYS.job, encoded(JobValue("x", {})), 1),
         kv(KEYS.closed, codec.encode(rdzv.Closed("over")), 14),
     ]
@@ -151,13 +151,13 @@ def test_what_comes_after_the_job_is_of_another_one() -> None:
         (KEYS.gone("n1"), b"7"),
         (KEYS.leader, NODE),
         (KEYS.plan, codec.encode(rdzv.Closed("no plan"))),
-        (KEYS.plan, codec.encode_reports([(1, READY)])),
+        (KEYS.plan, codec.encode([(1, READY)])),
         (KEYS.closed, codec.encode(published(0))),
         (KEYS.order(1, 1), b""),
-        (KEYS.root + b"reports/n0", codec.encode_reports([(1, READY)])),
-        (KEYS.root + b"reports/n0/one/2", codec.encode_reports([(1, READY)])),
-        (KEYS.advice(LEASE), codec.encode_reports([])),
-        (KEYS.advice(LEASE), codec.encode_reports([(0, READY), (0, READY)])),
+        (KEYS.root + b"reports/n0", codec.encode([(1, READY)])),
+        (KEYS.root + b"reports/n0/one/2", codec.encode([(1, READY)])),
+        (KEYS.advice(LEASE), codec.encode([])),
+        (KEYS.advice(LEASE), codec.encode([(0, READY), (0, READY)])),
     ],
 )
 def test_what_does_not_fit_its_key_is_passed_over(key: bytes, value: bytes) -> None:
@@ -168,7 +168,7 @@ def test_what_does_not_fit_its_key_is_passed_over(key: bytes, value: bytes) -> N
 
 
 def test_other_keys_are_nobodys_business() -> None:
-    for key in (b"", b"x", b"tick", b"more/x", b"nodes2/n1"):
+    for key in (b"", b"x", b"heartbeat", b"more/x", b"nodes2/n1"):
         stream = begun()
         assert not stream.take_in([put(KEYS.root + key, b"x", 9), deleted(KEYS.root + key, 10)])
 
@@ -176,5 +176,5 @@ def test_other_keys_are_nobodys_business() -> None:
 def test_advice_is_passed_on_each_time() -> None:
     stream = begun()
     event = ev.PaceMeasured(1.5)
-    advice = put(KEYS.advice(LEASE), codec.encode_reports([(0, event)]), 9)
+    advice = put(KEYS.advice(LEASE), codec.encode([(0, event)]), 9)
     assert stream.take_in([advice, advice]) == [rdzv.Reported("n0", 5, 0, event)] * 2

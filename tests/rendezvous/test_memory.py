@@ -88,7 +88,7 @@ class TestMemory(Conformance):
             await meeting.write(lease, term, rdzv.Closed("over"))
             for stream in streams[1:]:
                 assert [change async for change in stream][-1] == rdzv.Closed("over")
-            assert meeting.store._watchers == [] and meeting.store._candidates == []
+            assert meeting.store._watchers == {} and meeting.store._candidates == []
             assert not meeting._in_flight
 
         asyncio.run(test())

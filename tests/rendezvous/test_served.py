@@ -30,7 +30,7 @@ from resilient import rendezvous as rdzv
 from resilient.core import events as ev
 from resilient.core.model import Outcome, Worker
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout
-from resilient.rendezvous import dns, endpoint_probe, memory
+from resilient.rendezvous import codec, dns, endpoint_probe, memory
 from resilient.rendezvous import served as served_module
 from resilient.rendezvous import tcp_client as client_module
 from resilient.rendezvous import tcp_protocol as tcp
@@ -342,7 +342,7 @@ def test_who_registers_again_for_want_of_an_answer_finds_itself() -> None:
             await client.keep_alive(lease)
             with pytest.raises(rdzv.NameTaken):  # this is another attempt
                 await client.register("n0", 1, identity="me")
-            assert arena.server.log.end == 1
+            assert arena.server.logs[True].end == 1
 
     run(test())
 
@@ -394,7 +394,7 @@ def test_who_waits_for_election_goes_on_waiting_over_connections() -> None:
 def test_who_was_away_for_too_long_is_told_so() -> None:
     async def test() -> None:
         async with proxied() as (arena, proxy, client):
-            arena.server.log = Log(max_changes=50)
+            arena.server.logs[True] = Log(max_changes=50)
             other = await arena.connect()
             lease = await other.register("n0", 1)
             stream = await following(client, await client.register("n1", 1))
@@ -413,10 +413,10 @@ def test_who_was_away_for_too_long_is_told_so() -> None:
 def test_a_log_is_bounded_by_its_size_too() -> None:
     log = Log(max_changes=1000, max_bytes=100)
     for number in range(20):
-        log.append(tcp.encode_change(rdzv.NodeGone("n" * 30, number)))
-        assert sum(map(tcp.size_bytes, log._changes)) == log._num_bytes <= 100
+        log.append(codec.encode(rdzv.NodeGone("n" * 30, number)))
+        assert sum(map(len, log._changes)) == log._num_bytes <= 100
     assert log.end == 20 and 0 < log.end - log.begin < 3
-    log.append(tcp.encode_change(rdzv.NodeGone("n" * 300, 0)))  # the newest one always is there
+    log.append(codec.encode(rdzv.NodeGone("n" * 300, 0)))  # the newest one always is there
     assert (log.begin, log.end) == (20, 21)
     for frame, first in (log.frame(7, 20), log.frame(7, 20)):
         news = tcp.decode_from_server(frame[4:])

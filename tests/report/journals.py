@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from resilient import wire
+import msgspec
+
 from resilient.core import coordinator
 from resilient.core import events as ev
 from resilient.core.model import Config, ErrorInfo, JobState, Phase, StateCopy, Worker
@@ -50,7 +51,7 @@ class Job:
         self.num_ranks = num_ranks
         self.parallel: Parallel | None = None
         self.state: JobState = coordinator.initial(Config(**config))
-        header = {"version": 2, "config": {}, "start_unix_s": 1.0, "argv": ["resilient-run"]}
+        header = {"version": 3, "config": {}, "start_unix_s": 1.0, "argv": ["resilient-run"]}
         path.write_bytes(line(header))
         self.feed(0.0, ev.NodeJoined(NODE, num_ranks))
         self.feed(0.1, ev.StoreOpened(self.state.num_restarts, "127.0.0.1", 1000))
@@ -60,9 +61,9 @@ class Job:
         self.state = decision.state
         record = {
             "now": now_s,
-            "event": wire.event_to_json(event),
+            "event": msgspec.to_builtins(event),
             "phase": self.state.phase.value,
-            "effects": [wire.effect_to_json(effect) for effect in decision.effects],
+            "effects": [msgspec.to_builtins(effect) for effect in decision.effects],
             "reason": decision.reason,
         }
         with self.path.open("ab") as file:

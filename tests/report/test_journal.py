@@ -50,7 +50,7 @@ def test_cut_at_any_byte(tmp_path: Path) -> None:
 
 def test_cut_inside_the_header(tmp_path: Path) -> None:
     path = tmp_path / "journal.jsonl"
-    header = line({"version": 2})
+    header = line({"version": 3})
     for cut in range(len(header) - 1):
         path.write_bytes(header[:cut])
         with pytest.raises(ConfigError, match="not a journal"):
@@ -87,7 +87,7 @@ def test_a_damaged_end_of_any_size_is_not_read(tmp_path: Path) -> None:
 def test_an_event_of_a_newer_version_is_passed_over(tmp_path: Path) -> None:
     path = tmp_path / "journal.jsonl"
     path.write_bytes(
-        line({"version": 2})
+        line({"version": 3})
         + line({"now": 1.0, "event": {"type": "Teleported"}, "phase": "running", "effects": []})
     )
     (record,) = read_journal(str(path)).records
@@ -110,7 +110,7 @@ def test_an_event_of_a_newer_version_is_passed_over(tmp_path: Path) -> None:
 def test_an_event_that_does_not_read(tmp_path: Path, event: object, says: str) -> None:
     path = tmp_path / "journal.jsonl"
     path.write_bytes(
-        line({"version": 2}) + line({"now": 1.0, "event": event, "phase": "running", "effects": []})
+        line({"version": 3}) + line({"now": 1.0, "event": event, "phase": "running", "effects": []})
     )
     (record,) = read_journal(str(path)).records
     assert record.event is None
@@ -128,7 +128,7 @@ def test_the_newest_run_directory_is_found(tmp_path: Path) -> None:
     for age, name in enumerate(["none_new", "none_old"]):
         run = tmp_path / name
         run.mkdir()
-        (run / "journal.jsonl").write_bytes(line({"version": 2}))
+        (run / "journal.jsonl").write_bytes(line({"version": 3}))
         os.utime(run / "journal.jsonl", (1000 - age, 1000 - age))
     assert find_journal(str(tmp_path)) == str(tmp_path / "none_new" / "journal.jsonl")
     inside = str(tmp_path / "none_old")

@@ -379,7 +379,7 @@ def test_unmodified_script_succeeds(tmp_path: Path) -> None:
 
 def test_empty_journal(tmp_path: Path) -> None:
     path = tmp_path / "journal.jsonl"
-    path.write_bytes(b'{"version":2}\n')
+    path.write_bytes(b'{"version":3}\n')
     summary = summarize(read_journal(str(path)))
     assert summary.num_steps == 0
     assert summary_text(summary).startswith("running")

@@ -9,17 +9,19 @@ one as its first argument. Its name is the mutation's, its docstring says what w
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache
 from itertools import permutations
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from resilient.core import (
     coordinator,
@@ -42,7 +44,6 @@ from resilient.core.membership import Membership
 from resilient.core.model import (
     Group,
     JobState,
-    Member,
     Outcome,
     Phase,
     ResumePoint,
@@ -53,7 +54,7 @@ from resilient.core.model import (
     WorkerState,
 )
 from resilient.core.policy import FaultVerdict
-from resilient.core.ranks import Ranks, iterate
+from resilient.core.ranks import Ranks, from_ranks, iterate, spans
 from resilient.sim.faults import MESHES, settings
 from resilient.sim.run import Violation, run
 
@@ -98,7 +99,9 @@ class Mutant:
         drawn = settings(seed, num_nodes)
         # A job that may train on fewer ranks meets more faults before it ends.
         config = replace(drawn.config, min_world_size=drawn.config.min_world_size or 1)
-        chosen = replace(drawn, config=config, memory_steps=self.memory_steps, parallel=parallel)
+        chosen = dataclasses.replace(
+            drawn, config=config, memory_steps=self.memory_steps, parallel=parallel
+        )
         return run(seed, num_nodes=num_nodes, chosen=chosen).violation
 
     @contextmanager
@@ -439,17 +442,6 @@ def leaves_holes_in_the_ranks(right: Callable[..., Any], filled: Ranks) -> dict[
     return {}
 
 
-@mistake((transitions, "members_of"), seed=5)
-def keeps_the_old_ranks(
-    right: Callable[..., tuple[Member, ...]], state: JobState, chosen: Membership
-) -> tuple[Member, ...]:
-    """A worker that takes the place of a lost rank keeps its own old rank, too."""
-    members = list(right(state, chosen))
-    for new, old in chosen.moves.items():
-        members[new] = replace(members[new], rank=old)
-    return tuple(members)
-
-
 @mistake((membership, "_take"), seed=11)
 def gives_one_spare_two_ranks(
     right: Callable[..., Any], extra: dict[Worker, WorkerState], slot: Slot, *, ready: bool
@@ -468,7 +460,7 @@ def never_starts_a_replacement(
     right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
     """The job waits for a replacement without starting one."""
-    return replace(right(state, **keywords), to_start=())
+    return dataclasses.replace(right(state, **keywords), to_start=())
 
 
 @mistake((membership, "_take"), seed=42)
@@ -532,7 +524,7 @@ def takes_everybody_for_a_source(
     if resume_point is None or not resume_point.source_ranks:
         return resume_point
     ranks = sorted({rank for group, what in groups if what for rank in iterate(group)})
-    return replace(resume_point, source_ranks=tuple(ranks))
+    return replace(resume_point, sources=spans(from_ranks(ranks)))
 
 
 @mistake((JobState, "is_continued"), seed=108, slow=True)

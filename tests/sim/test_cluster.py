@@ -10,6 +10,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from resilient.core import leader, node, transitions
 from resilient.core.model import Outcome, ResumeKind, ResumePoint
@@ -36,7 +37,7 @@ def describe(result: Result, num_nodes: int) -> str:
 def calm(seed: int, num_nodes: int, **changes: Any) -> fl.Settings:
     """The seed's cluster, in which all nodes take part and nobody answers late."""
     chosen = fl.settings(seed, num_nodes)
-    config = dataclasses.replace(chosen.config, min_nodes=num_nodes, max_nodes=num_nodes)
+    config = structs.replace(chosen.config, min_nodes=num_nodes, max_nodes=num_nodes)
     chosen = dataclasses.replace(chosen, memory_steps=0, parallel=None)
     return dataclasses.replace(chosen, config=config, sloppy=False, length=30, **changes)
 
@@ -120,7 +121,7 @@ def test_a_seed_with_a_mesh_that_has_failed_once(seed: int) -> None:
 def test_a_node_that_is_lost_is_survived() -> None:
     fault = fl.InjectedFault("power", 12.0, node=2, duration_s=400.0)
     chosen = calm(3, 3)
-    config = dataclasses.replace(chosen.config, min_nodes=2, min_world_size=1)
+    config = structs.replace(chosen.config, min_nodes=2, min_world_size=1)
     chosen = dataclasses.replace(chosen, config=config, length=None)
     result = run(3, num_nodes=3, faults=[fault], chosen=chosen)
     assert result.violation is None, describe(result, 3)
@@ -192,7 +193,7 @@ def test_a_resume_point_that_forgets_a_step_is_noticed(monkeypatch: pytest.Monke
             and resume_point.kind is ResumeKind.MEMORY
             and resume_point.step > 1
         ):
-            return dataclasses.replace(resume_point, step=resume_point.step - 1)
+            return structs.replace(resume_point, step=resume_point.step - 1)
         return resume_point
 
     monkeypatch.setattr(transitions, "newest_resume_point", older)
@@ -207,7 +208,7 @@ def test_a_node_that_enters_without_a_lease_is_noticed(monkeypatch: pytest.Monke
 def test_two_worlds_at_once_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """All nodes of a generation are cut off from the store, and go on among themselves."""
     chosen = calm(5, 4, step_s=1.0, checkpoint_steps=7, spread=0.0)
-    config = dataclasses.replace(
+    config = structs.replace(
         chosen.config, min_nodes=1, max_nodes=2, persists=True, orphan_timeout_s=60.0
     )
     chosen = dataclasses.replace(chosen, config=config, length=None)

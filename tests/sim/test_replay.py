@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import asdict
 
 from resilient.cli import main
 from resilient.core import coordinator
@@ -297,9 +297,9 @@ def test_torn_and_unreadable_lines(journal: Path, capsys: pytest.CaptureFixture[
     [
         ({"argv": []}, "is not a journal"),
         ({"version": 99}, "is a journal of version 99"),
-        ({"version": 2}, "does not have the configuration of the job"),
-        ({"version": 2, "config": {"num_spares": "many"}}, "is damaged"),
-        ({"version": 2, "config": {"num_spares": -1}}, "must not be negative"),
+        ({"version": 3}, "does not have the configuration of the job"),
+        ({"version": 3, "config": {"num_spares": "many"}}, "is damaged"),
+        ({"version": 3, "config": {"num_spares": -1}}, "must not be negative"),
     ],
 )
 def test_bad_files_are_one_line(
@@ -348,12 +348,10 @@ def test_values_are_shown_in_one_short_line() -> None:
 
 
 def test_a_plan_is_shown_with_its_ranks_and_its_resume_point() -> None:
-    members = [{"rank": rank, "slot": ["a", rank], "worker": ["a", rank]} for rank in range(3)]
-    resume_point = {"kind": "memory", "step": 5, "source_ranks": [0, 2]}
-    plan = {"generation": 4, "members": members, "store": ["a", 1], "resume_point": resume_point}
+    resume_point = {"kind": "memory", "step": 5, "sources": [[0, 0], [2, 2]]}
+    runs = [["a", 0, 0, 3]]
+    plan = {"generation": 4, "runs": runs, "store": ["a", 1], "resume_point": resume_point}
     shown = brief({"type": "PublishPlan", "plan": plan})
     assert shown == "PublishPlan(plan=4[0=a/0 1=a/1 2=a/2] memory 5 from [0, 2])"
-    many = brief(
-        {**plan, "members": members * 100, "resume_point": {**resume_point, "source_ranks": []}}
-    )
+    many = brief({**plan, "runs": runs * 100, "resume_point": {**resume_point, "sources": []}})
     assert many.endswith("... 292 more] memory 5")

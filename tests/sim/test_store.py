@@ -15,7 +15,16 @@ from resilient.core.log import (
     Published,
     Reported,
 )
-from resilient.core.model import Member, Outcome, Plan, ResumeKind, ResumePoint, Slot, Worker
+from resilient.core.model import (
+    Member,
+    Outcome,
+    Plan,
+    ResumeKind,
+    ResumePoint,
+    Slot,
+    Worker,
+    runs_of,
+)
 from resilient.sim.store import LeaseExpired, SimulatedStore, StoreRefused
 
 TTL_S = 10.0
@@ -28,7 +37,7 @@ def make() -> tuple[SimulatedStore, list[Change]]:
 
 def plan(generation: int, port: int = 1) -> Plan:
     member = Member(0, Slot("n0", 0), Worker("n0", generation))
-    return Plan(generation, (member,), ("n0", port), ResumePoint(ResumeKind.INITIAL, 0))
+    return Plan(generation, runs_of([member]), ("n0", port), ResumePoint(ResumeKind.INITIAL, 0))
 
 
 def order(term: int, number: int) -> Ordered:

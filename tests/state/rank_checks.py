@@ -214,9 +214,7 @@ def joiners_become_twins(rank: int, world_size: int, directory: Path) -> None:
         protected, predecessor = Protected(), page
     else:
         assert protected.state_copies() == (StateCopy(3, "live"),)
-    objects = _enter(
-        protected, ResumePoint(ResumeKind.MEMORY, 3, (1, 3)), rank, world_size, predecessor
-    )
+    objects = _enter(protected, ResumePoint.in_memory(3, (1, 3)), rank, world_size, predecessor)
     _assert_equal_on_all_ranks(objects)
     assert objects["model"].tied.weight is objects["model"].b.weight
     for step in range(4, 8):
@@ -240,7 +238,7 @@ def behind_by_one(rank: int, world_size: int, directory: Path) -> None:
     if rank == 0:
         assert protected.state_copies()[0] == StateCopy(3, "live")
     torch.manual_seed(1)
-    objects = _enter(protected, ResumePoint(ResumeKind.MEMORY, 3, (0,)), rank, world_size)
+    objects = _enter(protected, ResumePoint.in_memory(3, (0,)), rank, world_size)
     assert torch.equal(torch.get_rng_state(), state) and not notes
     _assert_equal_on_all_ranks(objects)
     assert protected.state_copies()[0] == StateCopy(3, "live")
@@ -267,7 +265,7 @@ def interrupted_in_the_first_collective(rank: int, world_size: int, directory: P
         again, predecessor = (
             (Protected(), page) if rank == victim and is_replaced else (protected, None)
         )
-        _enter(again, ResumePoint(ResumeKind.MEMORY, 0, (1 - victim,)), rank, 2, predecessor)
+        _enter(again, ResumePoint.in_memory(0, (1 - victim,)), rank, 2, predecessor)
         assert torch.equal(torch.rand(3), expected)
         page.close()
 
@@ -283,7 +281,7 @@ def records_follow_their_ranks(rank: int, world_size: int, directory: Path) -> N
     protected.state_copies()
     group = dist.new_group([1, 0], sort_ranks=False)
     place = {"rank": 1 - rank, "world_size": 2, "group": group}
-    protected.protect(_build(), resume_point=ResumePoint(ResumeKind.MEMORY, 1, (0, 1)), **place)
+    protected.protect(_build(), resume_point=ResumePoint.in_memory(1, (0, 1)), **place)
     assert torch.equal(torch.get_rng_state(), states[1 - rank])
 
 
@@ -294,7 +292,7 @@ def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None
     if rank == 0:
         # The other rank will take part in nothing after the transfer.
         protected._settle = Restoration.restore_rank = lambda *arguments: None
-        _enter(protected, ResumePoint(ResumeKind.MEMORY, 0, (0,)), rank, world_size)
+        _enter(protected, ResumePoint.in_memory(0, (0,)), rank, world_size)
         return
     model = Net()
     model.a = nn.Linear(6, 9)
@@ -302,7 +300,7 @@ def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None
     try:
         Protected().protect(
             {"model": model, "optimizer": optimizer},
-            resume_point=ResumePoint(ResumeKind.MEMORY, 0, (0,)),
+            resume_point=ResumePoint.in_memory(0, (0,)),
             rank=rank,
             world_size=world_size,
             group=dist.group.WORLD,
@@ -339,7 +337,7 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
     moved, carry_out = [], transfer.carry_out
     transfer.carry_out = lambda *args: moved.append(carry_out(*args))
     with Passes(model.weight.nbytes) as passes:
-        enter(protected, model, ResumePoint(ResumeKind.MEMORY, 5, (0, 1)))
+        enter(protected, model, ResumePoint.in_memory(5, (0, 1)))
         protected.expect_repetition(is_unknown=False)
         protected.watch_writes()
         protected.rewind_modules()
@@ -422,7 +420,7 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
         try:
             protected.protect(
                 objects,
-                resume_point=ResumePoint(ResumeKind.MEMORY, 0, (0,)),
+                resume_point=ResumePoint.in_memory(0, (0,)),
                 rank=0,
                 world_size=2,
                 group=group,
@@ -438,7 +436,7 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
         try:
             protected.protect(
                 objects,
-                resume_point=ResumePoint(ResumeKind.MEMORY, 0, (0,)),
+                resume_point=ResumePoint.in_memory(0, (0,)),
                 rank=1,
                 world_size=2,
                 group=group,
@@ -459,7 +457,7 @@ def a_borrowed_state_outlives_a_transfer(rank: int, world_size: int, directory: 
     protected.borrowed = [] if rank else parts
     severed = patch.object(transfer, "carry_out", side_effect=RuntimeError("severed"))
     with severed, pytest.raises(RuntimeError, match="severed"):
-        _enter(protected, ResumePoint(ResumeKind.MEMORY, 0, (0,)), rank, world_size)
+        _enter(protected, ResumePoint.in_memory(0, (0,)), rank, world_size)
     assert protected.state_copies() == (() if rank else (StateCopy(0, "copy"),))
 
 

@@ -178,7 +178,7 @@ def test_what_is_held_is_what_was_committed(name, num_before):
         if held.source == BEGINNING:
             assert num_before < 2, "the first checkpoint is that of step 2"
         else:
-            again = Script(protected, name, ResumePoint(ResumeKind.MEMORY, num_before, (0,)))
+            again = Script(protected, name, ResumePoint.in_memory(num_before, (0,)))
             same(again.state(), committed[num_before], moment)
             same(again.train(3).state(), expected, moment)
             protected.wait_for_writer()
@@ -189,7 +189,7 @@ def test_a_new_process_knows_that_the_script_writes_early():
     old, new = Protected(), Protected()
     Script(old, "clamp").train(LATE)
     old.state_copies()
-    resume_point = ResumePoint(ResumeKind.MEMORY, LATE, (0,))
+    resume_point = ResumePoint.in_memory(LATE, (0,))
     new.borrowed = old.parts()
     next(its for its in Script(new, "clamp", resume_point).moments() if its == "in forward")
     assert new.state_copies() == ()

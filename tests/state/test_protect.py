@@ -238,7 +238,7 @@ def test_interrupted_and_entered_again(name, where, reuse):
     model = run.model if reuse else None
     del run
     torch.rand(7)
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, step, (0,)), model)
+    again = Run(protected, build, ResumePoint.in_memory(step, (0,)), model)
     assert again.step == step
     assert_same(state_of(again.objects), expected)
     assert all(p.grad is None for p in again.model.parameters())
@@ -260,7 +260,7 @@ def test_taken_over_by_a_new_process(is_in_step):
     (part,) = old.parts()
     new.borrowed = [replace(copy.deepcopy(part), tree=decode(encode(part.tree)))]
     assert new.state_copies() == (StateCopy(1, "copy"),)
-    again = Run(new, build, ResumePoint(ResumeKind.MEMORY, 1, (0,))).train(3)
+    again = Run(new, build, ResumePoint.in_memory(1, (0,))).train(3)
     assert_same(state_of(again.objects), state_of(unbroken.objects))
 
 
@@ -271,7 +271,7 @@ def test_a_survivor_copies_nothing():
     tensors = [*run.model.parameters(), *run.optimizer.state[run.model.hidden.weight].values()]
     versions = [t._version for t in tensors]
     assert protected.state_copies() == (StateCopy(4, "live"),)
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)), run.model)
+    again = Run(protected, build, ResumePoint.in_memory(4, (0,)), run.model)
     assert again.optimizer is not run.optimizer
     state = again.optimizer.state[again.model.hidden.weight].values()
     assert all(a is b for a, b in zip([*again.model.parameters(), *state], tensors, strict=True))
@@ -286,7 +286,7 @@ def test_the_same_objects_again():
     expected = state_of(objects)
     run.half_step()
     assert protected.state_copies() == (StateCopy(2, "memory"),)
-    again = Run(protected, lambda: objects, ResumePoint(ResumeKind.MEMORY, 2, (0,)))
+    again = Run(protected, lambda: objects, ResumePoint.in_memory(2, (0,)))
     assert_same(state_of(objects), expected)
     assert protected.state_copies() == (StateCopy(2, "live"),)
     assert len(objects["optimizer"]._optimizer_step_pre_hooks) == 0  # released
@@ -303,7 +303,7 @@ def test_the_same_memory_checkpoint_again_and_again():
     for _ in range(3):
         run.half_step()
         assert protected.state_copies() == (StateCopy(3, "memory"),)
-        run = Run(protected, BUILDS["AdamW"], ResumePoint(ResumeKind.MEMORY, 3, (0,)), run.model)
+        run = Run(protected, BUILDS["AdamW"], ResumePoint.in_memory(3, (0,)), run.model)
     run.train(3)
     assert_same(state_of(run.objects), state_of(unbroken.objects))
 
@@ -383,7 +383,7 @@ def test_code_that_runs_again_before_the_batches_changes_no_bit(write, is_known)
         step_large(run)
     expected = state_of(run.objects)
     protected.state_copies()
-    run = Run(protected, large, ResumePoint(ResumeKind.MEMORY, 5, (0,)), run.model)
+    run = Run(protected, large, ResumePoint.in_memory(5, (0,)), run.model)
     protected.expect_repetition(is_unknown=False)
     protected.watch_writes()
     WRITES[write](run)
@@ -423,7 +423,7 @@ def test_written_over_before_protect_is_said():
     assert protected.state_copies() == (StateCopy(3, "live"),)
     nn.init.zeros_(run.model.hidden.weight)
     with pytest.raises(CheckpointMissing, match=r"job\.build"):
-        Run(protected, BUILDS["AdamW"], ResumePoint(ResumeKind.MEMORY, 3, (0,)), run.model)
+        Run(protected, BUILDS["AdamW"], ResumePoint.in_memory(3, (0,)), run.model)
 
 
 def test_lbfgs_comes_back_from_the_middle_of_its_step():
@@ -455,7 +455,7 @@ def test_lbfgs_comes_back_from_the_middle_of_its_step():
     run = train(Run(protected, build), 4)
     step(run)
     assert protected.state_copies() == (StateCopy(4, "memory"),)
-    run = train(Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,))), 3)
+    run = train(Run(protected, build, ResumePoint.in_memory(4, (0,))), 3)
     assert_same(state_of(run.objects), state_of(unbroken.objects))
 
 
@@ -485,7 +485,7 @@ def test_a_fault_between_two_optimizers_returns_to_the_memory_checkpoint():
     expected = state_of(run.objects)
     half("first")
     assert protected.state_copies() == (StateCopy(5, "memory"),)
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 5, (0,)))
+    again = Run(protected, build, ResumePoint.in_memory(5, (0,)))
     assert_same(state_of(again.objects), expected)
 
 
@@ -502,7 +502,7 @@ def test_average_is_big_state_without_an_optimizer():
     expected = state_of(run.objects)
     run.half_step()
     assert protected.state_copies() == (StateCopy(2, "memory"),)
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 2, (0,)))
+    again = Run(protected, build, ResumePoint.in_memory(2, (0,)))
     assert_same(state_of(again.objects), expected)
     assert again.objects["ema"].n_averaged.item() == 2
 
@@ -537,7 +537,7 @@ def test_scaler():
     expected = scaler.state_dict()
     assert expected["scale"] == 512.0 and expected["_growth_tracker"] == 1
     protected.state_copies()
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 3, (0,)))
+    again = Run(protected, build, ResumePoint.in_memory(3, (0,)))
     again.objects["scaler"].scale(torch.ones(()))
     assert again.objects["scaler"].state_dict() == expected
 
@@ -558,7 +558,7 @@ def test_disabled_scaler():
     run.optimizer.step()
     protected.commit(1)
     protected.state_copies()
-    Run(protected, build, ResumePoint(ResumeKind.MEMORY, 1, (0,)))
+    Run(protected, build, ResumePoint.in_memory(1, (0,)))
 
 
 def test_tied_weights_and_a_module_given_twice():
@@ -589,9 +589,7 @@ def test_parameters_that_only_the_optimizer_knows():
     protected.commit(1)
     protected.state_copies()
     new = build()
-    protected.protect(
-        new, resume_point=ResumePoint(ResumeKind.MEMORY, 1, (0,)), rank=0, world_size=1
-    )
+    protected.protect(new, resume_point=ResumePoint.in_memory(1, (0,)), rank=0, world_size=1)
     assert torch.equal(new["optimizer"].param_groups[0]["params"][0], weight)
 
 
@@ -640,7 +638,7 @@ def test_buffers_that_appear_later_or_are_replaced():
     expected = dict(run.model.named_buffers())
     assert set(expected) == {"seen", "scale"}
     protected.state_copies()
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
+    again = Run(protected, build, ResumePoint.in_memory(4, (0,)))
     assert_same(dict(again.model.named_buffers()), expected)
 
 
@@ -664,7 +662,7 @@ def test_a_group_added_while_training():
     expected = state_of(run.objects)
     protected.state_copies()
     for make in (build, lambda: build(True)):
-        again = Run(protected, make, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
+        again = Run(protected, make, ResumePoint.in_memory(4, (0,)))
         assert_same(state_of(again.objects), expected)
 
 
@@ -703,7 +701,7 @@ def test_extra_state_and_own_format_of_an_optimizer():
         protected.commit(step)
     run.optimizer.slow += 1
     protected.state_copies()
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)))
+    again = Run(protected, build, ResumePoint.in_memory(4, (0,)))
     assert again.model.calls == 4
     assert torch.equal(again.optimizer.slow, torch.full((2,), 4.0))
     assert_same(
@@ -724,7 +722,7 @@ def test_scheduler_that_writes_the_rate_when_loaded():
     run = Run(protected, build).train(3)
     rates = [group["lr"] for group in run.optimizer.param_groups]
     protected.state_copies()
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, 3, (0,)))
+    again = Run(protected, build, ResumePoint.in_memory(3, (0,)))
     assert [group["lr"] for group in again.optimizer.param_groups] == rates
 
 
@@ -738,7 +736,7 @@ def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     first = torch.rand(3)
     for is_on_disk in (True, False):
         protected.rank_state.by_step.clear()
-        Run(protected, BUILDS["SGD"], ResumePoint(ResumeKind.MEMORY, 7, (0,)))
+        Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
         assert torch.equal(torch.rand(3), first) == is_on_disk
         assert any("seeded" in note for note in notes) != is_on_disk
         protected.checkpoint_directory = None
@@ -852,9 +850,7 @@ def test_other_objects_at_the_next_entry(change):
     new = build(**other)
     before = state_of(new)
     with pytest.raises(ConfigError) as caught:
-        protected.protect(
-            new, resume_point=ResumePoint(ResumeKind.MEMORY, 0, (0,)), rank=0, world_size=1
-        )
+        protected.protect(new, resume_point=ResumePoint.in_memory(0, (0,)), rank=0, world_size=1)
     assert "\n" not in str(caught.value)
     expected = {
         "shape": "model.0.weight",
@@ -889,7 +885,7 @@ def test_sections_that_some_rank_has_not_ended_are_all_dropped(writes):
     assert run.step not in checkpoints.steps()
     (held,) = protected.state_copies()
     assert held == (StateCopy(3, "memory") if writes else StateCopy(4, "live"))
-    again = Run(protected, build, ResumePoint(ResumeKind.MEMORY, held.step, (0,)))
+    again = Run(protected, build, ResumePoint.in_memory(held.step, (0,)))
     assert_same(state_of(again.objects), before[held.step])
 
 
@@ -901,7 +897,7 @@ def test_a_new_process_continues_from_the_memory_checkpoint():
     old = Run(with_memory(), build).train(4).protected
     old.wait_for_writer()
     new = Protected(memory_checkpoints=MemoryCheckpoints(old._memory_checkpoints._memory, 1, print))
-    run = Run(new, build, ResumePoint(ResumeKind.MEMORY, 4, (0,)), predecessor=old.page)
+    run = Run(new, build, ResumePoint.in_memory(4, (0,)), predecessor=old.page)
     assert_same(state_of(run.train(4).objects), state_of(unbroken.objects))
 
 
@@ -932,13 +928,9 @@ def test_a_state_copy_names_the_generation_that_made_it():
     protected.commit(1)
     assert protected.state_copies() == (StateCopy(1, "live", 3),)
     with pytest.raises(ConfigError):  # generation 4 ends before anything is restored in it
-        protected.protect(
-            {}, resume_point=ResumePoint(ResumeKind.MEMORY, 1, (0,)), generation=4, **options
-        )
+        protected.protect({}, resume_point=ResumePoint.in_memory(1, (0,)), generation=4, **options)
     assert protected.state_copies() == (StateCopy(1, "live", 3),)
-    protected.protect(
-        objects, resume_point=ResumePoint(ResumeKind.MEMORY, 1, (0,)), generation=5, **options
-    )
+    protected.protect(objects, resume_point=ResumePoint.in_memory(1, (0,)), generation=5, **options)
     assert protected.state_copies()[0] == StateCopy(1, "live", 5)
 
 
@@ -961,7 +953,7 @@ def test_rewind_before_the_first_batch():
     run = Run(protected, BUILDS["SGD"]).train(2)
     state = torch.get_rng_state()
     protected.state_copies()
-    run = Run(protected, BUILDS["SGD"], ResumePoint(ResumeKind.MEMORY, 2, (0,)))
+    run = Run(protected, BUILDS["SGD"], ResumePoint.in_memory(2, (0,)))
     torch.rand(3)
     protected.rewind_rng()
     assert torch.equal(torch.get_rng_state(), state)

@@ -79,7 +79,7 @@ class Entries:
             found.setdefault((its.step, its.sharding_id, its.num_shards), set()).add(its.shard)
         step, sharding_id, num_shards = max(key for key, its in found.items() if len(its) == key[2])
         return ResumePoint(
-            ResumeKind.MEMORY, step, (0, 1), num_shards=num_shards, sharding_id=sharding_id
+            ResumeKind.MEMORY, step, ((0, 1),), num_shards=num_shards, sharding_id=sharding_id
         )
 
 

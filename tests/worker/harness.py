@@ -34,7 +34,7 @@ BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
 
 
 def memory(step: int, *source_ranks: int) -> ResumePoint:
-    return ResumePoint(ResumeKind.MEMORY, step, source_ranks)
+    return ResumePoint.in_memory(step, source_ranks)
 
 
 @dataclass

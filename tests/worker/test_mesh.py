@@ -8,11 +8,12 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -21,6 +22,7 @@ from resilient import wire
 from resilient.core.layout import MeshLayout, choose
 from resilient.core.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.parallel import Parallel
+from resilient.core.ranks import from_ranks, spans
 from resilient.devices.mesh import is_averaged_by_fsdp
 from resilient.errors import ConfigError
 from resilient.gradients.averaging import _without_common_parameters
@@ -103,7 +105,7 @@ class Job:
                 for number, place in enumerate(sorted(places))
             ]
             source_ranks = members & set().union(*by_shard.values()) | {rank for _, rank in donors}
-            resume_point = replace(resume_point, source_ranks=tuple(sorted(source_ranks)))
+            resume_point = replace(resume_point, sources=spans(from_ranks(source_ranks)))
         self.generation += 1
         self.ranks = ranks
         self.agent.start(self.generation, ranks, resume_point, mesh=mesh, donors=donors)
