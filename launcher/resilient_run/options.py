@@ -223,7 +223,7 @@ BY_KEY = "by key"  # see `rdzv.job_settings`
 
 
 class Option(NamedTuple):
-    """One row of the table.
+    """The description of one option of `resilient-run`.
 
     Attributes:
         usage: the name and a placeholder for the value. N and STEPS stand for an integer, SECONDS

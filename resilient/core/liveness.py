@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 
 class Liveness(NamedTuple):
-    """What a leader does about its silent peers.
+    """The decision of a leader about the agents that do not answer its pings.
 
     Attributes:
         expelled: the nodes without which the job continues.

@@ -346,7 +346,7 @@ class Plan(Struct, frozen=True, dict=True):
 
     @cached_property
     def members(self) -> tuple[Member, ...]:
-        """One member for each rank, in the order of the ranks."""
+        """The members of the plan, in the order of their ranks."""
         everywhere = (member for node in self.nodes for member in self.members_on(node))
         return tuple(sorted(everywhere, key=lambda member: member.rank))
 
