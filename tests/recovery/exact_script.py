@@ -48,8 +48,10 @@ class Transformer(nn.Module):
         super().__init__()
         self.level = nn.Embedding(LEVELS, 16)
         self.place = nn.Parameter(torch.randn(16, 16) * 0.1)
+        # The bias of the keys has no influence on the attention. Its gradient would consist only of
+        # rounding errors, which AdamW scales up to whole steps.
         layer = nn.TransformerEncoderLayer(
-            16, 2, 32, dropout=0.0 if ARGS.plain else 0.1, batch_first=True
+            16, 2, 32, dropout=0.0 if ARGS.plain else 0.1, batch_first=True, bias=False
         )
         self.layers = nn.TransformerEncoder(layer, 2, enable_nested_tensor=False)
         self.head = nn.Linear(16, CLASSES)

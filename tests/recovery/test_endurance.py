@@ -86,8 +86,12 @@ def kill_one(job: Launch, choose: Callable[[list[int]], int]) -> None:
     wait_until(killed, "a rank that lives", job.output)
 
 
-def wait_step(job: Launch) -> None:
-    """Wait for a step of a whole world. A survivor may still commit one after a rank has died."""
+def wait_step(job: Launch, beyond: int = 0) -> None:
+    """Wait for a step of a whole world. A survivor may still commit one after a rank has died.
+
+    Args:
+        beyond: also wait until the job has committed more steps than this.
+    """
 
     def is_whole() -> bool:
         seen = job.process.ask_status()
@@ -95,7 +99,14 @@ def wait_step(job: Launch) -> None:
 
     wait_until(is_whole, "the job has recovered", job.output)
     before = steps_committed(job)
-    wait_until(lambda: steps_committed(job) > before, "a step", job.output)
+    for step in range(before, max(before, beyond) + 1):
+        wait_until(lambda step=step: steps_committed(job) > step, "a step", job.output)
+
+
+def steps_reached(job: Launch) -> int:
+    """Return the most steps that a rank had committed when it left a generation or died."""
+    events = (line.get("event", {}) for line in job.journal())
+    return max((event.get("event", event).get("step") or 0 for event in events), default=0)
 
 
 def usage_at_rest(job: Launch) -> Usage:
@@ -117,9 +128,12 @@ def kill_at_random(job: Launch, draw: random.Random, num_kills: int) -> None:
     """Kills random ranks at random moments, some of them inside the recovery from the last kill."""
     for number in range(1, num_kills + 1):
         # A tenth of them at once, in the middle of the recovery; but never three in a row, which
-        # would end the job as one that does not get anywhere.
+        # would end the job as one that does not get anywhere. The same holds for a job that returns
+        # to a memory checkpoint again and again, so a step that is only repeated is not enough.
         if number % 10:
             wait_step(job)
+            if steps_committed(job) <= (reached := steps_reached(job)):
+                wait_step(job, beyond=reached)
         time.sleep(draw.uniform(0, 0.03))
         kill_one(job, draw.choice)
 

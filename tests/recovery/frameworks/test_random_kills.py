@@ -44,7 +44,9 @@ def wait_both_train(job: Launch) -> None:
 @pytest.mark.parametrize("num_kills", [3, slow(10), slow(11), slow(13)])
 @pytest.mark.parametrize("name", PACKAGES)
 def test_random_kills(launch, name, num_kills):
-    check_random_kills(launch, name, num_kills, 10 + 3 * num_kills)
+    # The job must outlast the kills. The Trainer's steps are slow, so a kill takes only two of them.
+    num_epochs = 4 + num_kills // 2 if name == "trainer" else 10 + 3 * num_kills
+    check_random_kills(launch, name, num_kills, num_epochs)
 
 
 @pytest.mark.slow
