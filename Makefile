@@ -76,7 +76,7 @@ test: lint
 	$(BIN)/python -m pytest $(XDIST_FLAGS) -m 'not slow' --ignore=tests/gpu tests
 
 test-fast: $(VENV)/.dev
-	$(BIN)/python -m pytest -n 2 -m 'not slow' tests/core tests/sim tests/report tests/check tests/test_imports.py
+	$(BIN)/python -m pytest -n 2 -m 'not slow' tests/unit tests/scenarios tests/simulation
 
 # Three tests run at a time, because they mostly wait for leases and timeouts.
 test-multinode: $(VENV)/.dev
@@ -87,10 +87,10 @@ test-security: $(VENV)/.dev
 
 # Of the tests with frameworks, this runs one for each of them.
 test-gpu: gpu-venv
-	$(GPU_PYTEST) -m 'not slow' -k 'not frameworks or fp16' tests/gpu tests/recovery
+	$(GPU_PYTEST) -m 'not slow' -k 'not frameworks or fp16' tests/gpu tests/jobs/recovery
 
 test-gpu-all: gpu-venv
-	$(GPU_PYTEST) --timeout 1800 tests/gpu tests/recovery
+	$(GPU_PYTEST) --timeout 1800 tests/gpu tests/jobs/recovery
 
 # Compiling all modules in advance would take longer than installing them.
 gpu-venv:
@@ -121,8 +121,8 @@ ci: test test-multinode test-gpu
 test-frameworks: VENV := .venv$(SUFFIX)-frameworks
 test-frameworks:
 	@$(MAKE) --no-print-directory VENV=$(VENV) $(VENV)/.frameworks
-	$(VENV)/bin/python -m pytest -n 3 --dist worksteal tests/recovery/frameworks
-	$(VENV)/bin/python -m pytest -m frameworks tests/equivalence
+	$(VENV)/bin/python -m pytest -n 3 --dist worksteal tests/jobs/recovery/frameworks
+	$(VENV)/bin/python -m pytest -m frameworks tests/jobs/equivalence
 
 $(VENV)/.frameworks: $(VENV)/.dev
 	@$(PIP) -e '.[transformers,accelerate,lightning]' trl datasets webdataset

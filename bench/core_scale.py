@@ -14,12 +14,12 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
 
-from resilient.core import coordinator
-from resilient.core import events as ev
-from resilient.core.layout import MeshLayout, Refusal, choose
-from resilient.core.model import Config, JobState, Phase, Plan, StateCopy, Worker
-from resilient.core.parallel import Parallel
-from resilient.core.ranks import from_ranks, full, spans
+from resilient.control import events as ev
+from resilient.control.job import coordinator
+from resilient.control.mesh.layout import MeshLayout, Refusal, choose
+from resilient.control.mesh.parallel import Parallel
+from resilient.control.model import Config, JobState, Phase, Plan, StateCopy, Worker
+from resilient.control.ranks import from_ranks, full, spans
 
 NUM_NODES, NUM_SLOTS, NUM_STANDBY = 12_500, 8, 50
 DECISION_S = 0.5

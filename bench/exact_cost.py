@@ -29,10 +29,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from resilient.core.batches import GlobalBatch, Microbatch
 from resilient.devices.step_clock import StepClock
+from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.gradients.exact import DeterministicReducer
-from resilient.page import Page
+from resilient.ipc.page import Page
 from resilient.worker.heap import keep_freed_memory
 
 NUM_LAYERS = 8

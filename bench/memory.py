@@ -22,7 +22,7 @@ from pathlib import Path
 import psutil
 from common import WORKLOAD, command_of, environment
 
-from resilient.core.events import WorkerReady
+from resilient.control.events import WorkerReady
 from resilient.report import find_journal, read_journal
 
 NUM_RANKS = 4

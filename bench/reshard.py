@@ -27,8 +27,8 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard
 
-from resilient.core.reshard import Even, Grid, Holders, TensorLayout, World, plan, whole
 from resilient.state import reshard
+from resilient.state.reshard_plan import Even, Grid, Holders, TensorLayout, World, plan, whole
 from resilient.state.sharding import exchange, layouts_of
 
 # ---------------------------------------------------------------- the transfer

@@ -25,7 +25,7 @@ from tests.conftest import (  # noqa: F401
     pytest_testnodedown,
     warm_server,
 )
-from tests.warm import WarmServer
+from tests.support.warm import WarmServer
 
 
 def pytest_unconfigure() -> None:

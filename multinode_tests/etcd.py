@@ -19,8 +19,8 @@ from typing import Any
 
 from multinode_tests.hosts import Host, Network
 from multinode_tests.processes import Command
-from tests.rendezvous.etcd_server import any_binary
-from tests.waiting import wait_until
+from tests.components.rendezvous.etcd_server import any_binary
+from tests.support.waiting import wait_until
 
 CLIENT_PORT, PEER_PORT = 2379, 2380
 PREFIX = b"/resilient/"

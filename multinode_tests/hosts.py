@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from multinode_tests import enter
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 

@@ -18,8 +18,8 @@ from multinode_tests.etcd import Etcd
 from multinode_tests.history import History, Reader
 from multinode_tests.hosts import Host, Network
 from multinode_tests.processes import Command, Process, WarmProcess
-from tests.waiting import wait_until
-from tests.warm import WarmServer
+from tests.support.waiting import wait_until
+from tests.support.warm import WarmServer
 
 SCRIPT = Path(__file__).with_name("train_script.py")
 JOB_TIMEOUT_S = 90.0

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from multinode_tests import enter
 from multinode_tests.hosts import SCRATCH, Host, children_of
-from tests.waiting import WAIT_S, wait_until
-from tests.warm import ROOT, WarmServer
+from tests.support.waiting import WAIT_S, wait_until
+from tests.support.warm import ROOT, WarmServer
 
 
 def environment() -> dict[str, str]:

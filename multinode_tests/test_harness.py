@@ -14,8 +14,8 @@ import pytest
 from multinode_tests import hosts
 from multinode_tests.nemesis import Nemesis
 from multinode_tests.processes import Command
-from tests.waiting import wait_until
-from tests.warm import ROOT
+from tests.support.waiting import wait_until
+from tests.support.warm import ROOT
 
 ECHO = """
 import socket, sys

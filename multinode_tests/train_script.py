@@ -26,7 +26,7 @@ from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from tests.waiting import pause
+from tests.support.waiting import pause
 
 NUM_SAMPLES, NUM_FEATURES, NUM_CLASSES = 480, 20, 5
 BATCH_SIZE, NUM_REPLICAS = 4, 12

@@ -25,7 +25,7 @@ from resilient.errors import (
 )
 
 if TYPE_CHECKING:
-    from resilient.core.parallel import Parallel
+    from resilient.control.mesh.parallel import Parallel
     from resilient.state.objects import State
     from resilient.training.job import Job
     from resilient.worker.train import train
@@ -59,7 +59,7 @@ def __getattr__(name: str) -> Any:
 
         return train
     if name == "Parallel":
-        from resilient.core.parallel import Parallel
+        from resilient.control.mesh.parallel import Parallel
 
         return Parallel
     if name == "State":

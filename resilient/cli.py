@@ -6,15 +6,10 @@
     resilient doctor                check whether this node can train, and say what to do if not
     resilient checkpoints DIR       list the checkpoints in a directory, and check them
     resilient export CHECKPOINT OUT write the trained module to a .safetensors or .pt file
-    resilient sim run               run simulated clusters under random faults
-    resilient sim replay JOURNAL    repeat the decisions of a job with this release
+    resilient replay JOURNAL        repeat the decisions of a job with this release
 
-The exit code is 0, or 1 if a simulated run failed, if a decision or a run differs, if a checkpoint
-is damaged, or if the node should not train. It is 2 after a mistake of the user, which one line
-describes.
-
-The replay is in this module, because only this module may import both the reader of the journal and
-the simulator.
+The exit code is 0, or 1 if a decision or a run differs, if a checkpoint is damaged, or if the node
+should not train. It is 2 after a mistake of the user, which one line describes.
 """
 
 from __future__ import annotations
@@ -32,17 +27,16 @@ from pathlib import Path
 
 import msgspec
 
-from resilient import wire
 from resilient.check import command as check_command
-from resilient.core.events import TimePassed
-from resilient.core.model import Config
+from resilient.control.events import TimePassed
+from resilient.control.model import Config
 from resilient.errors import ConfigError
 from resilient.health import doctor
-from resilient.rendezvous import failover_record
+from resilient.ipc import wire
 from resilient.report import cli as report_cli
+from resilient.report import failover_record
 from resilient.report.journal import GAVE_UP, IN_BUCKET, Journal, Record, find_journal, read_journal
-from resilient.sim import cli as sim_cli
-from resilient.sim.replay import Recorded, Replayed, difference_text, fields_of_one, replay
+from resilient.report.replay import Recorded, Replayed, difference_text, fields_of_one, replay
 from resilient.state.checkpoint_files import (
     UNFINISHED,
     CheckpointSummary,
@@ -116,17 +110,7 @@ def _parser() -> argparse.ArgumentParser:
         help="the name that the module has in job.protect(); needed if there are several modules",
     )
     export.set_defaults(command=_export)
-    sim = commands.add_parser(
-        "sim",
-        help="run the recovery decisions on a simulated cluster",
-        description="Run the functions that decide in a real job on a simulated cluster: under "
-        "random faults (run), or with the events of a real job (replay).",
-        epilog="Exit code: 0 if no check failed, or if every decision is the same; 1 otherwise; "
-        "2 if the command line or the file is wrong.",
-    )
-    sim_commands = sim.add_subparsers(metavar="COMMAND", required=True)
-    sim_cli.add_commands(sim_commands)
-    again = sim_commands.add_parser(
+    again = commands.add_parser(
         "replay",
         help="repeat the decisions of a real job from its journal, and show the differences",
         description="Read the events of a job from its journal, decide again with this release of "

@@ -2,7 +2,7 @@
 
 A full disk, a closed stream or a text that cannot be encoded must not end a process, because the
 process may hold the only copy of the training state. Such a message is lost. Every module of a
-worker or an agent writes its messages with these functions; tests/test_imports.py checks this.
+worker or an agent writes its messages with these functions; tests/unit/test_imports.py checks this.
 """
 
 from __future__ import annotations

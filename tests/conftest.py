@@ -21,9 +21,9 @@ import psutil
 import pytest
 
 from tests.gpu import IS_EMULATED, emulator
-from tests.waiting import wait_at_most
-from tests.warm import WarmServer, start_server
-from tests.warm_server import prepare_to_fork
+from tests.support.waiting import wait_at_most
+from tests.support.warm import WarmServer, start_server
+from tests.support.warm_server import prepare_to_fork
 
 MARK = "RESILIENT_TEST_SESSION"
 LEFTOVER_WAIT_S = 10.0

@@ -1,16 +1,12 @@
 """The launcher: the command `resilient-run`, which takes every option of torchrun.
 
-`cli` turns a command line into `options`, and forks the `zygote`. The rest of this process is the
-`agent`: an event loop around the decisions of resilient/core. `worker_pool` starts and watches the
-workers of this node. `bootstrap` prepares a new worker and runs the script in it.
+The launcher observes and carries out effects. The decisions are in resilient/control.
 
-The other modules are:
-
-* for one worker: `workers` (the worker as the agent sees it), `rank_pages` (its progress page after
-  its end), `worker_probe` (whether it makes progress), `stacks` (where it hangs), `diagnostics`
-  (why it has ended), `environment`, `logs`, and `scratch` (its temporary files)
-* for several nodes: `rendezvous_session`, `leader_loop`, `peers`, and `stores` (a TCPStore for each
-  generation)
-* for checkpoints: `writer`, `checkpoint_copy` and `checkpoint_lock`
-* for people: `journal`, `status`, `web`, `metrics`, `exporters` and `console`
+    cli.py         turns a command line into `options`, forks the zygote, and runs the agent
+    agent/         the event loop of a node, its session in the rendezvous, and its leadership
+    workers/       starts, watches and stops the workers of this node
+    zygote/        the process from which workers are forked, and the start of a script in them
+    checkpoints/   the writer process, the upload, and the lock of the directory
+    network/       the name and the address of this node, and its connections to other agents
+    output/        the journal, the console, the status, the live page and the metrics
 """

@@ -26,15 +26,16 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from resilient.core import injections
-from resilient.core.detector import Limits
-from resilient.core.model import Config
+from resilient.control.cluster.hang_detector import Limits
+from resilient.control.model import Config
 from resilient.errors import ConfigError
 from resilient.health import custom_checks
+from resilient.ipc import injections
 from resilient.stderr import one_line, write
-from resilient_run import addresses, scratch, zygote
-from resilient_run.diagnostics import write_error_file
-from resilient_run.names import NodeName
+from resilient_run.network import addresses
+from resilient_run.network.names import NodeName
+from resilient_run.workers.diagnostics import write_error_file
+from resilient_run.zygote import scratch, zygote
 
 if TYPE_CHECKING:
     from resilient_run.options import Options
@@ -60,7 +61,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if isinstance(error, ConfigError):
             return _fail(error)
         raise
-    from resilient_run import bootstrap
+    from resilient_run.zygote import bootstrap
 
     started = zygote.start(options.launch)
     if isinstance(started, zygote.Child):
@@ -86,8 +87,8 @@ def _open_missing_streams() -> None:
 
 
 def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int:
-    from resilient_run.agent import Agent
-    from resilient_run.workers import ZygoteChannel
+    from resilient_run.agent.loop import Agent
+    from resilient_run.workers.process import ZygoteChannel
 
     gc.freeze()  # a collection of all imported objects would delay a recovery by 0.1 s
     gc.enable()
@@ -195,14 +196,14 @@ def parse(arguments: Sequence[str]) -> Options:
 
 
 def _make_options(args: argparse.Namespace, argv: tuple[str, ...]) -> Options:
-    from resilient_run import rdzv
+    from resilient_run import rendezvous_options
     from resilient_run.options import HealthOptions, KubeflowOptions, Options, job_spec
 
     # Removed, so that workers do not inherit it: scripts often log their whole environment.
-    rendezvous = rdzv.read(args, os.environ.pop("RESILIENT_RDZV_SECRET", None))
+    rendezvous = rendezvous_options.read(args, os.environ.pop("RESILIENT_RDZV_SECRET", None))
     hang_timeout_s = None if args.hang_timeout in ("auto", "off") else args.hang_timeout
-    config = _make_config(args, rdzv.times(args.rdzv_conf or {}), hang_timeout_s)
-    spec = job_spec(args) | rdzv.job_settings(config, rendezvous.ttl_s)
+    config = _make_config(args, rendezvous_options.times(args.rdzv_conf or {}), hang_timeout_s)
+    spec = job_spec(args) | rendezvous_options.job_settings(config, rendezvous.ttl_s)
     launch = _make_launch(args)
     _check_ranks(args, args.nproc_per_node * config.max_nodes)
     for what in args.health_check:
@@ -357,7 +358,7 @@ def _parse_signals(text: str) -> tuple[int, ...]:
 def _make_log_options(args: argparse.Namespace) -> Any:
     from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
-    from resilient_run.logs import LogOptions
+    from resilient_run.workers.logs import LogOptions
 
     if args.log_dir and os.path.isfile(args.log_dir):
         raise ConfigError(f"--log-dir {args.log_dir}: is a file")

@@ -23,16 +23,17 @@ from torch.distributed.argparse_util import check_env, env
 from torch.distributed.elastic.multiprocessing import Std
 from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
-from resilient.core.detector import Limits
-from resilient.core.injections import KINDS
-from resilient.core.model import Config
-from resilient.core.node import NodeConfig
+from resilient.control.cluster.hang_detector import Limits
+from resilient.control.cluster.node import NodeConfig
+from resilient.control.model import Config
 from resilient.errors import ConfigError
+from resilient.ipc.injections import KINDS
 from resilient.torch_private.elastic import logs_specs_class
-from resilient_run import addresses, rdzv
-from resilient_run.logs import LogOptions
-from resilient_run.names import NodeName
-from resilient_run.zygote import Launch
+from resilient_run import rendezvous_options
+from resilient_run.network import addresses
+from resilient_run.network.names import NodeName
+from resilient_run.workers.logs import LogOptions
+from resilient_run.zygote.zygote import Launch
 
 
 @dataclass(frozen=True)
@@ -96,7 +97,9 @@ class Options:
     host: str = "127.0.0.1"
     ports: range | None = None
     interface: str = ""
-    rendezvous: rdzv.RendezvousOptions = field(default_factory=rdzv.RendezvousOptions)
+    rendezvous: rendezvous_options.RendezvousOptions = field(
+        default_factory=rendezvous_options.RendezvousOptions
+    )
     master_port: int = 0
     detect_hangs: bool = True
     injections: tuple[str, ...] = ()
@@ -327,7 +330,7 @@ TABLE = {
     Option("--rdzv-id ID", JOB, "The id of the job. Give each job an id of its own.",
            is_common=True),
     Option("--rdzv-conf KEY=VALUE,...", BY_KEY, "The settings of the rendezvous.",
-           read=rdzv.read_conf),
+           read=rendezvous_options.read_conf),
     Option("--node-rank N", NODE, "The number of this node, for the backend static."),
     Option("--master-addr HOST", NODE, "The address of node 0, for the backend static."),
     Option("--master-port PORT", NODE, "The port of node 0, for the backend static. On one node or "

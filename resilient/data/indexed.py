@@ -2,7 +2,7 @@
 
 Everything follows from the order of the epoch and the position in it. So after a fault, the loop
 continues at the right batch, also with another number of ranks. `sampling` has the shards,
-`core.batches` deals them out to the ranks, and `workers` has the data workers.
+`gradients.batches` deals them out to the ranks, and `workers` has the data workers.
 
 An evaluation has no position to keep. So it has as many shards as the job has ranks now, and each
 rank gets what a DataLoader with a `DistributedSampler` would give it.
@@ -22,7 +22,11 @@ import msgspec
 import torch
 from torch.utils.data import BatchSampler, DataLoader
 
-from resilient.core.batches import (
+from resilient.data.interfaces import Division, Hooks, Position
+from resilient.data.sampling import DrawStart, EpochSampler, Shuffler
+from resilient.data.workers import Loader, Loading, LoadRequest
+from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.gradients.batches import (
     Dealer,
     GlobalBatch,
     Microbatch,
@@ -30,10 +34,6 @@ from resilient.core.batches import (
     microbatch_seed,
     runs_of,
 )
-from resilient.data.interfaces import Division, Hooks, Position
-from resilient.data.sampling import DrawStart, EpochSampler, Shuffler
-from resilient.data.workers import Loader, Loading, LoadRequest
-from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.rng import RandomState, set_seed
 from resilient.stderr import say
 

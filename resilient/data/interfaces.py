@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
-from resilient.core.batches import GlobalBatch, Microbatch
+from resilient.gradients.batches import GlobalBatch, Microbatch
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,6 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch.utils.data import DataLoader
 
-from resilient.core.batches import GlobalBatch
 from resilient.data.indexed import Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
 from resilient.data.sampling import EpochSampler
@@ -30,6 +29,7 @@ from resilient.data.sources import Shards
 from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stateful, is_stream
 from resilient.data.stream import Stream
 from resilient.errors import ConfigError
+from resilient.gradients.batches import GlobalBatch
 from resilient.state.checkpoint_reader import saved_batch_size
 from resilient.state.objects import Replicated
 from resilient.torch_private.data_loader import pin_memory

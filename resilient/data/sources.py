@@ -25,12 +25,12 @@ import msgspec
 from msgspec.structs import replace
 from torch import Tensor
 
-from resilient.core.batches import mix
 from resilient.data.contents import checksum_of, leaves_of
 from resilient.data.interfaces import Hooks
 from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.data.workers import MAX_DEATHS
 from resilient.errors import ConfigError, Interrupted
+from resilient.gradients.batches import mix
 from resilient.state.rng import set_seed
 from resilient.state.values import dump, load
 from resilient.stderr import say

@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
-from resilient.core.batches import mix
 from resilient.data.contents import checksum_of
 from resilient.errors import ConfigError
+from resilient.gradients.batches import mix
 from resilient.state.rng import set_seed
 
 WORKER_OPTIONS = (

@@ -33,12 +33,12 @@ import torch
 import torch.distributed as dist
 from msgspec.structs import replace
 
-from resilient.core.batches import GlobalBatch, Microbatch, batch_seed, mix, run_of, runs_of
 from resilient.data.contents import copy_containers
 from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.sources import OpenShard, ReadOptions, Saved, Shards
 from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.gradients.batches import GlobalBatch, Microbatch, batch_seed, mix, run_of, runs_of
 from resilient.state.gather import gather, group_of
 from resilient.state.rng import RandomState, set_seed
 from resilient.torch_private import gloo

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import torch.distributed as dist
 
-from resilient.core.model import ResumePoint
-from resilient.page import Page
+from resilient.control.model import ResumePoint
+from resilient.ipc.page import Page
 
 
 @dataclass(frozen=True)

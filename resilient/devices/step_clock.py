@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from resilient.devices.device import is_capturing
-from resilient.page import Page, StepTimes
+from resilient.ipc.page import Page, StepTimes
 
 NUM_STEPS = 20
 """Number of steps in `StepClock.work_ns`."""

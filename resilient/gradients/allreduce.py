@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from resilient.core.batches import GlobalBatch
 from resilient.gradients.backward import BackwardHooks
+from resilient.gradients.batches import GlobalBatch
 from resilient.torch_private.tensors import is_dtensor, local_tensor
 
 

@@ -28,13 +28,13 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
-from resilient.core.batches import GlobalBatch, mix
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_averaged_by_fsdp
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
 from resilient.gradients.allreduce import AllreduceReducer
 from resilient.gradients.backward import BackwardHooks, DdpWatch
+from resilient.gradients.batches import GlobalBatch, mix
 from resilient.gradients.exact import DeterministicReducer
 from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
 from resilient.gradients.weights import LossWeights

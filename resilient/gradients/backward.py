@@ -13,9 +13,9 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from resilient.core.batches import GlobalBatch
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
+from resilient.gradients.batches import GlobalBatch
 from resilient.torch_private.ddp import check_exchanged
 from resilient.torch_private.tensors import call_after_backward, current_backward, running_node
 

@@ -1,7 +1,7 @@
 """Averages gradients for `exact=True`: the result has the same bits for any number of ranks.
 
 The result of a floating-point sum depends on the order of the additions. So the gradients of the
-microbatches are added in the order of a fixed binary tree, see `core.sum_tree`. With n_p samples in
+microbatches are added in the order of a fixed binary tree, see `sum_tree`. With n_p samples in
 microbatch p, and N samples in the global batch, the leaves of the tree are (n_p / N) * grad_p.
 
 A *bucket* is a group of gradients that the ranks exchange together during the backward pass.
@@ -38,12 +38,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from resilient.core.batches import GlobalBatch
-from resilient.core.sum_tree import TreeNode, merges_after, nodes_of_run
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
 from resilient.gradients.backward import BackwardHooks
+from resilient.gradients.batches import GlobalBatch
 from resilient.gradients.buckets import Bucket, Buffers, Flat, assign, async_options
+from resilient.gradients.sum_tree import TreeNode, merges_after, nodes_of_run
 
 _FIRST_TAG = 0x72650000
 """The tag of a message between two ranks is this number plus the number of the bucket. The script

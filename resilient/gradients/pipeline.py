@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from resilient.core.parallel import Parallel
+from resilient.control.mesh.parallel import Parallel
 from resilient.errors import ConfigError
 from resilient.torch_private.tensors import tree_leaves, tree_map
 

@@ -27,9 +27,9 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from resilient.core.health import Check, Verdict
 from resilient.errors import ConfigError
-from resilient.health import subprocess_guard
+from resilient.health.checks import Check, Verdict
+from resilient.health.probes import subprocess_guard
 
 GROUP = "resilient.health"
 TIMEOUT_S = 10.0

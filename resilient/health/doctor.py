@@ -17,12 +17,12 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from resilient.core.health import Check, StressResult, Verdict, is_fit, judge_stress, stress_check
-from resilient.core.health_host import judge
 from resilient.errors import ConfigError
 from resilient.health import custom_checks
+from resilient.health.checks import Check, StressResult, Verdict, is_fit, judge_stress, stress_check
 from resilient.health.gpu import gpu_checks
 from resilient.health.host import read_host
+from resilient.health.host_verdicts import judge
 
 _STYLES = {
     Verdict.OK: "green",
@@ -31,7 +31,7 @@ _STYLES = {
     Verdict.EXCLUDE: "bold red",
 }
 WATCH_S = 0.2  # time between the two readings, which shows whether error counters increase
-STRESS_PROBE = "resilient.health.stress_probe"
+STRESS_PROBE = "resilient.health.probes.stress_probe"
 MAX_STRESS_S = 86400
 STRESS_MARGIN_S = 120.0
 """The time that a process of the stress test gets to import torch and to set up its device."""

@@ -24,8 +24,8 @@ from pathlib import Path
 
 import msgspec
 
-from resilient.core.health import Check, Verdict
-from resilient.core.health_gpu import (
+from resilient.health.checks import Check, Verdict
+from resilient.health.gpu_verdicts import (
     Device,
     complete,
     judge,
@@ -34,7 +34,7 @@ from resilient.core.health_gpu import (
     slots_on,
     visible,
 )
-from resilient.health import nvml_probe
+from resilient.health.probes import nvml_probe
 
 TIMEOUT_S = 1.8
 """How long `Gpus.read` waits for an answer, unless the caller passes another time."""

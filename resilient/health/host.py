@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from resilient.core.health_host import Disk, Host, Nic
+from resilient.health.host_verdicts import Disk, Host, Nic
 
 TIMEOUT_S = 1.5
 

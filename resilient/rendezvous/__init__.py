@@ -3,7 +3,7 @@ errors.
 
 A rendezvous is a small store with leases. Each agent registers its node and reports events. One
 agent is the leader, and writes the plans. All agents watch the same ordered stream of changes.
-resilient/core/node.py and coordinator.py decide what an agent does with them.
+resilient/control/cluster/node.py and coordinator.py decide what an agent does with them.
 
 A plan is written in a transaction that also checks who the leader is, so a former leader cannot
 write any more. The transaction also checks that the generation is newer than the last one, so each
@@ -28,9 +28,8 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from resilient.core.events import Event
-from resilient.core.leader import Record
-from resilient.core.log import (
+from resilient.control.cluster.leader import Record
+from resilient.control.cluster.log import (
     Change,
     Closed,
     LeaderChanged,
@@ -40,6 +39,7 @@ from resilient.core.log import (
     Published,
     Reported,
 )
+from resilient.control.events import Event
 from resilient.errors import RendezvousError
 
 __all__ = [

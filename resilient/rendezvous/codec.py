@@ -15,10 +15,10 @@ from typing import Any
 
 import msgspec
 
-from resilient.core.events import Event
-from resilient.core.leader import Record
-from resilient.core.log import Change
-from resilient.wire import WireError
+from resilient.control.cluster.leader import Record
+from resilient.control.cluster.log import Change
+from resilient.control.events import Event
+from resilient.ipc.wire import WireError
 
 COMPRESS_FROM_BYTES = 4096
 MAX_UNPACKED_BYTES = 16 * 2**20

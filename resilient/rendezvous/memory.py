@@ -17,8 +17,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 
-from resilient.core.events import Event
-from resilient.core.leader import Record
+from resilient.control.cluster.leader import Record
+from resilient.control.events import Event
 from resilient.errors import (
     ConfigError,
     RendezvousClosed,

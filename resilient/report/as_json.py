@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from resilient.core.model import Fault
+from resilient.control.model import Fault
 from resilient.report.summary import Phases, Recovery, ScaleUp, Summary
 from resilient.report.text import fault_text
 

@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, BinaryIO
 
-from resilient import wire
-from resilient.core.events import Event
+from resilient.control.events import Event
 from resilient.errors import ConfigError
+from resilient.ipc import wire
 
 FILE_NAME = "journal.jsonl"
 VERSION = 3

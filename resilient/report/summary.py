@@ -37,11 +37,11 @@ from typing import Any
 import msgspec
 from msgspec import structs
 
-from resilient.core import events as ev
-from resilient.core import hangs
-from resilient.core.mesh import in_words
-from resilient.core.model import NEEDS_RANK, Fault, FaultKind, Outcome, Plan, RankStack, Worker
-from resilient.core.policy import root_cause
+from resilient.control import events as ev
+from resilient.control.job import hangs
+from resilient.control.job.placement import in_words
+from resilient.control.job.policy import root_cause
+from resilient.control.model import NEEDS_RANK, Fault, FaultKind, Outcome, Plan, RankStack, Worker
 from resilient.report.journal import GAVE_UP, IN_BUCKET, Journal, Record
 
 TOOK_OVER = "TookOver"

@@ -11,10 +11,10 @@ import os
 import signal
 from collections.abc import Sequence
 
-from resilient.core.model import ErrorInfo, Fault, FaultKind, Harm, Outcome
+from resilient.control.model import ErrorInfo, Fault, FaultKind, Harm, Outcome
+from resilient.ipc.wire import checkpoint_name
 from resilient.report.summary import MeshUse, Recovery, ScaleUp, Summary
 from resilient.stderr import printable
-from resilient.wire import checkpoint_name
 
 MAX_DETAIL_LINES = 100
 MAX_HEALTH_LINES = 20

@@ -24,7 +24,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
-from resilient.wire import checkpoint_name
+from resilient.ipc.wire import checkpoint_name
 
 MANIFEST = "manifest.json"
 INDEX = "tensors.json"

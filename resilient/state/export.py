@@ -16,12 +16,12 @@ from typing import Any
 
 import torch
 
-from resilient.core.reshard import Span
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from resilient.state.checkpoint_files import STEP_DIR, shard_dir, step_dir
 from resilient.state.checkpoint_reader import check, newest_complete, read_tensors, read_tree
 from resilient.state.encoding import dtype_of
 from resilient.state.parts import Placement, placement_of
+from resilient.state.reshard_plan import Span
 from resilient.state.sharding import classes_of, layouts_of
 from resilient.state.snapshot import NAMES, Tensors
 from resilient.stderr import say

@@ -1,8 +1,8 @@
 """Checkpoints in the memory of the node, for the case that all ranks die at once.
 
 Every few steps, the first rank of each shard on a node copies the committed state into memory that
-the agent holds (see resilient/node_memory.py). A thread makes the copy while the next forward and
-backward passes run. `wait_for_copies` waits for the end of the copy before anything changes the
+the agent holds (see resilient/ipc/node_memory.py). A thread makes the copy while the next forward
+and backward passes run. `wait_for_copies` waits for the end of the copy before anything changes the
 state. A checkpoint on disk also begins as such a copy. The writer process then writes the copy to
 disk.
 
@@ -31,11 +31,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from resilient.core.copy_interval import Pace, interval
-from resilient.core.model import StateCopy
+from resilient.control.model import StateCopy
 from resilient.errors import CheckpointError
 from resilient.health.host import free_memory_bytes
-from resilient.node_memory import (
+from resilient.ipc.node_memory import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
     MemoryCheckpoint,
@@ -43,6 +42,7 @@ from resilient.node_memory import (
     slots_of,
 )
 from resilient.state.checkpoint_files import DiskRequest
+from resilient.state.copy_interval import Pace, interval
 from resilient.state.encoding import decode, dtype_name, dtype_of, encode
 from resilient.state.snapshot import StateSnapshot, Tensors, ToHost, local_of, versions_of
 from resilient.state.threads import start_thread

@@ -19,7 +19,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from resilient.core.model import StateCopy
+from resilient.control.model import StateCopy
 from resilient.errors import CheckpointCorrupt
 from resilient.state.encoding import Node
 from resilient.state.snapshot import NAMES, PLACEMENT_KEY, StateSnapshot, Tensors

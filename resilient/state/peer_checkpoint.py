@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from resilient.health.host import free_memory_bytes
-from resilient.node_memory import (
+from resilient.ipc.node_memory import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
     MemoryCheckpoint,

@@ -30,11 +30,11 @@ import msgspec
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from resilient.core.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
-from resilient.core.resume_point import Offer
+from resilient.control.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointMissing, ConfigError
-from resilient.node_memory import MemoryCheckpoint
-from resilient.page import Activity, Page
+from resilient.ipc.node_memory import MemoryCheckpoint
+from resilient.ipc.page import Activity, Page
+from resilient.ipc.wire import WriteCheckpoint
 from resilient.state import rank_shards, shard_checks
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.committed import EVERYTHING, NOTHING, PARAMETERS, CommittedState, KnownWrites
@@ -51,11 +51,11 @@ from resilient.state.rank_state import (
 )
 from resilient.state.registry import ProtectedObjects
 from resilient.state.restore import Holdings, RankOptions, Restoration, offer_of
+from resilient.state.routes import Offer
 from resilient.state.snapshot import RANK, BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.state.transfer import Link
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import local_tensor, scale_of, version_of
-from resilient.wire import WriteCheckpoint
 
 WRITE_TIMEOUT_S = 1200.0
 """A rank that writes a checkpoint itself counts as hanging after this time."""

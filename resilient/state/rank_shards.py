@@ -21,13 +21,13 @@ from typing import Any, NamedTuple
 import msgspec
 from torch import Tensor
 
-from resilient.core.reshard import TensorLayout, whole
 from resilient.errors import ConfigError
 from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode, pack, unpack
 from resilient.state.fingerprint import checksum, checksums_of, digest_of, sample_of
 from resilient.state.gather import gather, gather_words
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import reshard
+from resilient.state.reshard_plan import TensorLayout, whole
 from resilient.state.sharding import Layouts
 from resilient.state.snapshot import StateSnapshot, Tensors
 from resilient.state.transfer import Link

@@ -36,7 +36,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.page import Page
+from resilient.ipc.page import Page
 from resilient.state.buffers import PREFIX, ModuleBuffers
 from resilient.state.encoding import (
     Node,

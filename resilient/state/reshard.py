@@ -1,8 +1,8 @@
 """Moves the state to the ranks of a new mesh.
 
 Each rank knows the old and the new sharding of all tensors (sharding.py). From these, it computes
-which boxes of which tensors it sends, receives and copies (core/reshard.py). transfer.py carries
-out this plan.
+which boxes of which tensors it sends, receives and copies (state/reshard_plan.py). transfer.py
+carries out this plan.
 """
 
 from __future__ import annotations
@@ -12,10 +12,8 @@ from typing import Any
 
 import msgspec
 
-from resilient.core import reshard as core
-from resilient.core.reshard import ReshardPlan
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
-from resilient.state import shard_checks
+from resilient.state import reshard_plan, shard_checks
 from resilient.state.encoding import (
     Node,
     decode,
@@ -29,6 +27,7 @@ from resilient.state.gather import gather, gather_distinct, gather_words
 from resilient.state.optimizers import groups_of, labels_of
 from resilient.state.parts import placement_of
 from resilient.state.registry import ProtectedObjects
+from resilient.state.reshard_plan import ReshardPlan
 from resilient.state.sharding import (
     Layouts,
     State,
@@ -199,7 +198,9 @@ def reshard(
         for old_rank in decode(data):
             where.setdefault(old_rank, []).append(other)
     renamed = {name: old.tensors[source] for name, source in sources.items()}
-    plan = core.plan(renamed, new.tensors, core.World(nodes or [0] * link.host.size(), where), rank)
+    plan = reshard_plan.plan(
+        renamed, new.tensors, reshard_plan.World(nodes or [0] * link.host.size(), where), rank
+    )
     _refuse_missing(plan, group)
     parts = {}
     for old_rank, part in held.items():
@@ -255,7 +256,7 @@ def _refuse_missing(plan: ReshardPlan, group: Any) -> None:
     if plan.missing:
         name, box = plan.missing[0]
         more = f" and {len(plan.missing) - 1} more" if len(plan.missing) > 1 else ""
-        text = f"no remaining rank has {name}{core.show(box)}{more}"
+        text = f"no remaining rank has {name}{reshard_plan.show(box)}{more}"
     for rank, problem in enumerate(gather(text.encode(), group)):
         if problem:
             raise CheckpointMissing(f"{problem.decode()}, which rank {rank} needs")

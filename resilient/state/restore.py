@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from resilient.core.resume_point import Offer, choose_offers, inherit, lost_text, rounds_of
+from resilient.control.job.resume_point import lost_text
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.state import rank_shards, shard_checks
 from resilient.state.encoding import decode, encode
@@ -33,6 +33,7 @@ from resilient.state.parts import MIN_ID_OF_TABLES, Placement, placement_of, sha
 from resilient.state.rank_state import RankState, num_sections_in, record_of
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import assemble
+from resilient.state.routes import Offer, choose_offers, inherit, rounds_of
 from resilient.state.sharding import exchange, shards_in
 from resilient.state.snapshot import NAMES, PLACEMENT_KEY, RANK, StateSnapshot
 from resilient.state.transfer import Link, Memory, copy_parts, new_memory

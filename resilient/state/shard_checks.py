@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from resilient.core.reshard import show, size_of
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.encoding import Node, decode, dtype_name, encode, pack, unpack
 from resilient.state.fingerprint import checksums_of, sample_of
@@ -24,6 +23,7 @@ from resilient.state.gather import gather_distinct, group_of
 from resilient.state.optimizers import groups_of, labels_of, names_of
 from resilient.state.parts import Mesh, Placement
 from resilient.state.registry import ProtectedObjects
+from resilient.state.reshard_plan import show, size_of
 from resilient.state.sharding import Layouts, StateTensor, layouts_of, with_states
 from resilient.state.snapshot import StateSnapshot
 from resilient.torch_private.tensors import is_dtensor

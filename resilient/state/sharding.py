@@ -24,11 +24,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from resilient.core import reshard as core
-from resilient.core.reshard import Edges, Even, Grid, Holders, Span, Split, TensorLayout
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.state import reshard_plan
 from resilient.state.encoding import check_tensor, dtype_name, dtype_of
 from resilient.state.gather import gather_distinct, group_of
+from resilient.state.reshard_plan import Edges, Even, Grid, Holders, Span, Split, TensorLayout
 from resilient.state.snapshot import local_of
 from resilient.torch_private.tensors import strided_split_factor
 
@@ -351,7 +351,7 @@ def _split(part: list[Span], num: int, factor: int) -> Iterator[list[Span]]:
             start, stop = outer.span(number)
             first, last = Even(stop - start, num).span(index)
             found += _slice(part, start + first, start + last)
-        yield [*core.joined(found)]
+        yield [*reshard_plan.joined(found)]
 
 
 def _slice(part: list[Span], first: int, last: int) -> Iterator[Span]:
@@ -446,7 +446,7 @@ def _merge(tables: _Tables) -> Layouts:
         if len(entries) > 1:
             key = tuple(id(grid) for _, grid in entries)
             if key not in overlaid:
-                overlaid[key] = core.overlaid([grid for _, grid in entries])
+                overlaid[key] = reshard_plan.overlaid([grid for _, grid in entries])
             grid = overlaid[key]
         else:
             grid = entries[0][1]
@@ -459,7 +459,7 @@ def _merge(tables: _Tables) -> Layouts:
 def _holds_anything(grid: Grid) -> bool:
     """Return whether any rank has an element of the tensor."""
     cells = enumerate(grid.holders.cells)
-    return any(ranks and core.size_of(grid.box(cell)) for cell, ranks in cells)
+    return any(ranks and reshard_plan.size_of(grid.box(cell)) for cell, ranks in cells)
 
 
 # ---------------------------------------------------------------- optimizer state and replicas

@@ -1,8 +1,8 @@
 """Moves tensors between ranks, in bounded memory. Every state that a rank receives comes this way.
 
-`carry_out` follows a plan of core/reshard.py, which says which boxes of which tensors a rank sends,
-receives and copies. `copy_parts` makes the plan if nothing has to be cut: some ranks have a part of
-the state, and others get it as a whole. reshard.py makes the plan for a new mesh.
+`carry_out` follows a plan of state/reshard_plan.py, which says which boxes of which tensors a rank
+sends, receives and copies. `copy_parts` makes the plan if nothing has to be cut: some ranks have a
+part of the state, and others get it as a whole. reshard.py makes the plan for a new mesh.
 
 All messages of a plan have one common order. Every rank starts its messages in this order, and
 waits for the oldest one first. So the oldest unfinished message has always been started by both of
@@ -21,12 +21,20 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from resilient.core import reshard as core
-from resilient.core.reshard import Box, Even, Grid, Holders, ReshardPlan, TensorLayout, Transfer
-from resilient.core.resume_point import Route
+from resilient.state import reshard_plan
 from resilient.state.encoding import decode, dtype_name, dtype_of, encode
 from resilient.state.fills import take_over
 from resilient.state.gather import group_of
+from resilient.state.reshard_plan import (
+    Box,
+    Even,
+    Grid,
+    Holders,
+    ReshardPlan,
+    TensorLayout,
+    Transfer,
+)
+from resilient.state.routes import Route
 from resilient.state.snapshot import StateSnapshot, Tensors, local_of
 from resilient.torch_private import gloo
 from resilient.torch_private.process_groups import backend_of
@@ -126,7 +134,9 @@ def copy_parts(
             elif name in tensors:
                 held[label] = tensors[name]
     where = {its: [its] for senders, _ in routes.values() for its in senders}
-    plan = core.plan(old, new, core.World(nodes or [0] * link.host.size(), where), rank)
+    plan = reshard_plan.plan(
+        old, new, reshard_plan.World(nodes or [0] * link.host.size(), where), rank
+    )
     carry_out(plan, Boxes(old, new, {rank: held}, targets, rank), link)
     return received
 
@@ -186,12 +196,12 @@ class Boxes:
     def source(self, name: str, box: Box, held: int) -> Tensor:
         """Return a box of an old tensor, from the part of the old rank `held`."""
         spans = self._old[name].grid.spans_of(held)
-        return _narrow(local_of(self._held[held][name]), core.within(spans, box))
+        return _narrow(local_of(self._held[held][name]), reshard_plan.within(spans, box))
 
     def target(self, name: str, box: Box) -> Tensor:
         """Return the memory of a box in a new tensor."""
         spans = self._new[name].grid.spans_of(self._rank)
-        return _narrow(self._target(name), core.within(spans, box))
+        return _narrow(self._target(name), reshard_plan.within(spans, box))
 
     def keep(self, name: str, held: int) -> int:
         """Use the part of an old rank for a new tensor with the same elements.
@@ -290,8 +300,8 @@ def _messages(
     open_to: dict[int, _Message] = {}
     for transfer in transfers:
         size = itemsize(transfer.name)
-        for index, box in enumerate(core.cut(transfer.box, max(1, most // size))):
-            num_bytes = core.size_of(box) * size
+        for index, box in enumerate(reshard_plan.cut(transfer.box, max(1, most // size))):
+            num_bytes = reshard_plan.size_of(box) * size
             order = transfer.order, index
             part = _BoxInMessage(transfer.name, box, transfer.held, 0, num_bytes)
             if num_bytes >= min(ALONE_BYTES, most):

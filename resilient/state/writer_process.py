@@ -3,10 +3,10 @@
 The zygote starts this process, and no code of the user runs in it. So a checkpoint is completed
 even if all ranks die, and writing it does not compete with the training for the GIL.
 
-The process looks for slots that the ranks have submitted (see resilient/node_memory.py). It writes
-each slot in a thread, because the shards of a node should be written at the same time. The process
-has no state of its own. If it is killed, the agent starts a new process, which finds the same
-slots.
+The process looks for slots that the ranks have submitted (see resilient/ipc/node_memory.py). It
+writes each slot in a thread, because the shards of a node should be written at the same time. The
+process has no state of its own. If it is killed, the agent starts a new process, which finds the
+same slots.
 
 The process also sends checkpoints to the next node, and receives checkpoints from the previous
 node; see peer_checkpoint.py.
@@ -23,7 +23,7 @@ from contextlib import suppress
 
 import torch
 
-from resilient.node_memory import MemoryCheckpoint, NodeMemory
+from resilient.ipc.node_memory import MemoryCheckpoint, NodeMemory
 from resilient.process_title import set_process_title
 from resilient.state import checkpoint_writer, peer_checkpoint
 from resilient.state.checkpoint_files import DiskRequest

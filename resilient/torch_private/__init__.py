@@ -1,6 +1,6 @@
 """Everything that uses private names of torch.
 
 torch may change a private name in any release. So the other packages import public names only, and
-a test enforces this. The tests in tests/torch_private state what torch must do for each function of
-this package. Run them first with a new release of torch.
+a test enforces this. The tests in tests/components/torch_private state what torch must do for each
+function of this package. Run them first with a new release of torch.
 """

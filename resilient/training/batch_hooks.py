@@ -17,12 +17,12 @@ from types import FrameType
 
 import torch
 
-from resilient.core.batches import GlobalBatch
 from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
 from resilient.errors import ConfigError, Interrupted
+from resilient.gradients.batches import GlobalBatch
 from resilient.imports import is_script_module
-from resilient.page import Page
+from resilient.ipc.page import Page
 from resilient.training.epochs import Epochs
 from resilient.training.steps import StepPhase, Steps
 

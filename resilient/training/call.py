@@ -17,16 +17,16 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from resilient import wire
-from resilient.core.model import ResumeKind
-from resilient.core.parallel import Parallel
+from resilient.control.mesh.parallel import Parallel
+from resilient.control.model import ResumeKind
 from resilient.data.loader import FrameworkLoader, JobLoader, LoaderContext
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
 from resilient.frameworks import accelerate
 from resilient.gradients.pipeline import Pipeline
-from resilient.page import Activity
+from resilient.ipc import wire
+from resilient.ipc.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
 from resilient.state.fills import Fills
 from resilient.state.gather import make_own_group

@@ -12,12 +12,12 @@ from typing import Protocol
 
 import torch
 
-from resilient import wire
 from resilient.check.records import Trial
-from resilient.core.parallel import Parallel
+from resilient.control.mesh.parallel import Parallel
 from resilient.data.sources import ShardCache
 from resilient.errors import Interrupted
-from resilient.page import Page
+from resilient.ipc import wire
+from resilient.ipc.page import Page
 from resilient.state.fills import Record
 from resilient.state.protect import Protected
 from resilient.state.rng import Generators, RandomState

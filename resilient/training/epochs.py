@@ -25,11 +25,11 @@ from msgspec.structs import replace
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from resilient.core.batches import batch_seed
-from resilient.core.model import ResumeKind
+from resilient.control.model import ResumeKind
 from resilient.data.loader import JobLoader
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
+from resilient.gradients.batches import batch_seed
 from resilient.state.gather import gather_words
 from resilient.state.objects import Replicated
 from resilient.state.rank_state import EpochStart

@@ -1,6 +1,6 @@
 """Fault injection: a worker causes the faults of the option `--inject` in its own process.
 
-An *injection* is one such fault, see `core.injections`. Just before the worker causes it, it
+An *injection* is one such fault, see `ipc.injections`. Just before the worker causes it, it
 records this in its progress page. So the agent knows that the fault has happened, and does not
 request it again. The report knows when the fault began.
 """
@@ -13,8 +13,8 @@ import signal
 import time
 from typing import TYPE_CHECKING, NoReturn
 
-from resilient.core import injections
-from resilient.page import Page
+from resilient.ipc import injections
+from resilient.ipc.page import Page
 
 if TYPE_CHECKING:
     from resilient.state.protect import Protected
@@ -32,7 +32,7 @@ class Injector:
     """The faults that this process may still cause.
 
     Attributes:
-        points: the points of the program (see `core.injections.POINTS`) at which there may be a
+        points: the points of the program (see `ipc.injections.POINTS`) at which there may be a
             fault.
     """
 

@@ -15,11 +15,11 @@ from typing import Any
 
 import torch.distributed as dist
 
-from resilient.core.batches import mix
-from resilient.core.model import ResumeKind
+from resilient.control.model import ResumeKind
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
-from resilient.page import Activity, Page
+from resilient.gradients.batches import mix
+from resilient.ipc.page import Activity, Page
 from resilient.state.gather import gather_words
 from resilient.state.objects import Replicated
 from resilient.state.rank_state import record_of

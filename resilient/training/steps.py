@@ -48,14 +48,15 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from resilient import imports, wire
-from resilient.core.model import Mismatch
+from resilient import imports
+from resilient.control.model import Mismatch
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.gradients.averaging import Gradients
-from resilient.page import Activity
+from resilient.ipc import wire
+from resilient.ipc.page import Activity
 from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
 from resilient.training.context import ProcessContext

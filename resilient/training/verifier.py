@@ -4,7 +4,7 @@ All ranks apply the same averaged gradients, so their parameters and optimizer s
 bits. If one rank differs, its memory or its arithmetic is faulty. This rank has already sent wrong
 gradients to the others, so no rank may keep its state. The coordinator replaces all processes, and
 the job returns to a checkpoint. Checkpoints are only made at steps where the ranks have agreed.
-core/corruption.py decides which rank is wrong.
+training/corruption.py decides which rank is wrong.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from __future__ import annotations
 import torch.distributed as dist
 from msgspec.structs import replace
 
-from resilient.core.corruption import find_mismatch, is_caused_by_script
-from resilient.core.model import Mismatch, ResumePoint
+from resilient.control.model import Mismatch, ResumePoint
 from resilient.errors import ConfigError
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksums_of, digest_of
 from resilient.state.gather import gather_distinct, gather_words
 from resilient.state.snapshot import Tensors
 from resilient.stderr import say
+from resilient.training.corruption import find_mismatch, is_caused_by_script
 
 
 class Verifier:

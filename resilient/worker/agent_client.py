@@ -27,10 +27,10 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-from resilient import wire
 from resilient.devices import nccl
 from resilient.errors import Interrupted
-from resilient.page import Page
+from resilient.ipc import wire
+from resilient.ipc.page import Page
 from resilient.stderr import say
 from resilient.torch_private import flight_recorder, gloo
 from resilient.torch_private.process_groups import is_making_group

@@ -13,7 +13,7 @@ import traceback
 
 import torch
 
-from resilient.core.model import ErrorInfo, Harm
+from resilient.control.model import ErrorInfo, Harm
 from resilient.devices.device import chain
 from resilient.imports import user_line
 

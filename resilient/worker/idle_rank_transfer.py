@@ -14,9 +14,9 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from resilient.core.model import ResumePoint
-from resilient.core.resume_point import Route
+from resilient.control.model import ResumePoint
 from resilient.state.protect import Protected
+from resilient.state.routes import Route
 from resilient.state.snapshot import StateSnapshot
 from resilient.state.transfer import Link, copy_parts
 

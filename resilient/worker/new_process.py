@@ -21,9 +21,9 @@ from typing import Any
 
 import torch
 
-from resilient import wire
 from resilient.errors import ConfigError
-from resilient.page import Activity, Page
+from resilient.ipc import wire
+from resilient.ipc.page import Activity, Page
 from resilient.state.encoding import decode, encode
 from resilient.state.rng import Generators
 from resilient.state.snapshot import StateSnapshot

@@ -19,14 +19,14 @@ from typing import Any, NoReturn
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from resilient import wire
-from resilient.core.model import ResumeKind, ResumePoint
+from resilient.control.model import ResumeKind, ResumePoint
 from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded, watch_meshes
 from resilient.errors import ConfigError, Interrupted
 from resilient.imports import user_line
-from resilient.page import Page
+from resilient.ipc import wire
+from resilient.ipc.page import Page
 from resilient.state.protect import Protected
 from resilient.stderr import one_line, say
 from resilient.torch_private import ddp

@@ -29,10 +29,10 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
 import torch
 
-from resilient import wire
 from resilient.check.records import read_trial
-from resilient.core.layout import MeshLayout, choose
-from resilient.core.model import (
+from resilient.control.mesh.layout import MeshLayout, choose
+from resilient.control.mesh.parallel import Parallel
+from resilient.control.model import (
     DEVICE_LOST_EXIT_CODE,
     ErrorInfo,
     Harm,
@@ -41,14 +41,14 @@ from resilient.core.model import (
     ResumePoint,
     StateCopy,
 )
-from resilient.core.parallel import Parallel
 from resilient.devices import groups, nccl
 from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
 from resilient.imports import import_all, script_packages
-from resilient.node_memory import NodeMemory
-from resilient.page import Activity, Page
+from resilient.ipc import wire
+from resilient.ipc.node_memory import NodeMemory
+from resilient.ipc.page import Activity, Page
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.state import fills
 from resilient.state.checkpoint_files import DiskRequest

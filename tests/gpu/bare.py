@@ -19,7 +19,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 NEEDED = ("msgspec", "psutil", "rich", "pytest", "pytest_timeout", "hypothesis", "grpc")
-TESTS = ("tests/gpu", "tests/recovery/test_faults.py", "tests/recovery/test_ddp.py")
+TESTS = ("tests/gpu", "tests/jobs/recovery/test_faults.py", "tests/jobs/recovery/test_ddp.py")
 LIMIT_S = 470
 
 

@@ -14,9 +14,9 @@ import pytest
 import torch
 
 from tests.gpu import IS_EMULATED
-from tests.recovery.conftest import launch, launcher, unbroken
-from tests.waiting import wait_until
-from tests.warm import WarmServer
+from tests.jobs.recovery.conftest import launch, launcher, unbroken
+from tests.support.waiting import wait_until
+from tests.support.warm import WarmServer
 
 __all__ = ["launch", "launcher", "unbroken"]  # the fixtures
 

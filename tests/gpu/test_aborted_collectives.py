@@ -10,11 +10,11 @@ import random
 
 import pytest
 
-from tests.forms import slow
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import needs_gpus, only_emulated
-from tests.recovery.harness import SCRIPT, Run
-from tests.recovery.test_endurance import kill_at_random, wait_step
+from tests.jobs.recovery.harness import SCRIPT, Run
+from tests.jobs.recovery.test_endurance import kill_at_random, wait_step
+from tests.support.forms import slow
 
 pytestmark = [pytest.mark.gpu, needs_gpus(3)]
 COUNTING = SCRIPT.with_name("counting_script.py")

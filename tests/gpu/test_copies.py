@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 import pytest
 import torch
 
-from resilient.core.model import StateCopy
-from resilient.node_memory import NodeMemory
+from resilient.control.model import StateCopy
+from resilient.ipc.node_memory import NodeMemory
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.memory_checkpoint import MemoryCheckpoints, lay_out, views_of
 from resilient.state.snapshot import StateSnapshot, ToHost

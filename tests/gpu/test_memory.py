@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.forms import slow
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import needs_gpus
+from tests.support.forms import slow
 
 pytestmark = [pytest.mark.gpu, needs_gpus(2)]
 SCRIPT = Path(__file__).with_name("memory_script.py")

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from resilient import wire
+from resilient.ipc import wire
+from tests.components.worker.harness import Agent
 from tests.gpu.conftest import Figure, needs_gpus
-from tests.waiting import wait_until
-from tests.warm import WarmServer
-from tests.worker.harness import Agent
+from tests.support.waiting import wait_until
+from tests.support.warm import WarmServer
 
 pytestmark = pytest.mark.gpu
 NUM_GENERATIONS = 20
@@ -32,7 +32,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from resilient import wire
+from resilient.ipc import wire
 from resilient.devices import groups
 from resilient.devices import nccl
 from resilient.worker.agent_client import AgentClient

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.components.worker.mesh_results import compare
 from tests.gpu.test_recoveries import KILL, on_mesh
-from tests.recovery.harness import Launch, assert_same_state, entries_of
-from tests.worker.mesh_results import compare
+from tests.jobs.recovery.harness import Launch, assert_same_state, entries_of
 
 pytestmark = pytest.mark.gpu
 

@@ -1,16 +1,17 @@
-"""Faults and properties of a recovery that only a GPU has, with the scripts of tests/recovery."""
+"""Faults and properties of a recovery that only a GPU has, with the scripts of
+tests/jobs/recovery."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.forms import slow
+from tests.components.worker.mesh_results import compare
 from tests.gpu import emulator
 from tests.gpu.conftest import needs_gpus, only_emulated
-from tests.recovery.harness import SCRIPT, Run, assert_same_state, entries_of
-from tests.recovery.test_faults import recovered
-from tests.recovery.test_mesh import TOY
-from tests.worker.mesh_results import compare
+from tests.jobs.recovery.harness import SCRIPT, Run, assert_same_state, entries_of
+from tests.jobs.recovery.test_faults import recovered
+from tests.jobs.recovery.test_mesh import TOY
+from tests.support.forms import slow
 
 pytestmark = [pytest.mark.gpu, needs_gpus(2)]
 SABOTAGE = SCRIPT.with_name("sabotage_script.py")

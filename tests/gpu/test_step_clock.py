@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from resilient.devices.step_clock import StepClock
-from resilient.page import Page
+from resilient.ipc.page import Page
 from tests.gpu.conftest import only_hardware
 
 

@@ -8,9 +8,9 @@ import sys
 import pytest
 import torch
 
-from resilient.health.stress_probe import stress
+from resilient.health.probes.stress_probe import stress
 from tests.gpu.conftest import only_hardware
-from tests.warm import ROOT
+from tests.support.warm import ROOT
 
 pytestmark = [pytest.mark.any_device, only_hardware]
 

@@ -1,0 +1,61 @@
+"""Opens the rendezvous for the option `--rdzv-backend`.
+
+Only the agent imports this module, after it has forked the zygote. The rendezvous of several nodes
+starts threads, and a process with threads cannot be forked safely.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from resilient.rendezvous import Rendezvous
+from resilient_run.rendezvous_options import RendezvousOptions
+
+
+async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]) -> Rendezvous:
+    """Return the rendezvous, without waiting for a connection. An endpoint that cannot be reached
+    causes an error at the first call.
+
+    Args:
+        say: prints one line for the user.
+
+    Raises:
+        ConfigError: the options are wrong, or the port of the endpoint is in use on this machine.
+    """
+    if options.backend == "etcd3":
+        from resilient.rendezvous.etcd import options as etcd_options
+
+        # Call this first, because its error names missing packages.
+        client = etcd_options.connect(options.etcd)
+        from resilient.rendezvous.etcd import backend
+
+        return backend.EtcdRendezvous(
+            client,
+            options.run_id,
+            spec=options.spec,
+            ttl_s=options.ttl_s,
+            prefix=options.etcd.prefix,
+        )
+    if options.backend == "c10d":
+        from resilient.rendezvous.tcp import served
+
+        rendezvous = await served.open_served(
+            options.host,
+            options.port,
+            options.run_id,
+            secret=options.secret,
+            spec=options.spec,
+            ttl_s=options.ttl_s,
+            is_host=options.is_host,
+            say=say,
+        )
+        if rendezvous.serves and not options.secret:
+            who = "" if options.run_id == "none" else " and knows its --rdzv-id"
+            say(
+                f"anyone who can connect to port {options.port} of this host{who} can join this "
+                "job: set RESILIENT_RDZV_SECRET on all nodes to keep others out"
+            )
+        return rendezvous
+    from resilient.rendezvous.memory import MemoryRendezvous
+
+    return MemoryRendezvous(first_incarnation=0)

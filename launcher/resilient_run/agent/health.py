@@ -1,0 +1,187 @@
+"""Checks the health of this node while its agent runs.
+
+Before the start, a node with a problem waits until it is healthy again. If there is no other node,
+the job ends instead. While the job runs, the node is checked every few seconds. Findings go to the
+console and into the journal. If the node itself has a problem, its ranks leave the job after a
+step. If only a slot has a problem, it gets no rank until it is healthy again.
+
+A thread reads the values, and resilient/health/checks.py judges them. The training processes are
+not involved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+from resilient.control import events as ev
+from resilient.control.model import Slot
+from resilient.health import custom_checks, gpu
+from resilient.health.checks import NUM_BAD, Check, Standing, Verdict, standings, text_of, unread
+from resilient.health.host import read_host
+from resilient.health.host_verdicts import Host, judge
+from resilient_run.options import HealthOptions
+
+_LOGGED = (Verdict.WARN, Verdict.EXCLUDE)
+
+
+class Health:
+    """The health checks of one agent. Call its methods in the event loop of the agent."""
+
+    def __init__(
+        self,
+        options: HealthOptions,
+        node: str,
+        num_slots: int,
+        *,
+        see: Callable[[ev.Event], None],
+        say: Callable[[str], None],
+        processes: Callable[[], Iterable[int]],
+        drain: Callable[[str], None],
+    ) -> None:
+        """Prepare the checks, which begin with `look`.
+
+        Args:
+            see: takes the events.
+            say: prints one line for the user.
+            processes: returns the pids of this job, so that the checks can recognise memory of
+                other processes on a device. It is called in a thread.
+            drain: makes this node leave the job. It takes the reason.
+        """
+        self._options, self._node, self._num_slots = options, node, num_slots
+        self._see, self._say, self._drain = see, say, drain
+        self._processes, self._gpus = processes, gpu.Gpus()
+        self._standings: dict[int | None, Standing] = {}  # by slot; None is the node
+        self._before: Host | None = None
+        self._last_checks: dict[str, list[Check]] = {}  # the last checks of each reader
+        self._noted: dict[tuple[str, int | None], Verdict] = {}
+        self._has_begun = False
+        self._held: list[ev.HealthNoted] = []  # notes from before the start
+        self._task: asyncio.Task[None] | None = None
+
+    async def look(self) -> str:
+        """Check the node once, before the start. Return why it should get no rank, or "".
+
+        One bad value is enough here. Afterwards, the node must be healthy as many times in a row as
+        while the job runs.
+        """
+        checks = await self._round()
+        self._standings = standings(self._standings, checks, num_bad=1)
+        why = self._standings[None].reason
+        if not why:
+            self._note(checks)
+        return why
+
+    def start(self) -> None:
+        """Report what was found before the start, and check the node every few seconds from now
+        on."""
+        self._has_begun = True
+        for slot, standing in self._standings.items():
+            if slot is not None and standing.is_out:
+                self._see(ev.HealthCheckFailed(Slot(self._node, slot), standing.reason))
+        held, self._held = self._held, []
+        for event in held:
+            self._see(event)
+        if self._options.interval_s > 0 and self._task is None:
+            self._task = asyncio.get_running_loop().create_task(self._watch())
+
+    def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+        self._gpus.close()
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(self._options.interval_s)
+            self.take(await self._round())
+
+    def take(self, checks: Sequence[Check]) -> None:
+        """Handle the checks of one round."""
+        self._note(checks)
+        before, self._standings = self._standings, standings(self._standings, checks, NUM_BAD)
+        for slot, now in self._standings.items():
+            if now.is_out is before.get(slot, Standing()).is_out:
+                continue
+            if slot is None:
+                if now.is_out:
+                    self._drain(now.reason)
+            elif now.is_out:
+                self._see(ev.HealthCheckFailed(Slot(self._node, slot), now.reason))
+            else:
+                self._see(ev.HealthRestored(Slot(self._node, slot)))
+
+    def _note(self, checks: Sequence[Check]) -> None:
+        """Report new findings, each of them once, to the user and to the journal."""
+        for check in checks:
+            if check.verdict is Verdict.UNKNOWN:
+                continue
+            key = check.name, check.slot
+            if check.verdict in _LOGGED and self._noted.get(key) is not check.verdict:
+                self._say(f"{check.verdict.value}: {text_of(check)}")
+                note = ev.HealthNoted(
+                    self._node, check.name, check.verdict.value, text_of(check), check.slot
+                )
+                if self._has_begun:
+                    self._see(note)
+                else:
+                    self._held.append(note)
+            self._noted[key] = check.verdict
+
+    async def _round(self) -> list[Check]:
+        """Run all checks in a thread. If they hang, only the next round is delayed."""
+        loop = asyncio.get_running_loop()
+        done: asyncio.Future[list[Check]] = loop.create_future()
+
+        def read() -> None:
+            checks = self._read()
+            try:
+                loop.call_soon_threadsafe(_set, done, checks)
+            except RuntimeError:
+                return  # the agent has ended
+
+        threading.Thread(target=read, name="resilient-health", daemon=True).start()
+        return await done
+
+    def _read(self) -> list[Check]:
+        try:
+            checks = self._read_all()
+        except Exception as error:
+            # This is a bug in the checks, which must not affect the training.
+            checks = [Check("health", "not read", Verdict.UNKNOWN, repr(error))]
+            checks += [one for reported in self._last_checks.values() for one in unread(reported)]
+        return [c for c in checks if c.slot is None or 0 <= c.slot < self._num_slots]
+
+    def _read_all(self) -> list[Check]:
+        """Run all checks at the same time. So several checks that hang take no longer than one."""
+        by_s = time.monotonic() + gpu.TIMEOUT_S
+        whats = (*self._options.checks, *custom_checks.entry_points())
+        runs = [(what, custom_checks.Run(what)) for what in whats]
+        ours = self._processes()
+        self._gpus.ask(ours)
+        host = read_host(self._options.checkpoint_dir, writes=not self._has_begun)
+        checks = self._remember("host", judge(host, self._before))
+        self._before = host
+        left_s = by_s - time.monotonic()
+        checks += self._remember("gpu", self._gpus.checks(self._num_slots, ours, left_s))
+        for what, run in runs:
+            checks += self._remember(what, run.result())
+        return checks
+
+    def _remember(self, reader: str, checks: list[Check]) -> list[Check]:
+        """Return the checks of a reader.
+
+        If the reader has not answered, the checks that it had in the last round are added as
+        unknown.
+        """
+        if checks and all(check.verdict is Verdict.UNKNOWN for check in checks):
+            return checks + unread(self._last_checks.get(reader, ()))
+        self._last_checks[reader] = checks
+        return checks
+
+
+def _set(done: asyncio.Future[list[Check]], checks: list[Check]) -> None:
+    if not done.done():
+        done.set_result(checks)

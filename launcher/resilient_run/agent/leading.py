@@ -1,0 +1,192 @@
+"""Runs `leader.step` while this node is the leader, for one term.
+
+Each term has its own watch of the rendezvous, which begins with everything that is there. The
+changes become events for `leader.step`. Its effects become records, which are written one after the
+other. Every decision goes into the journal.
+
+Changes that arrive together are handled together. So the same report of a thousand ranks becomes a
+single event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from msgspec.structs import replace
+
+from resilient.control import events as ev
+from resilient.control.cluster import leader
+from resilient.control.cluster import log as ch
+from resilient.control.job import coordinator, failover
+from resilient.control.model import Config, JobState
+from resilient.errors import (
+    ConfigError,
+    RendezvousClosed,
+    RendezvousError,
+    RendezvousTimeout,
+    StaleGeneration,
+)
+from resilient.rendezvous import (
+    Compacted,
+    Lease,
+    LeaseLost,
+    NotLeader,
+    Rendezvous,
+    StoreLost,
+)
+from resilient_run.agent.stores import Stores
+
+OnDecision = Callable[[JobState, ev.Event, ev.Decision, float], None]
+TookOver = Callable[[JobState, failover.FailoverInputs, float], None]
+
+
+class Leading:
+    """Leadership of this node, for one term.
+
+    Args:
+        on_decision: takes each decision of the coordinator: the state before, the event, the
+            decision and the time.
+        took_over: takes the first state of the coordinator, the information from which it was made,
+            and the time.
+        stopped: is called when the rendezvous says that this node is no longer the leader.
+        fail: takes an error that ends the job on this node.
+    """
+
+    def __init__(
+        self,
+        rendezvous: Rendezvous,
+        lease: Lease,
+        term: int,
+        config: Config,
+        stores: Stores,
+        *,
+        on_decision: OnDecision,
+        took_over: TookOver,
+        stopped: Callable[[], None],
+        fail: Callable[[Exception], None],
+    ) -> None:
+        self.rendezvous = rendezvous
+        self.lease = lease
+        self.term = term
+        self.state = leader.initial(config, lease.node, term)
+        self._stores = stores
+        self._on_decision, self._took_over = on_decision, took_over
+        self._stopped, self._fail = stopped, fail
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._new_changes: list[ch.Change] = []
+        self._wake: asyncio.TimerHandle | None = None
+        self._is_over = False
+
+    @property
+    def job(self) -> JobState | None:
+        """The state of the coordinator. None: this leader does not know the state of the job
+        yet."""
+        return self.state.job
+
+    def start(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._spawn(self._follow())
+
+    def stop(self) -> None:
+        """Stop deciding. The rendezvous refuses records that are still on the way, unless it has
+        stored them already."""
+        self._is_over = True
+        if self._wake is not None:
+            self._wake.cancel()
+        for task in list(self._tasks):
+            task.cancel()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not self._is_over:
+            self._fail(error if isinstance(error, Exception) else RuntimeError(str(error)))
+
+    async def _follow(self) -> None:
+        while True:
+            try:
+                async for change in self.rendezvous.watch():
+                    if not self._new_changes:
+                        self._loop.call_soon(self._handle_changes)
+                    self._new_changes.append(change)
+                return
+            except (Compacted, RendezvousClosed, StoreLost):
+                return  # the session of this node reports this error, too
+            except RendezvousError:
+                await asyncio.sleep(leader.REPEAT_S)
+
+    def _handle_changes(self) -> None:
+        changes, self._new_changes = self._new_changes, []
+        self.feed(leader.ChangeBatch(tuple(changes)))
+
+    def feed(self, event: leader.LeaderEvent) -> None:
+        """Handle one event, and carry out the effects of the decision."""
+        if self._is_over:
+            return
+        now_s = time.monotonic()
+        before = self.state.job
+        decision = leader.step(self.state, event, now_s)
+        self.state = decision.state
+        if decision.took_over is not None:
+            before, inputs = decision.took_over
+            self._took_over(before, inputs, now_s)
+        for job_event, inner in decision.decisions:
+            assert before is not None
+            self._on_decision(before, job_event, inner, now_s)
+            before = inner.state
+        if self._wake is not None:
+            self._wake.cancel()
+            self._wake = None
+        if decision.wake_s is not None:
+            self._wake = self._loop.call_at(decision.wake_s, self.feed, ev.TimePassed())
+        for effect in decision.effects:
+            match effect:
+                case leader.Write(record):
+                    self._spawn(self._write(record))
+                case ev.OpenStore(generation):
+                    # Open the store after the other effects, so that workers can start in the
+                    # meantime.
+                    self._loop.call_soon(self._open_store, generation)
+                case leader.Stopped():
+                    self.stop()
+                    self._stopped()
+
+    def decide(self, event: ev.Event) -> None:
+        """Let the coordinator handle an event at the end of the job, only for the journal. The
+        effects are not carried out."""
+        before = self.state.job
+        if before is not None:
+            now_s = time.monotonic()
+            decision = coordinator.step(before, event, now_s)
+            self.state = replace(self.state, job=decision.state)
+            self._on_decision(before, event, decision, now_s)
+
+    async def _write(self, record: leader.Record) -> None:
+        try:
+            await self.rendezvous.write(self.lease, self.term, record)
+        except RendezvousTimeout as error:
+            self.feed(leader.WriteFailed(str(error)))
+        except (NotLeader, StaleGeneration, LeaseLost, RendezvousClosed) as error:
+            self.feed(leader.WriteRefused(str(error)))
+        except RendezvousError as error:
+            self.feed(leader.WriteFailed(str(error)))
+        else:
+            self.feed(leader.Written())
+
+    def _open_store(self, generation: int) -> None:
+        if self._is_over:
+            return
+        try:
+            host, port = self._stores.open(generation)
+        except (ConfigError, OSError) as error:
+            self._fail(error)
+        else:
+            self.feed(leader.Local(ev.StoreOpened(generation, host, port)))

@@ -1,0 +1,431 @@
+"""The session of one node in the rendezvous: its lease, its reports, and the stream of changes.
+
+`node.step` decides what this node does, and `RendezvousSession` carries out the decisions. Each
+request to the rendezvous is an asyncio task, and each answer becomes an event for `node.step`.
+
+`RendezvousSession` itself repeats a failed request to register, to renew the lease or to campaign
+for the leadership. If reports could not be sent, `node.step` decides whether to send them again.
+
+This node counts the duration of its lease from the moment when it sends the request, and not from
+the answer. So the node never relies on a lease that has already expired for the other nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any
+
+from resilient.control import events as ev
+from resilient.control.cluster import node
+from resilient.control.cluster.log import (
+    Change,
+    Closed,
+    LeaderChanged,
+    NodeArrived,
+    NodeGone,
+    Ordered,
+    Published,
+)
+from resilient.control.model import Plan
+from resilient.errors import (
+    ConfigError,
+    RendezvousClosed,
+    RendezvousError,
+)
+from resilient.rendezvous import (
+    DEFAULT_TIMEOUT_S,
+    Compacted,
+    Lease,
+    LeaseLost,
+    NameTaken,
+    Rendezvous,
+    StoreLost,
+)
+
+RETRY_S = 0.5
+RENEW_S = 1.0
+REPORT_TIMEOUT_S = 1.0
+LEAVE_TIMEOUT_S = 2.0
+NAME_MARGIN_S = 5.0
+"""A dead agent keeps its name until its lease ends. If the name is still taken this long after
+that, the other agent is alive."""
+
+
+@dataclass(frozen=True)
+class Presence:
+    """Description of this node for the other nodes.
+
+    Attributes:
+        address: "host:port" at which the other agents can reach this one; "" if there are none.
+        identity: see Rendezvous.register.
+        role: the role of its workers (`--role`).
+        ttl_s: the time that a lease lasts without a renewal.
+        connect_timeout_s: how long to wait for the rendezvous at the start.
+    """
+
+    node: str
+    num_slots: int
+    address: str = ""
+    identity: str = ""
+    role: str = ""
+    ttl_s: float = 10.0
+    connect_timeout_s: float = 60.0
+
+
+class RendezvousSession:
+    """The session of this node, from the first attempt to register until it leaves.
+
+    Args:
+        feed: takes the events for `node.step`.
+        fail: takes an error that ends the job on this node.
+        say: prints one line for the user.
+        is_dead: takes the identity of a process, and returns whether it has ended. See
+            names.is_dead.
+        reaches: takes the name and the address of a node, and returns whether its agent answers.
+            This node does not register while it cannot reach the leader, because it would only
+            disturb the others.
+        changed: is called when a node has joined or left, or when the leader has changed.
+
+    Attributes:
+        addresses: the nodes that are registered now, by name.
+        roles: the role of each node. Nodes that have left stay here, because a plan may still name
+            them.
+    """
+
+    def __init__(
+        self,
+        rendezvous: Rendezvous,
+        presence: Presence,
+        *,
+        feed: Callable[[node.NodeEvent], None],
+        fail: Callable[[Exception], None],
+        say: Callable[[str], None],
+        is_dead: Callable[[str], bool] = lambda identity: False,
+        reaches: Callable[[str, str], Awaitable[bool]] | None = None,
+        changed: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.rendezvous = rendezvous
+        self.presence = presence
+        self.lease: Lease | None = None
+        self.addresses: dict[str, NodeArrived] = {}
+        self.roles: dict[str, str] = {}
+        self.leader: str | None = None
+        self.lease_is_renewed = True
+        self._feed, self._fail, self._say = feed, fail, say
+        self._is_dead, self._reaches, self._changed = is_dead, reaches, changed
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._registering = False
+        self._campaigning: Lease | None = None
+        self._was_registered = False
+        # Changes that arrive before this node has registered.
+        self._early_changes: list[Change] | None = []
+        self._start_s = time.monotonic()
+        self._last_problem = ""
+        self._has_logged_standby = False
+        self._is_over = False
+
+    # ------------------------------------------------------------ start and end
+
+    def start(self) -> None:
+        """Start to follow the stream of changes."""
+        self._start_s = time.monotonic()
+        self._spawn(self._follow())
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not self._is_over:
+            self._fail(error if isinstance(error, Exception) else RuntimeError(str(error)))
+
+    async def end(self, *, certain: bool) -> None:
+        """Leave the job and close the rendezvous.
+
+        certain: all workers of this node have ended.
+        """
+        self._is_over = True
+        for task in list(self._tasks):
+            task.cancel()
+        if self.lease is not None:
+            try:
+                await self.rendezvous.leave(self.lease, certain=certain, timeout_s=LEAVE_TIMEOUT_S)
+            except RendezvousError:
+                pass  # the lease will expire, which has the same effect
+        await self.rendezvous.close()
+
+    # ------------------------------------------------------------ presence
+
+    def register(self) -> None:
+        """Request a new lease in the background, and feed `Registered` when this node has it."""
+        self.lease = None  # a former lease has ended, and must not be renewed any more
+        if not self._registering:
+            self._registering = True
+            self._spawn(self._register())
+
+    async def _register(self) -> None:
+        presence, evict = self.presence, None
+        taken_since: dict[int, float] = {}
+        warning = ""
+        while True:
+            if not await self._leader_is_reached():
+                if not warning:
+                    warning = f"cannot reach the agent of the leader, {self.leader}: waiting"
+                    self._say(warning)
+                await asyncio.sleep(RETRY_S)
+                continue
+            sent_s = time.monotonic()
+            try:
+                lease = await self.rendezvous.register(
+                    presence.node,
+                    presence.num_slots,
+                    address=presence.address,
+                    identity=presence.identity,
+                    role=presence.role,
+                    evict=evict,
+                )
+            except NameTaken as error:
+                if self._is_dead(error.identity):
+                    evict = error.incarnation
+                    continue
+                evict = None
+                since_s = taken_since.setdefault(error.incarnation, time.monotonic())
+                self._raise_if_alive(error, since_s)
+                if not warning:
+                    warning = f"{error}; waiting until its lease ends, because it may be dead"
+                    self._say(warning)
+            except RendezvousClosed as error:
+                if self._was_registered:
+                    return  # `_follow` reports the end of the job
+                self._raise_if_permanent(error)  # an older job with this id is still ending
+            except (RendezvousError, ConfigError) as error:
+                self._raise_if_permanent(error)
+            else:
+                break
+            await asyncio.sleep(RETRY_S)
+        self._was_registered = True
+        self._registering = False
+        self.lease = lease
+        self.lease_is_renewed = True
+        if lease.ttl_s is None:
+            self._feed(node.Registered(lease.incarnation, None))
+        else:
+            self._feed(node.Registered(lease.incarnation, sent_s + lease.ttl_s))
+            self._spawn(self._renew(lease, lease.ttl_s))
+        early, self._early_changes = self._early_changes or [], None
+        for change in early:
+            self._feed(node.Changed(change))
+
+    async def _leader_is_reached(self) -> bool:
+        leader = self.addresses.get(self.leader or "")
+        if leader is None or not leader.address or self._reaches is None:
+            return True
+        return leader.node == self.presence.node or await self._reaches(leader.node, leader.address)
+
+    def _raise_if_alive(self, error: NameTaken, since_s: float) -> None:
+        """Raise ConfigError if the other agent with this node's name is alive.
+
+        A dead agent would have lost its lease by now, and with it the name.
+
+        Args:
+            since_s: when this node first found its name taken.
+        """
+        if time.monotonic() - since_s > self.presence.ttl_s + NAME_MARGIN_S:
+            raise ConfigError(
+                f"{error}, and it is alive: give this job another --rdzv-id, or end the other job"
+            )
+
+    def _raise_if_permanent(self, error: Exception) -> None:
+        """Raise the error if another attempt cannot succeed.
+
+        After the node has registered once, a ConfigError is only printed. For example, the password
+        of the rendezvous may change while the job runs. If the agent ended then, the state in the
+        memory of this node would be lost.
+        """
+        if isinstance(error, StoreLost) or (
+            isinstance(error, ConfigError) and not self._was_registered
+        ):
+            raise error
+        if not isinstance(error, RendezvousError):
+            raise error
+        if isinstance(error, ConfigError) and str(error) != self._last_problem:
+            self._last_problem = str(error)
+            self._say(self._last_problem)
+        took_s = time.monotonic() - self._start_s
+        if not self._was_registered and took_s > self.presence.connect_timeout_s:
+            raise ConfigError(
+                f"no rendezvous after {took_s:.0f} s: {error}. Check the address and the port, and "
+                "whether a firewall is in the way"
+            ) from None
+
+    async def _renew(self, lease: Lease, ttl_s: float) -> None:
+        while self.lease is lease and self.lease_is_renewed:
+            sent_s = time.monotonic()
+            try:
+                await self.rendezvous.keep_alive(lease, timeout_s=min(DEFAULT_TIMEOUT_S, ttl_s))
+            except LeaseLost:
+                if self.lease is lease:
+                    self._feed(node.LeaseEnded())
+                return
+            except RendezvousClosed:
+                return
+            except StoreLost:
+                raise
+            except RendezvousError:
+                # Try again. If no renewal succeeds, the lease ends, which `node.step` notices by
+                # its clock.
+                pass
+            else:
+                if self.lease is lease:
+                    self._feed(node.Renewed(sent_s + ttl_s))
+            late_s = time.monotonic() - sent_s
+            await asyncio.sleep(max(0.0, min(RENEW_S, ttl_s / 5) - late_s))
+
+    # ------------------------------------------------------------ leadership, reports
+
+    def abstain(self) -> None:
+        """Stop renewing the lease, because this node is cut off from the others.
+
+        Until the lease ends, the workers of this node have time to leave their generation.
+        """
+        self.lease_is_renewed = False
+
+    def campaign(self) -> None:
+        """Campaign until this node is elected or its lease has ended. Then feed `Elected`."""
+        lease = self.lease
+        if lease is not None and self._campaigning is not lease:
+            self._campaigning = lease
+            self._spawn(self._campaign(lease))
+
+    async def _campaign(self, lease: Lease) -> None:
+        while self.lease is lease:
+            try:
+                term = await self.rendezvous.campaign(lease)
+            except (LeaseLost, RendezvousClosed):
+                return  # `_renew` and `_follow` report this
+            except StoreLost:
+                raise
+            except RendezvousError:
+                await asyncio.sleep(RETRY_S)
+                continue
+            if self._campaigning is lease:
+                self._campaigning = None
+            if self.lease is lease:
+                self._feed(node.Elected(term))
+            return
+
+    def resign(self, term: int) -> None:
+        """Give up the leadership. If this fails, the leadership ends with the lease."""
+        if self.lease is not None:
+            self._do_best_effort(self.rendezvous.resign(self.lease, term))
+
+    def report(self, reports: tuple[tuple[int, ev.Event], ...]) -> None:
+        """Send reports, and feed `ReportsStored` when the rendezvous has stored them. If this event
+        does not come, `node.step` sends the reports again."""
+        if self.lease is not None:
+            self._spawn(self._report(self.lease, reports))
+
+    async def _report(self, lease: Lease, reports: tuple[tuple[int, ev.Event], ...]) -> None:
+        try:
+            await self.rendezvous.report(lease, reports, timeout_s=REPORT_TIMEOUT_S)
+        except RendezvousError:
+            return
+        if self.lease is lease:
+            self._feed(node.ReportsStored(reports[-1][0]))
+
+    def advise(self, event: ev.Event) -> None:
+        """Send an event to the other nodes once, without storing it."""
+        if self.lease is not None:
+            self._do_best_effort(self.rendezvous.advise(self.lease, event))
+
+    def forget(self, up_to: int) -> None:
+        """Delete the stored reports of this node, up to the one with this number."""
+        if self.lease is not None:
+            self._do_best_effort(self.rendezvous.forget(self.lease, up_to))
+
+    def expel(self, term: int | None, other: NodeArrived, *, certain: bool) -> None:
+        """End the lease of another node. If this fails, the lease ends by itself."""
+        if self.lease is not None:
+            self._do_best_effort(
+                self.rendezvous.expel(
+                    self.lease, term, other.node, other.incarnation, certain=certain
+                )
+            )
+
+    def _do_best_effort(self, call: Coroutine[Any, Any, None]) -> None:
+        async def attempt() -> None:
+            try:
+                await call
+            except RendezvousError:
+                pass
+
+        self._spawn(attempt())
+
+    # ------------------------------------------------------------ the stream of changes
+
+    async def _follow(self) -> None:
+        while True:
+            try:
+                async for change in self.rendezvous.watch(reports=False):
+                    self._update_nodes(change)
+                    if self._early_changes is None:
+                        self._feed(node.Changed(change))
+                    elif isinstance(change, Closed):
+                        # This node was not part of the job that has ended.
+                        raise RendezvousClosed("the previous job with this id is just ending")
+                    else:
+                        self._early_changes.append(change)
+                return  # the job has ended
+            except Compacted as error:
+                # This node has missed changes, so it must register again. It does not give up its
+                # old lease, because its workers may still train, and the lease shows this to the
+                # other nodes.
+                self._say(str(error))
+                if self._early_changes is None:
+                    self._feed(node.LeaseEnded())
+            except (RendezvousError, ConfigError) as error:
+                self._raise_if_permanent(error)
+                await asyncio.sleep(RETRY_S)
+            # The next watch begins with everything that is there, and does not say what has gone.
+            self.addresses.clear()
+            self.leader = None
+            self._changed()
+            if self._early_changes is not None:
+                self._early_changes = []
+
+    def _update_nodes(self, change: object) -> None:
+        if isinstance(change, NodeArrived):
+            self.addresses[change.node] = change
+            self.roles[change.node] = change.role
+        elif isinstance(change, NodeGone):
+            known = self.addresses.get(change.node)
+            if known is not None and known.incarnation == change.incarnation:
+                del self.addresses[change.node]
+        elif isinstance(change, LeaderChanged):
+            self.leader = change.node
+        else:
+            if isinstance(change, Published):
+                self._say_if_standby(change.plan)
+            elif isinstance(change, Ordered):
+                plans = (e.plan for e in change.effects if isinstance(e, ev.AnnouncePlan))
+                self._say_if_standby(next(plans, None))
+            return
+        self._changed()
+
+    def _say_if_standby(self, plan: Plan | None) -> None:
+        """Tell the user once if this node has no rank in the plan. Otherwise its agent would print
+        nothing."""
+        if (
+            plan is not None
+            and self.presence.node not in plan.nodes
+            and not self._has_logged_standby
+        ):
+            self._has_logged_standby = True
+            self._say("the job runs on other nodes: this node waits until it gets ranks")

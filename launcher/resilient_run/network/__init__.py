@@ -1,0 +1,1 @@
+"""The name and the address of this node, and its connections to other agents."""

@@ -1,0 +1,409 @@
+"""Connections between agents, by which an agent notices that another agent has died.
+
+When a process dies, its machine closes the connections of the process at once, and refuses new ones
+to its port. So if a connection ends, the agent connects again to find out why. The other agent
+counts as dead only if its port refuses the connection, or if another program answers there. A reset
+from a firewall proves nothing. Silence does not prove anything either. It is only reported, and
+resilient/control/cluster/liveness.py decides what it means.
+
+The leader keeps a connection to every other agent. Every other agent keeps one to the leader. Each
+connection begins with the handshake of resilient/rendezvous/tcp/handshake.py, because an agent
+tells nothing about itself or the job to a program that is not part of the job.
+
+A connection for a peer checkpoint begins in the same way. Then both agents pass it to their writer
+processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import resource
+import socket
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import cast
+
+import msgspec
+
+from resilient.control.cluster.log import NodeArrived
+from resilient.rendezvous.tcp.endpoint_probe import HungUp, WrongService
+from resilient.rendezvous.tcp.handshake import (
+    ConnectionLimiter,
+    OtherJob,
+    accept_from_job,
+    connect_to_job,
+)
+from resilient.rendezvous.tcp.protocol import within
+from resilient_run.network.addresses import join_host_port, listen, split_host_port
+
+PING_S = 1.0
+DIAL_TIMEOUT_S = 1.0
+REPORT_S = 0.05
+"""Seconds in which the missed pings of all agents are collected for one report."""
+FORGET_S = 60.0
+"""Seconds without a ping after which a connection is closed. The peer may connect again."""
+FIRST_PAUSE_S = 0.005
+"""Seconds between the first two attempts to connect again."""
+MAX_HELLO_BYTES = 4096
+MAX_FILES = 65536
+PURPOSE = "agent"
+"""The kind of port, for the key of the handshake."""
+MAX_GAP_S = 2.0
+"""Longest time without an answer that is counted at once. After a longer one, this process itself
+was probably stopped."""
+
+
+class AgentHello(msgspec.Struct, frozen=True, tag="resilient-agent"):
+    """The first message of each agent after the handshake.
+
+    incarnation: the newest one that the agent knows of itself. None: it is not registered yet.
+    sends_checkpoint: a peer checkpoint follows instead of pings.
+    """
+
+    node: str
+    incarnation: int | None = None
+    sends_checkpoint: bool = False
+
+
+def _key_for(key: bytes, node: str) -> bytes:
+    """Return the key for connections to one node.
+
+    Each node needs its own key. Otherwise a program that takes over the address of a dead node
+    could pass the handshake on to a living node, and answer in the name of the dead one.
+    """
+    return hmac.digest(key, node.encode(errors="backslashreplace"), "sha256")
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(AgentHello).decode
+
+
+async def _send(writer: asyncio.StreamWriter, hello: AgentHello) -> None:
+    data = _encode(hello)
+    writer.write(len(data).to_bytes(4, "big") + data)
+    await writer.drain()
+
+
+async def _receive(reader: asyncio.StreamReader) -> AgentHello:
+    """Return the other agent's hello.
+
+    Raises:
+        ValueError: the message is not a hello.
+        IncompleteReadError: the connection has ended.
+    """
+    size = int.from_bytes(await reader.readexactly(4), "big")
+    if size > MAX_HELLO_BYTES:
+        raise ValueError("not an agent")
+    try:
+        return _decode(await reader.readexactly(size))
+    except msgspec.MsgspecError as error:
+        raise ValueError(f"not an agent: {error}") from None
+
+
+def _no_delay(writer: asyncio.StreamWriter) -> None:
+    writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
+class Listener:
+    """The port on which an agent answers the pings of other agents.
+
+    Args:
+        me: returns the hello of this agent.
+        key: the key of the job, for the handshake.
+        say: prints one line for the user.
+        receive: takes the file descriptor of a connection for a peer checkpoint, and duplicates it.
+    """
+
+    def __init__(
+        self,
+        me: Callable[[], AgentHello],
+        key: bytes,
+        say: Callable[[str], None] = lambda text: None,
+        receive: Callable[[int], None] = lambda fd: None,
+    ) -> None:
+        self._receive = receive
+        self._me, self._key = me, key
+        self._limiter = ConnectionLimiter(say)
+        self._server: asyncio.Server | None = None
+        self._open: set[asyncio.StreamWriter] = set()
+
+    async def start(self, host: str, ports: range | None = None) -> str:
+        """Start to listen, and return the address as "host:port".
+
+        Raises:
+            ConfigError: no port is free.
+        """
+        _allow_many_files()
+        sock = listen(host, ports)
+        self._server = await self._limiter.open(self._serve, sock=sock)
+        return join_host_port(host, sock.getsockname()[1])
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._open.add(writer)
+        try:
+            _no_delay(writer)
+            with self._limiter.count_waiting(writer):
+                introduced = self._shake_hands(reader, writer)
+                if not await within(10 * DIAL_TIMEOUT_S, introduced):
+                    return
+            while ping := await within(FORGET_S, reader.read(64)):
+                writer.write(ping)
+                await writer.drain()
+        except (OSError, ValueError, asyncio.IncompleteReadError, asyncio.TimeoutError):
+            pass  # the other agent has gone, or another program has connected
+        finally:
+            self._open.discard(writer)
+            writer.close()
+
+    async def _shake_hands(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> bool:
+        """Exchange hellos if the other end belongs to the job. Return whether pings follow."""
+        if not await accept_from_job(reader, writer, _key_for(self._key, self._me().node)):
+            return False
+        hello = await _receive(reader)
+        if hello.sends_checkpoint:
+            # The sender waits for the hello below, so the agent has not consumed any byte of the
+            # checkpoint yet.
+            cast(asyncio.Transport, writer.transport).pause_reading()
+            self._receive(writer.get_extra_info("socket").fileno())
+        await _send(writer, self._me())
+        return not hello.sends_checkpoint
+
+    def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        for writer in list(self._open):
+            writer.transport.abort()
+
+
+@dataclass(eq=False)
+class _Peer:
+    """An agent that this agent watches.
+
+    Attributes:
+        silent_s: seconds without an answer.
+    """
+
+    node: NodeArrived
+    task: asyncio.Task[None] | None = None
+    silent_s: float = 0.0
+
+
+class Peers:
+    """Watches other agents.
+
+    Args:
+        me, key: see Listener.
+        dead: is called once when an agent has certainly died.
+        silent: is called again and again while any agent misses its pings. It gets the seconds
+            without an answer of each such agent, and the number of all agents that are watched.
+    """
+
+    def __init__(
+        self,
+        me: Callable[[], AgentHello],
+        key: bytes,
+        *,
+        dead: Callable[[NodeArrived], None],
+        silent: Callable[[dict[NodeArrived, float], int], None],
+    ) -> None:
+        self._me, self._key = me, key
+        self._next_report: asyncio.TimerHandle | None = None
+        self._dead, self._silent = dead, silent
+        self._peers: dict[tuple[str, int], _Peer] = {}
+
+    def watch(self, nodes: Iterable[NodeArrived]) -> None:
+        """Watch these agents, and no others, from now on."""
+        wanted = {(node.node, node.incarnation): node for node in nodes if node.address}
+        for key in self._peers.keys() - wanted.keys():
+            self._drop(self._peers.pop(key))
+        for key in wanted.keys() - self._peers.keys():
+            peer = self._peers[key] = _Peer(wanted[key])
+            peer.task = asyncio.get_running_loop().create_task(self._watch_one(peer))
+
+    def close(self) -> None:
+        self.watch(())
+        if self._next_report is not None:
+            self._next_report.cancel()
+
+    @staticmethod
+    def _drop(peer: _Peer) -> None:
+        if peer.task is not None:
+            peer.task.cancel()
+
+    async def _watch_one(self, peer: _Peer) -> None:
+        clock = asyncio.get_running_loop().time
+        pause_s = FIRST_PAUSE_S
+        while True:
+            began_s = clock()
+            answer = await dial(
+                peer.node.node, peer.node.address, self._me(), self._key, DIAL_TIMEOUT_S
+            )
+            if isinstance(answer, Connection):
+                if self._is_newer_agent(answer.hello, peer.node):
+                    answer.close()
+                    self._dead(peer.node)
+                    return
+                self._on_answer(peer)
+                try:
+                    await self._exchange_pings(peer, answer)
+                finally:
+                    answer.close()
+                if clock() - began_s > PING_S:
+                    pause_s = FIRST_PAUSE_S
+                    continue  # connect again at once to find out why the connection has ended
+                # Something closes each connection soon after its start.
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, DIAL_TIMEOUT_S / 2)
+            elif answer is Refused:
+                self._dead(peer.node)
+                return
+            else:
+                # A dying process closes its connections and its port one after the other, so the
+                # port may refuse connections only a moment later. Hence the first pause is short.
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, DIAL_TIMEOUT_S / 2)
+                self._on_silence(peer, clock() - began_s)
+
+    def _is_newer_agent(self, hello: AgentHello, node: NodeArrived) -> bool:
+        """Return whether a later agent of the same node has answered.
+
+        The handshake has proved the name of the node. The same agent may still send an older
+        incarnation, if it does not know yet that it is registered.
+        """
+        return hello.incarnation is not None and hello.incarnation > node.incarnation
+
+    async def _exchange_pings(self, peer: _Peer, connection: Connection) -> None:
+        """Send pings until the connection ends, or until one of them is not answered in time.
+
+        After a missing answer, the caller opens a new connection. TCP repeats lost data after
+        pauses that double each time, so the old connection would notice too late that the network
+        works again.
+        """
+        clock = asyncio.get_running_loop().time
+        while True:
+            began_s = clock()
+            if not connection.ping():
+                return
+            try:
+                heard = await within(PING_S, connection.reader.read(64))
+            except asyncio.TimeoutError:
+                self._on_silence(peer, clock() - began_s)
+                return
+            except OSError:
+                return
+            if not heard:
+                return
+            self._on_answer(peer)
+            try:  # wait until the next ping is due, or until the connection ends
+                if not await within(PING_S, connection.reader.read(64)):
+                    return
+            except asyncio.TimeoutError:
+                pass
+            except OSError:
+                return
+
+    def _on_answer(self, peer: _Peer) -> None:
+        peer.silent_s = 0.0
+
+    def _on_silence(self, peer: _Peer, seconds: float) -> None:
+        peer.silent_s += min(seconds, MAX_GAP_S)
+        if self._next_report is None:
+            self._next_report = asyncio.get_running_loop().call_later(REPORT_S, self._report)
+
+    def _report(self) -> None:
+        self._next_report = None
+        if silent_s := {peer.node: peer.silent_s for peer in self._peers.values() if peer.silent_s}:
+            self._silent(silent_s, len(self._peers))
+
+
+def _allow_many_files() -> None:
+    """Raise the limit of open files of this process.
+
+    An agent may need two connections for each other agent. The usual limit of 1,024 files is only
+    enough for 500 agents. Workers keep the old limit, because they are forked from the zygote,
+    which already exists.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    enough = MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_FILES)
+    if soft != resource.RLIM_INFINITY and soft < enough:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (enough, hard))
+
+
+# ---------------------------------------------------------------- connecting
+
+
+class Refused:
+    """The result if nothing listens at the address any more, so the agent has died."""
+
+
+class Unreachable:
+    """The result if nothing answers: the network is broken, or the process does not run."""
+
+
+@dataclass(eq=False)
+class Connection:
+    """An open connection to another agent, after both hellos."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    hello: AgentHello
+
+    def ping(self) -> bool:
+        """Send a ping. Return False if the connection has ended."""
+        if self.writer.is_closing():
+            return False
+        self.writer.write(b".")
+        return True
+
+    def close(self) -> None:
+        self.writer.transport.abort()
+
+
+async def dial(
+    node: str, address: str, me: AgentHello, key: bytes, timeout_s: float
+) -> Connection | type[Refused] | type[Unreachable]:
+    """Connect to the agent of a node and exchange hellos.
+
+    Returns:
+        The connection. `Refused` if nothing listens on that port any more, or if another program
+        does. `Unreachable` if nothing answers.
+    """
+    try:
+        host, port = split_host_port(address, 0)
+    except ValueError:
+        return Unreachable
+    writer: asyncio.StreamWriter | None = None
+    answer: Connection | type[Refused] | type[Unreachable] = Unreachable
+
+    async def attempt() -> Connection:
+        nonlocal writer
+        reader, writer = await asyncio.open_connection(host, port)
+        _no_delay(writer)
+        await connect_to_job(reader, writer, _key_for(key, node))
+        await _send(writer, me)
+        return Connection(reader, writer, await _receive(reader))
+
+    try:
+        answer = await within(timeout_s, attempt())
+    except (ConnectionRefusedError, ValueError, WrongService, OtherJob):
+        answer = Refused
+    except (OSError, EOFError, HungUp, asyncio.TimeoutError):
+        pass
+    finally:  # also after a cancellation, because the event loop would keep the connection open
+        if writer is not None and not isinstance(answer, Connection):
+            writer.transport.abort()
+    return answer
+
+
+async def reaches(
+    node: str, address: str, me: AgentHello, key: bytes, timeout_s: float = DIAL_TIMEOUT_S
+) -> bool:
+    """Return whether the agent of that node answers."""
+    answer = await dial(node, address, me, key, timeout_s)
+    if isinstance(answer, Connection):
+        answer.close()
+        return True
+    return False

@@ -1,0 +1,1 @@
+"""Everything that the agent writes for people and for their tools."""

@@ -1,0 +1,320 @@
+"""The messages of `resilient-run` on stderr, while the job runs and when it ends.
+
+On a terminal, there is also a progress line. After a failure, the report has the last word.
+`resilient-run` adds nothing to the output of an unmodified script that does not fail.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, TextIO
+
+from resilient.control import events as ev
+from resilient.control.job.coordinator import UNVERIFIED
+from resilient.control.job.policy import CONFIG_ERROR
+from resilient.control.job.resume_point import lost_text
+from resilient.control.model import (
+    ErrorInfo,
+    Fault,
+    JobState,
+    Outcome,
+    Phase,
+    Plan,
+    ResumeKind,
+    Worker,
+)
+from resilient.control.ranks import describe, from_ranks, from_spans, iterate
+from resilient.errors import ConfigError
+from resilient.report.journal import read_journal
+from resilient.report.summary import summarize
+from resilient.report.text import error_message, fault_text, summary_text
+from resilient.stderr import one_line, printable
+from resilient_run.output.journal import JournalWriter
+from resilient_run.output.nonblocking_stderr import NonblockingStream
+
+PROGRAM = "resilient-run"
+_SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED)  # not printed for each worker
+_LONG_SET_UP_S = 1.0
+_PHASES = {"forming": "starting", "collecting": "waiting for ranks", "closed": "ending"}
+
+
+class StepTimer:
+    """Estimates the time of a step from successive results of `Agent.describe`."""
+
+    def __init__(self) -> None:
+        self._seen: deque[tuple[float, int]] = deque(maxlen=100)  # times and steps
+
+    def step_s(self, status: Mapping[str, Any]) -> float | None:
+        """Record a status. Return the mean time of the recent steps, or None if it is unknown."""
+        seen, step = self._seen, max(status["steps"].values(), default=0)
+        if status["phase"] != Phase.RUNNING.value or (seen and step < seen[-1][1]):
+            seen.clear()
+        elif not seen or step != seen[-1][1]:
+            seen.append((status["since_s"], step))
+        return (seen[-1][0] - seen[0][0]) / (step - seen[0][1]) if len(seen) > 1 else None
+
+
+class Console:
+    """Prints events, the progress line and the report."""
+
+    def __init__(self, stream: TextIO | None = None) -> None:
+        self._stream = NonblockingStream(stream or sys.stderr)
+        self._num_rows = 0  # of the terminal, while the progress line has the last one
+        self._is_closed = False
+        self._timer = StepTimer()
+        self._recovering_since_s: float | None = None
+        self._set_up_s = 0.0  # of the newest recovery
+        self._has_told_set_up = False
+        self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
+        self._shown_errors: set[tuple[str, str]] = set()  # types and lines, of tracebacks
+
+    # ------------------------------------------------------------ lines
+
+    def tell(
+        self, before: JobState, event: ev.Event, decision: ev.Decision, now_s: float, step: int
+    ) -> None:
+        """Print a decision of the coordinator, if it matters to the user.
+
+        step: the highest number of committed steps of any worker of this node.
+        """
+        if isinstance(event, ev.Alike):
+            event = event.event
+        after = decision.state
+        was, phase = before.phase, after.phase
+        if isinstance(event, ev.WorkerExited) and event.note and phase is not Phase.CLOSED:
+            self.say(f"{_who(before.plan, event.worker)}: {event.note.splitlines()[0]}")
+        failed = event if isinstance(event, ev.WorkerFailed) and not event.in_collective else None
+        if failed is not None and failed.error.mismatch is not None:
+            failed = None  # the script has raised no error
+        newest = max(after.committed_step, step)
+        if phase is Phase.STOPPING and was is not Phase.STOPPING:
+            self._recovering_since_s, self._error = now_s, None
+            if failed is None:
+                self.say(f"step {newest}: " * after.managed + decision.reason)
+        # For a ConfigError, print only the final line, which says what to change.
+        if failed is not None and failed.error.type_name != CONFIG_ERROR:
+            self._tell_error(_who(before.plan, failed.worker), failed.error, newest)
+        if isinstance(event, ev.WorkerRestored) and event.set_up_s is not None:
+            self._set_up_s = event.set_up_s
+        since_s = self._recovering_since_s
+        if isinstance(event, ev.WorkerStepped) and since_s is not None and not before.stepped:
+            took_ms = 1000 * (now_s - since_s)
+            self.say(f"step {event.step - 1} is committed, {took_ms:.0f} ms later")
+            self._tell_set_up(now_s - since_s)
+            self._recovering_since_s = None
+            self._show_traceback()
+        has_written = (after.persisted_step or 0) >= after.committed_step
+        is_over = was is Phase.COLLECTING and phase is Phase.CLOSED
+        if is_over and after.outcome is Outcome.DONE and not has_written:
+            self.say(decision.reason)
+        if after.min_nodes_deadline_s is not None and before.min_nodes_deadline_s is None:
+            self.say(decision.reason)
+        for effect in decision.effects:
+            self._tell_effect(before.plan, effect, decision.reason, after.root_cause)
+
+    def _tell_set_up(self, recovery_s: float) -> None:
+        """Say how to shorten the set-up of the script, the first time that it is worth it."""
+        if self._set_up_s > max(_LONG_SET_UP_S, recovery_s / 2) and not self._has_told_set_up:
+            self._has_told_set_up = True
+            self.say(
+                f"the script's set-up before job.protect() took {self._set_up_s:.1f} s of this "
+                "recovery. Import modules and load data before the train function is called, keep "
+                "other slow results with job.build(lambda: ...), and create the model with the "
+                "same seed on all ranks"
+            )
+
+    def _tell_error(self, who: str, error: ErrorInfo, step: int) -> None:
+        """Write the error of the train function, once if many ranks raise the same one."""
+        known = self._error[1] if self._error is not None else None
+        if known is None or (known.type_name, known.frame) != (error.type_name, error.frame):
+            self.say(f"step {step}: {who} raised {error_message(error)} ({error.frame})")
+        self._error = self._error or (who, error)
+
+    def _show_traceback(self) -> None:
+        """Write the traceback of the error that the job has recovered from, the first time.
+
+        If the error ends the job or the process, the rank prints the traceback itself.
+        """
+        if self._error is None or self._error[1].ends_process:
+            return
+        who, error = self._error
+        if (error.type_name, error.frame) not in self._shown_errors:
+            self._shown_errors.add((error.type_name, error.frame))
+            # The text may come from another node. With the indentation, it cannot begin a line.
+            lines = printable(error.text.rstrip()).replace("\n", "\n  ")
+            self._write(f"the job continues. This is the traceback of {who}:\n  {lines}")
+
+    def tell_plan(self, plan: Plan) -> None:
+        """Print that this node enters a generation, if another node has decided it."""
+        if plan.generation == 0:
+            self.say(f"{plan.world_size} ranks on {plan.num_nodes} nodes start")
+        else:
+            self.say(
+                f"generation {plan.generation}: {plan.world_size} ranks on {plan.num_nodes} nodes "
+                f"continue from step {plan.resume_point.step}"
+            )
+
+    def _tell_effect(
+        self, last: Plan | None, effect: ev.Effect, reason: str, cause: Fault | None
+    ) -> None:
+        if isinstance(effect, ev.PublishPlan) and effect.plan.generation > 0:
+            plan = effect.plan
+            source = {ResumeKind.INITIAL: "the beginning", ResumeKind.DISK: "disk"}.get(
+                plan.resume_point.kind
+            )
+            lost = list(iterate(from_spans(plan.resume_point.lost)))
+            num_shards = plan.resume_point.num_shards
+            note = f"; in memory {lost_text(lost, num_shards)}" if lost else ""
+            after = f", after {fault_text(cause)}" if cause is not None else ""
+            if cause is not None and cause.hang:  # the text would make the next line too long
+                self.say(f"{cause.hang}, at step {cause.step}")
+                after = ""
+            ranks = f"{plan.world_size} ranks continue"
+            if plan.world_size == 1:
+                ranks = "1 rank continues"
+            if plan.in_new_processes:
+                ranks += " in new processes"
+            self.say(
+                f"generation {plan.generation}{after}: {ranks} from step "
+                f"{plan.resume_point.step} (from {source or _memory_of(plan, last)}{note})"
+            )
+        elif (
+            isinstance(effect, ev.PublishPlan) and effect.plan.resume_point.kind is ResumeKind.DISK
+        ):
+            self.say(f"continuing from step {effect.plan.resume_point.step}, from disk")
+        elif isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
+            what = "{} ends" if effect.after_s else "killing {}"
+            self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")
+        elif isinstance(effect, ev.ExcludeSlot):
+            self.say(f"local rank {effect.slot.local_rank} is left out: {effect.reason}")
+        elif (isinstance(effect, ev.Persist) and 0 in effect.shards) or (
+            isinstance(effect, ev.Stop) and effect.outcome is Outcome.MISCONFIGURED
+        ):
+            self.say(reason)  # for other outcomes, the report has the reason
+
+    def say(self, text: str) -> None:
+        """Print one line at once.
+
+        The text may come from another node. So control characters and line breaks are removed from
+        it.
+        """
+        self._write(one_line(text))
+
+    def _write(self, text: str) -> None:
+        self._stream.write(f"{PROGRAM}: {text}\n")
+
+    # ------------------------------------------------------------ the progress line
+
+    def show(self, status: dict[str, Any]) -> None:
+        """Update the progress line, if stderr is a terminal. The agent calls this a few times per
+        second.
+
+        The workers write to the same terminal at any time. So the line has the last row for itself,
+        and only the rows above it scroll.
+        """
+        num_columns, num_rows = self._terminal_size()
+        if num_rows < 3 or self._is_closed:
+            self._release_row()
+            return
+        text = f"{PROGRAM}: {self._progress(status)}"[: num_columns - 1]
+        # Move the cursor out of the last row, and erase the old line if the terminal has grown.
+        room = "" if num_rows == self._num_rows else "\x1bD\x1b7\r\x1b[J\x1b8\x1bM"
+        self._num_rows = num_rows
+        self._stream.write(room + _in_last_row(text, num_rows, num_rows - 1))
+
+    def _terminal_size(self) -> tuple[int, int]:
+        """Return the columns and rows of the terminal, or zeros if no line may be drawn on it."""
+        if not self._stream.isatty() or os.environ.get("TERM") == "dumb":
+            return 0, 0
+        with suppress(OSError):  # the terminal may belong to another session
+            if os.tcgetpgrp(self._stream.fileno()) != os.getpgrp():
+                return 0, 0  # the job runs in the background of a shell
+        with suppress(OSError):
+            return os.get_terminal_size(self._stream.fileno())
+        return 0, 0
+
+    def _progress(self, status: dict[str, Any]) -> str:
+        step, total = max(status["steps"].values(), default=0), status["total_steps"]
+        parts = [f"step {step}/{total}" if total else f"step {step}"]
+        if status["loss"] is not None:
+            parts.append(f"loss {status['loss']:.4g}")
+        if status["phase"] != Phase.RUNNING.value:
+            parts.append(_PHASES.get(status["phase"], status["phase"]))
+        if step_s := self._timer.step_s(status):
+            parts.append(f"{1 / step_s:.1f} steps/s" if step_s < 1 else f"{step_s:.1f} s/step")
+            if total > step:
+                parts.append(f"{timedelta(seconds=round(min((total - step) * step_s, 1e9)))} left")
+        parts.append(f"ranks: {status['world_size']}")
+        if status["recoveries"]:
+            parts.append(f"recoveries: {status['recoveries']}")
+        return ", ".join(parts)
+
+    def _release_row(self) -> None:
+        if self._num_rows:
+            self._stream.write(_in_last_row("", self._num_rows, self._num_rows))
+            self._num_rows = 0
+
+    def close(self) -> None:
+        """Remove the progress line, and wait until all output is written, if somebody reads it."""
+        self._is_closed = True
+        self._release_row()
+        self._stream.wait_written()
+
+    # ------------------------------------------------------------ the end
+
+    def report(
+        self,
+        journal: JournalWriter,
+        outcome: Outcome,
+        managed: bool,
+        checkpoint_dir: str,
+        *,
+        written_step: int,
+        with_traceback: bool,
+    ) -> None:
+        """Write what `resilient report` says of the run, with the path of the checkpoint.
+
+        written_step: the newest step on disk. It can be newer than the one in the journal.
+        with_traceback: False if the rank that failed first has written it to the same stream.
+        """
+        if outcome is Outcome.MISCONFIGURED or (outcome is Outcome.DONE and not managed):
+            return
+        if outcome is Outcome.DONE:  # the job may have made no step after its last error
+            self._show_traceback()
+        try:
+            events = read_journal(journal.path, journal.unwritten)
+            summary = summarize(events)
+            if written_step > (summary.persisted_step or 0):
+                summary = replace(summary, persisted_step=written_step)
+            text = summary_text(summary, checkpoint_dir, with_traceback=with_traceback)
+        except ConfigError as error:
+            text = str(error)
+        self._write(f"{text}\n{PROGRAM}: journal: {journal.path}")
+
+
+def _in_last_row(text: str, num_rows: int, num_scrolled: int) -> str:
+    """Return the VT100 codes that save the cursor, let the first `num_scrolled` rows scroll,
+    replace the last row by the text, and restore the cursor."""
+    return f"\x1b7\x1b[1;{num_scrolled}r\x1b[{num_rows};1H\x1b[2K{text}\x1b8"
+
+
+def _who(plan: Plan | None, worker: Worker) -> str:
+    rank = plan.rank_of(worker) if plan else None
+    return f"worker {worker.number}" if rank is None else f"rank {rank}"
+
+
+def _memory_of(plan: Plan, last: Plan | None) -> str:
+    resume_point = plan.resume_point
+    source_ranks = {plan.members[rank].worker for rank in resume_point.source_ranks}
+    if last is None or source_ranks.isdisjoint(member.worker for member in last.members):
+        return "a memory checkpoint"  # none of these processes has trained
+    # The same line names the lost rank by its old number, so use the old numbers here, too.
+    ranks = [member.rank for member in last.members if member.worker in source_ranks]
+    former = "" if set(ranks) <= set(resume_point.source_ranks) else "the former "
+    return f"the memory of {former}{describe(from_ranks(ranks))}"

@@ -1,0 +1,260 @@
+"""Reads and checks the `--rdzv-...` options, which say how the nodes of a job find each other.
+
+The options have the same meaning as for torchrun. A job on one node needs no rendezvous, whatever
+backend is given. The nodes of a larger job meet in etcd, or in a rendezvous that the agent at the
+endpoint serves. The constants below show how each key of `--rdzv-conf` is used.
+"""
+
+from __future__ import annotations
+
+import difflib
+import math
+import os
+import re
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from resilient.control.model import Config
+from resilient.errors import ConfigError
+from resilient.rendezvous.etcd import options as etcd_options
+from resilient.stderr import one_line, write
+from resilient.torch_private.elastic import parse_rendezvous_config
+from resilient_run.network.addresses import join_host_port, split_host_port
+
+DEFAULT_PORT = 29400  # the default of torchrun's backend c10d
+DEFAULT_MASTER_PORT = 29500  # the default of torchrun's backend static
+MAX_ID_LENGTH = 200
+MIN_SECRET_LENGTH = 16  # Somebody who has recorded a connection could guess a shorter one.
+
+_IGNORED = (
+    "close_timeout",
+    "heartbeat_timeout",
+    "keep_alive_interval",
+    "keep_alive_max_attempt",
+    "rank",
+    "read_timeout",
+    "store_type",
+    "use_libuv",
+)
+"""Keys of torchrun that have no effect here, because `resilient-run` does not need them."""
+_C10D_KEYS = ("is_host", "secret_file")
+"""Keys that only the backend c10d has."""
+_TIMES = {
+    "join_timeout": "min_nodes_timeout_s",
+    "timeout": "min_nodes_timeout_s",
+    "last_call_timeout": "last_call_s",
+    "grow_delay": "grow_delay_s",
+    "orphan_timeout": "orphan_timeout_s",
+}
+"""The field of `Config` that each time in --rdzv-conf sets."""
+
+
+@dataclass(frozen=True)
+class RendezvousOptions:
+    """How the nodes of the job find each other.
+
+    Attributes:
+        backend: "memory" (a job on one node), "etcd3" or "c10d".
+        run_id: the id of the job. It is the same on all nodes.
+        spec: options that must be the same on all nodes. See resilient.rendezvous.JobSpec.
+        secret: the secret of the job, for c10d. b"": there is none.
+        etcd: the `EtcdOptions`, for etcd3.
+        host, port: the endpoint, for c10d.
+        is_host: whether this node serves the rendezvous, for c10d. None: it does if `host` is an
+            address of this machine.
+        ttl_s: the time that a lease lasts without a renewal.
+        connect_timeout_s: how long to wait for the rendezvous at the start.
+    """
+
+    backend: str = "memory"
+    run_id: str = ""
+    spec: Mapping[str, str] = field(default_factory=dict)
+    secret: bytes = field(default=b"", repr=False)
+    etcd: Any = None
+    host: str = ""
+    port: int = 0
+    is_host: bool | None = None
+    ttl_s: int = 10
+    connect_timeout_s: float = 60.0
+
+    @property
+    def has_peers(self) -> bool:
+        return self.backend != "memory"
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The addresses of the rendezvous as "host:port". A job on one node has none."""
+        if self.backend == "c10d":
+            return (join_host_port(self.host, self.port),)
+        return self.etcd.endpoints if self.has_peers else ()
+
+
+def read(args: Any, secret: str | None) -> RendezvousOptions:
+    """Return how the nodes find each other. A mistake raises a ConfigError.
+
+    Args:
+        args: the values of all options, after `options.read_values`.
+        secret: the value of RESILIENT_RDZV_SECRET. None: it is not set.
+    """
+    backend, conf = args.rdzv_backend, args.rdzv_conf or {}
+    run_id = "" if args.rdzv_id == "none" else args.rdzv_id  # "none" is torchrun's default
+    if args.standalone and args.nnodes != "1:1":
+        raise ConfigError(f"--standalone is for one node, but --nnodes is {args.nnodes}")
+    if args.standalone or (args.nnodes == "1:1" and backend in ("static", "c10d")):
+        if args.node_rank:
+            raise ConfigError(f"--node-rank {args.node_rank}: with one node it can only be 0")
+        return RendezvousOptions(run_id=run_id or _new_run_id(args))
+    if backend == "etcd3":
+        options = _etcd(args, conf, run_id)
+    elif backend in ("c10d", "static"):
+        options = _c10d(args, conf, run_id or "none", secret)
+    elif backend in ("etcd", "etcd-v2"):
+        raise ConfigError(
+            f"--rdzv-backend {backend} uses the v2 API, which etcd has removed. Use etcd3"
+        )
+    else:
+        raise ConfigError(f"--rdzv-backend {backend}: must be etcd3, c10d or static")
+    _check_run_id(options.run_id)
+    return replace(
+        options,
+        ttl_s=etcd_options.parse_lease(conf.get("lease", str(etcd_options.DEFAULT_TTL_S))),
+        connect_timeout_s=_seconds("connect_timeout", conf.get("connect_timeout", "60")),
+    )
+
+
+def _new_run_id(args: Any) -> str:
+    """Return a new id that contains the name of the script. The log directory gets the same
+    name."""
+    name = os.path.basename(os.path.abspath(str(args.training_script))).removesuffix(".py")
+    readable = re.sub(r"[^\w.-]", "_", name)[:40]
+    return f"{readable}-{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
+
+
+def _etcd(args: Any, conf: Mapping[str, str], run_id: str) -> RendezvousOptions:
+    if not args.rdzv_endpoint:
+        raise ConfigError("--rdzv-backend etcd3 needs --rdzv-endpoint HOST:PORT[,HOST:PORT...]")
+    etcd, _ = etcd_options.etcd_options(args.rdzv_endpoint, conf)
+    if not run_id:  # two jobs in one etcd would have the same id
+        raise ConfigError("give the job an --rdzv-id of its own, and use it on all nodes")
+    _refuse_keys(conf, _C10D_KEYS)
+    return RendezvousOptions("etcd3", run_id, etcd=etcd)
+
+
+def _c10d(args: Any, conf: Mapping[str, str], run_id: str, secret: str | None) -> RendezvousOptions:
+    endpoint, is_host = args.rdzv_endpoint, None
+    what = f"--rdzv-endpoint {endpoint}"
+    if args.rdzv_backend == "static":
+        is_host = int(args.node_rank) == 0
+        if not endpoint:
+            master = str(args.master_addr).strip("[]")
+            endpoint = join_host_port(master, args.master_port or DEFAULT_MASTER_PORT)
+            what = "--master-addr and --master-port"
+    if not endpoint:
+        raise ConfigError(
+            f"--nnodes {args.nnodes} with --rdzv-backend c10d needs --rdzv-endpoint HOST[:PORT]. "
+            "HOST is the node that serves the rendezvous"
+        )
+    try:
+        host, port = split_host_port(endpoint, DEFAULT_PORT)
+    except ValueError:
+        raise ConfigError(f"{what}: must be HOST or HOST:PORT") from None
+    if "is_host" in conf:
+        is_host = _yes_or_no("is_host", conf["is_host"])
+    _refuse_keys(conf, [key for key in etcd_options.KEYS if key != "lease"])
+    return RendezvousOptions(
+        "c10d", run_id, secret=_secret(conf, secret), host=host, port=port, is_host=is_host
+    )
+
+
+def _secret(conf: Mapping[str, str], secret: str | None) -> bytes:
+    """Return the secret of the job, from the file in --rdzv-conf or from the environment."""
+    source = "RESILIENT_RDZV_SECRET"
+    if "secret_file" in conf:
+        source = f"--rdzv-conf secret_file={conf['secret_file']}"
+        secret = etcd_options.first_line("secret_file", conf["secret_file"])
+    if secret is None:
+        return b""
+    if len(secret) < MIN_SECRET_LENGTH:
+        raise ConfigError(
+            f"{source}: the secret has fewer than {MIN_SECRET_LENGTH} characters. Make one with "
+            "`openssl rand -hex 32`"
+        )
+    return secret.encode(errors="surrogateescape")
+
+
+def _check_run_id(run_id: str) -> None:
+    if run_id == "torchrun":
+        raise ConfigError("--rdzv-id torchrun is reserved: choose another id")
+    if "/" in run_id or not run_id.isprintable() or len(run_id) > MAX_ID_LENGTH:
+        raise ConfigError(
+            f"--rdzv-id {run_id[:60]!r}: must be up to {MAX_ID_LENGTH} printable characters "
+            "without a slash"
+        )
+
+
+# ---------------------------------------------------------------- --rdzv-conf
+
+
+def read_conf(text: str) -> dict[str, str]:
+    """Return the settings without the keys that no backend has, which torchrun ignores too.
+
+    One line names these keys. Their values are not printed, because one may be a password.
+    """
+    if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":  # a shell keeps doubled quotes
+        write("resilient-run: ignoring the quotes around the value of --rdzv-conf")
+        text = text[1:-1]
+    conf = parse_rendezvous_config(text)
+    known = {*_TIMES, *_IGNORED, *_C10D_KEYS, *etcd_options.KEYS, "connect_timeout"}
+    unknown = []
+    for key in conf.keys() - known:
+        close = difflib.get_close_matches(key, known, n=1)
+        unknown.append(f"{key} (did you mean {close[0]}?)" if close else key)
+    if unknown:
+        names = ", ".join(sorted(unknown))
+        write(f"resilient-run: ignoring unknown keys of --rdzv-conf: {one_line(names)}")
+    return {key: value for key, value in conf.items() if key in known}
+
+
+def times(conf: Mapping[str, str]) -> dict[str, float]:
+    """Return the times in --rdzv-conf by their names in `Config`, in seconds."""
+    return {_TIMES[key]: _seconds(key, value) for key, value in conf.items() if key in _TIMES}
+
+
+def job_settings(config: Config, ttl_s: int) -> dict[str, str]:
+    """Return the settings that must be the same on all nodes: the times of `Config` and the lease.
+
+    The other keys only say how one node connects, and some of them are secret.
+    """
+    seconds = {key: getattr(config, name) for key, name in _TIMES.items() if key != "timeout"}
+    seconds["lease"] = ttl_s
+    return {f"--rdzv-conf {key}": f"{value:.15g}" for key, value in seconds.items()}
+
+
+def _refuse_keys(conf: Mapping[str, str], keys: Sequence[str]) -> None:
+    """Refuse keys of another backend. The job would run without their secret or certificate."""
+    for key in keys:
+        if key in conf:
+            raise ConfigError(f"--rdzv-conf {key}=… belongs to another --rdzv-backend: remove it")
+
+
+def _seconds(key: str, value: str) -> float:
+    try:
+        seconds = float(value)
+    except ValueError:
+        seconds = math.nan
+    if not 0 < seconds < math.inf and not (
+        seconds == 0 and key in ("last_call_timeout", "grow_delay")
+    ):
+        raise ConfigError(f"--rdzv-conf {key}={value}: must be a positive number")
+    return seconds
+
+
+def _yes_or_no(key: str, value: str) -> bool:
+    if value.lower() in ("1", "true", "yes", "t", "y"):
+        return True
+    if value.lower() in ("0", "false", "no", "f", "n"):
+        return False
+    raise ConfigError(f"--rdzv-conf {key}={value}: must be true or false")

@@ -1,0 +1,94 @@
+"""Finds out why a process has ended or does not run, and writes the error file for the scheduler.
+
+These functions decide nothing and raise no errors. Information that is not available is left out.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from typing import Any
+
+from resilient.control.model import ErrorInfo, Fault
+from resilient.report.text import fault_text
+from resilient.stderr import write
+
+_STATES = {
+    "T": "stopped (SIGSTOP)",
+    "t": "stopped by a debugger",
+    "D": "waiting in the kernel (disk, network file system or driver)",
+    "Z": "ended, but not yet reaped",
+}
+MAX_TEXT_BYTES = 100_000
+
+
+def process_state(pid: int | None) -> str:
+    """Return the letter for the state of the process in /proc, or "" if there is no such
+    process."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return file.read().rpartition(b")")[2].split()[0].decode()
+    except (OSError, IndexError):
+        return ""
+
+
+def is_stopped(pid: int | None) -> bool:
+    """Return whether the process is stopped, so that it cannot run at all."""
+    return process_state(pid) in ("T", "t")
+
+
+def describe_state(pid: int | None) -> str:
+    """Return why the process does not run, or "" if the kernel does not say it."""
+    return _STATES.get(process_state(pid), "")
+
+
+def read_error_file(path: str) -> ErrorInfo | None:
+    """Return the exception that a worker has written in the format of torch elastic, or None."""
+    try:
+        if not path or os.path.getsize(path) > 4 * MAX_TEXT_BYTES:
+            return None
+        with open(path) as file:
+            message = json.load(file)["message"]
+        if isinstance(message, str):
+            return ErrorInfo(message.partition(":")[0], "", message[:MAX_TEXT_BYTES])
+        extra = message.get("extraInfo", {})
+        text = str(extra.get("py_callstack", message.get("message", "")))
+        name = str(extra.get("type_name") or str(message.get("message", "")).partition(":")[0])
+        frame, at_import = str(extra.get("frame", "")), extra.get("at_import") is True
+        return ErrorInfo(name, frame, text[-MAX_TEXT_BYTES:], at_import=at_import)
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return None
+
+
+def write_error_file(path: str, reason: str, cause: Fault | None = None, source: str = "") -> None:
+    """Write why the job has failed to a file in torch elastic's format, for the scheduler.
+
+    Args:
+        path: the path of the file. "": no file is written.
+        reason: why the job has ended.
+        cause: the first failure.
+        source: the error file of the worker that failed first. Its content is copied, as torchrun
+            does. There is no such file if the worker was killed or ran on another node.
+    """
+    if not path:
+        return
+    content: Any
+    message: Any
+    try:
+        with open(source) as file:
+            content = json.load(file)
+        message = content["message"]
+    except (OSError, ValueError, LookupError, TypeError):
+        text = reason if cause is None else f"{fault_text(cause)}: {reason}"
+        callstack = cause.error.text if cause is not None and cause.error is not None else text
+        extra = {"py_callstack": callstack, "timestamp": str(int(time.time()))}
+        message = {"message": text, "extraInfo": extra}
+        content = {"message": message}
+    if cause is not None and isinstance(message, dict):
+        message["errorCode"] = cause.status or 1
+    try:
+        with open(path, "w") as file:
+            json.dump(content, file)
+    except OSError as error:
+        write(f"resilient-run: TORCHELASTIC_ERROR_FILE cannot be written: {error}")

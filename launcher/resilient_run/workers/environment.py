@@ -1,0 +1,125 @@
+"""The environment variables of a worker. They are the same as with torchrun."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+
+from resilient.control.model import Member, Plan, Slot
+from resilient.report import metrics
+from resilient_run.options import Options
+
+OF_A_RANK = (
+    "RANK",
+    "LOCAL_RANK",
+    "WORLD_SIZE",
+    "LOCAL_WORLD_SIZE",
+    "GROUP_RANK",
+    "GROUP_WORLD_SIZE",
+    "ROLE_RANK",
+    "ROLE_WORLD_SIZE",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+)
+"""Variables that depend on the rank. A spare does not have them."""
+
+
+def of_member(
+    options: Options, plan: Plan, member: Member, roles: Mapping[str, str], restart_count: int
+) -> dict[str, str]:
+    """Return the variables that depend on the rank and the generation. roles: by node."""
+    nodes = list(plan.nodes)
+    local = plan.ranks_on(member.slot.node)
+    role = roles.get(member.slot.node)
+    other_nodes = [node for node in nodes if roles.get(node) != role]
+    of_other_roles = [rank for node in other_nodes for rank in plan.ranks_on(node)]
+    return {
+        "RANK": str(member.rank),
+        "LOCAL_RANK": "0" if options.virtual_local_rank else str(member.slot.local_rank),
+        "WORLD_SIZE": str(plan.world_size),
+        "LOCAL_WORLD_SIZE": str(len(local)),
+        "GROUP_RANK": str(nodes.index(member.slot.node)),
+        "GROUP_WORLD_SIZE": str(len(nodes)),
+        "ROLE_RANK": str(member.rank - sum(rank < member.rank for rank in of_other_roles)),
+        "ROLE_WORLD_SIZE": str(plan.world_size - len(of_other_roles)),
+        "MASTER_ADDR": plan.store[0],
+        "MASTER_PORT": str(plan.store[1]),
+        "TORCHELASTIC_RESTART_COUNT": str(restart_count),
+        **_of_device(options, member.slot),
+    }
+
+
+def of_process(
+    options: Options,
+    plan: Plan | None,
+    slot: Slot | None,
+    roles: Mapping[str, str],
+    restart_count: int,
+    error_file: str,
+    run_directory: str = "",
+) -> Mapping[str, str | None]:
+    """Return the variables of a new process, in addition to those of the agent. None removes a
+    variable.
+
+    A spare does not get the variables of a rank.
+    """
+    environment: dict[str, str | None] = {
+        "ROLE_NAME": options.role,
+        "TORCHELASTIC_RESTART_COUNT": str(restart_count),
+        "TORCHELASTIC_MAX_RESTARTS": str(options.config.max_restarts),
+        "TORCHELASTIC_RUN_ID": options.run_id,
+        # The agent runs the store. Rank 0 connects to it like the other ranks.
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+        "TORCHELASTIC_ERROR_FILE": "" if error_file == os.devnull else error_file,
+        "TORCHELASTIC_SIGNALS_TO_HANDLE": options.signals_to_handle,
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1"),
+        # The health checks number the devices like NVML, which uses the order on the PCI bus. By
+        # default, CUDA puts the fastest device first.
+        "CUDA_DEVICE_ORDER": os.environ.get("CUDA_DEVICE_ORDER", "PCI_BUS_ID"),
+    }
+    # Without this, gloo would look up the name of the host, and use the address that it gets.
+    variables = ["GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME"]
+    if options.rendezvous.has_peers:
+        variables.append("NCCL_SOCKET_IFNAME")
+    for variable in variables if options.interface else ():
+        environment[variable] = os.environ.get(variable) or options.interface
+    if options.checkpoint_dir:
+        directory = os.path.abspath(options.checkpoint_dir)
+        environment["RESILIENT_CHECKPOINT"] = (
+            f"{directory},{options.checkpoint_every},{options.checkpoint_keep},"
+            f"{options.checkpoint_keep_every},{options.checkpoint_compress:d}"
+        )
+    if options.slow_ranks == "rebalance":
+        environment["RESILIENT_REBALANCE"] = "1"
+    if options.verify_every:
+        environment["RESILIENT_VERIFY"] = str(options.verify_every)
+    if run_directory:
+        directory = os.path.abspath(os.path.join(run_directory, metrics.DIRECTORY))
+        environment["RESILIENT_METRICS"] = directory
+    member = None
+    if plan is not None and slot is not None:
+        member = next((m for m in plan.members_on(slot.node) if m.slot == slot), None)
+    if plan is not None and member is not None:
+        environment.update(of_member(options, plan, member, roles, restart_count))
+    else:
+        environment.update(dict.fromkeys(OF_A_RANK))
+        if slot is not None:
+            environment.update(_of_device(options, slot))
+    return environment
+
+
+def _of_device(options: Options, slot: Slot) -> dict[str, str]:
+    """Return the variables for --virtual-local-rank, with which each worker sees only one device.
+
+    If the job has fewer devices than workers, several workers share a device.
+    """
+    if not options.virtual_local_rank:
+        return {}
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if visible is None:
+        return {"CUDA_VISIBLE_DEVICES": str(slot.local_rank), "RESILIENT_OWN_DEVICE": "1"}
+    devices = [device.strip() for device in visible.split(",")]
+    found = {"CUDA_VISIBLE_DEVICES": devices[slot.local_rank % len(devices)]}
+    if options.num_slots <= len(devices):
+        found["RESILIENT_OWN_DEVICE"] = "1"
+    return found

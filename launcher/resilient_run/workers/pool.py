@@ -1,0 +1,861 @@
+"""Starts, watches and stops the workers of one node.
+
+`WorkerPool` decides nothing. It carries out effects, such as "start this worker". It turns what it
+observes into events, and gives them to the callback `see`. It observes the messages of the workers,
+the end of their processes, and progress pages that do not change any more.
+
+Some effects take a while. For example, the stacks of the workers must be on the disk before the
+next effect aborts the generation. During such an effect, `is_holding` is True, and the agent keeps
+all further effects until `resume` is called.
+
+A recovery never waits for a timer or for polling: the zygote reports the end of a process, and
+messages arrive through sockets. Only the progress pages are polled, because a worker that hangs
+sends nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from resilient.control import events as ev
+from resilient.control.cluster.hang_detector import Detector
+from resilient.control.job import hangs
+from resilient.control.job.placement import show
+from resilient.control.job.slow_ranks import WorkSummary
+from resilient.control.model import ErrorInfo, Harm, Member, Plan, StateCopy, Worker
+from resilient.errors import ConfigError
+from resilient.health.host import num_oom_kills
+from resilient.imports import IMPORTED_AHEAD
+from resilient.ipc import wire
+from resilient.ipc.node_memory import NodeMemory
+from resilient.ipc.page import Activity, Reading
+from resilient_run.checkpoints.writer import WriterProcess
+from resilient_run.exit_codes import exit_code
+from resilient_run.network.peers import Connection
+from resilient_run.options import Options
+from resilient_run.workers import diagnostics, environment, probe, stacks
+from resilient_run.workers.logs import Logs, WorkerLogs
+from resilient_run.workers.process import WorkerProcess, ZygoteChannel
+from resilient_run.workers.rank_pages import RankPages
+from resilient_run.zygote import scratch
+from resilient_run.zygote import zygote as zg
+
+POLL_S = 0.1
+FROZEN_WRITER_TIMEOUT_S = 5.0
+"""A worker that writes the last checkpoint is killed if it stays stopped for this long."""
+SPARE_DELAY_S = 0.25
+"""Spares start a little later, because their start takes processor time from the first step."""
+MIN_MODULES = 100
+"""The zygote imports modules ahead only if the script has imported at least this many from large
+packages. Otherwise the script starts quickly anyway."""
+IMPORT_DELAY_S = 1.0
+"""Seconds from the first step until the zygote imports the modules of the script. The imports take
+processor time."""
+ZYGOTE_TIMEOUT_S = 10.0  # If the zygote needs longer to fork or reap a worker, it counts as lost.
+SWEEP_DELAY_S = 1.0
+"""Seconds from the end of a worker until its temporary files are removed."""
+ENDED = "ended"  # the state of a rank whose process has ended
+RANK_STATES = (*(activity.name.lower() for activity in Activity), ENDED)
+
+
+class WorkerPool:
+    """All workers of this node.
+
+    Args:
+        see: takes the events.
+        say: prints one line for the user.
+        resume: is called when `is_holding` has become False.
+        lost: is called when the zygote has ended or does not answer.
+        connect: see `WriterProcess`.
+        fail: is called with the error if the job cannot begin.
+
+    Attributes:
+        processes: every worker from the request to fork it until it is reaped.
+        plan: the newest plan that the workers were told to enter, or were started with.
+        managed: the script is a managed script. It is known when the first worker reaches the
+            train function.
+        restart_count: how often all workers of an unmodified script were restarted.
+        num_entered: the number of generations that this node has entered, without the first one.
+        is_holding: the last effect is still in progress, so no other effect may be carried out.
+        roles: the role of each node. See rendezvous_session.RendezvousSession.
+        worker_logs: the log files of every worker that was ever started on this node.
+    """
+
+    def __init__(
+        self,
+        options: Options,
+        zygote: ZygoteChannel,
+        logs: Logs,
+        *,
+        see: Callable[[ev.Event], None],
+        say: Callable[[str], None],
+        resume: Callable[[], None],
+        lost: Callable[[], None],
+        connect: Callable[[], Awaitable[Connection | None]],
+        fail: Callable[[Exception], None],
+    ) -> None:
+        self.options = options
+        self.zygote = zygote
+        self.logs = logs
+        self.processes: dict[Worker, WorkerProcess] = {}
+        self.plan: Plan | None = None
+        self.managed = False
+        self.restart_count = 0
+        self.num_entered = 0
+        self.is_holding = False
+        self.roles: Mapping[str, str] = {}
+        self.worker_logs: dict[Worker, WorkerLogs] = {}
+        self.is_warm: asyncio.Future[None] | None = None
+        self.detector = Detector(options.limits)
+        self.rank_pages = RankPages()
+        self._memory = NodeMemory.create()
+        self.writer = WriterProcess(zygote, self._memory, say, connect)
+        self._reported_checkpoints: tuple[StateCopy, ...] = ()
+        self._persisted_by_ended = 0  # the newest step on disk that dead workers have reported
+        self.work = WorkSummary()
+        self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
+        self._hung_ranks: set[int] = set()  # the ranks that began a hang in the newest generation
+        self._see, self._say, self._resume = see, say, resume
+        self._lost, self._fail = lost, fail
+        self._zygote_timers: dict[Worker, asyncio.TimerHandle] = {}
+        self._delayed_spares: dict[Worker, tuple[asyncio.TimerHandle, ev.StartWorker]] = {}
+        self._kill_when_forked: set[Worker] = set()
+        self._terminated: set[Worker] = set()
+        self._may_persist = True
+        self._enters_once = False  # a process can call the train function only once
+        self._reentry_errors: set[tuple[str, str]] = set()  # the type and the frame of each error
+        self._imports: tuple[str, ...] = ()  # modules that the train function needs
+        self._rehearses = options.rehearse
+        # The order for spares. It exists from the first step of a generation until the next fault.
+        self._rehearsal: wire.Rehearsal | None = None
+        self._aborted_generation = -1
+        self._has_zygote = True
+        self._is_closed = False
+        self._all_gone: asyncio.Future[None] | None = None
+        self._num_oom_kills = num_oom_kills()
+        self._handlers: dict[type[Any], Callable[[Any], None]] = {
+            ev.AbortGeneration: self._abort_generation,
+            ev.DumpStacks: self._dump_stacks,
+            ev.TerminateWorker: self._terminate,
+            ev.KillWorker: self._kill,
+            ev.Persist: self._persist,
+            ev.ScanCheckpoints: lambda effect: self._send(effect.worker, wire.FindCheckpoint()),
+            ev.Close: self._close_workers,
+            ev.Stop: self._stop_workers,
+        }
+
+    # ------------------------------------------------------------ life
+
+    def open(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
+        """Start to watch the zygote and the workers. The future is done when workers can be
+        forked."""
+        self.loop = loop
+        self.is_warm = loop.create_future()
+        loop.add_reader(self.zygote.socket, self._on_zygote)
+        loop.call_later(POLL_S, self._poll)
+        return self.is_warm
+
+    def close(self) -> None:
+        """Stop watching the zygote and the workers."""
+        self._is_closed = True
+        self.loop.remove_reader(self.zygote.socket)
+
+    async def wait_all_gone(self, timeout_s: float) -> bool:
+        """Kill all workers. Return whether all of them have ended within this time."""
+        for timer, _ in self._delayed_spares.values():
+            timer.cancel()
+        self._delayed_spares.clear()
+        try:
+            for worker in sorted(self.processes):
+                self._kill(ev.KillWorker(worker, "this node leaves"))
+        except ConnectionError:
+            return True  # the workers have died with the zygote
+        if not self._has_zygote:
+            # The workers were killed, but without the zygote, nobody reports their end.
+            return False
+        if self.processes:
+            self._all_gone = self.loop.create_future()
+            await asyncio.wait([self._all_gone], timeout=timeout_s)
+        return not self.processes
+
+    def kill_without_zygote(self) -> None:
+        """Kill what the workers have started, after the zygote has ended or has stopped answering.
+
+        The workers themselves die with the zygote.
+        """
+        # It may only be stopped. It was not reaped yet, so the pid is still its own.
+        os.kill(self.zygote.pid, signal.SIGKILL)
+        for process in self.processes.values():
+            process.kill_group()
+        self._has_zygote = False
+
+    def ends(self, note: str) -> list[ev.WorkerExited]:
+        """Return an exit event for each living worker.
+
+        The agent uses these events when it gives up and does not wait for the real ones.
+        """
+        processes = sorted(self.processes.items())
+        return [_exited(process, -signal.SIGKILL, note) for _, process in processes]
+
+    # ------------------------------------------------------------ effects
+
+    def carry_out(self, effect: ev.Effect) -> None:
+        """Carry out an effect, except StartWorker.
+
+        Raises:
+            ConnectionError: the zygote has ended.
+        """
+        self._handlers[type(effect)](effect)
+
+    def start_worker(self, effect: ev.StartWorker, plan: Plan | None) -> None:
+        """Start a worker with the rank that its slot has in the plan, or a spare after
+        SPARE_DELAY_S. Raises the same error as `carry_out`."""
+        self.restart_count = max(self.restart_count, effect.restart_count)
+        if effect.slot is None:
+            timer = self.loop.call_later(SPARE_DELAY_S, self._launch_spare, effect)
+            self._delayed_spares[effect.worker] = (timer, effect)
+        else:
+            self._launch(effect, plan)
+
+    def _launch_spare(self, effect: ev.StartWorker) -> None:
+        if self._delayed_spares.pop(effect.worker, None) is not None and not self._is_closed:
+            try:
+                self._launch(effect, None)
+            except ConnectionError:
+                self._lost()
+
+    def _launch(self, effect: ev.StartWorker, plan: Plan | None) -> None:
+        try:
+            self._fork(effect, plan)
+        except ConnectionError:
+            raise
+        except OSError as error:
+            # Report this like a fork that has failed: the job may be able to continue without this
+            # worker.
+            self._see(ev.WorkerExited(effect.worker, 1, note=f"could not be started: {error}"))
+
+    def _fork(self, effect: ev.StartWorker, plan: Plan | None) -> None:
+        worker, slot = effect.worker, effect.slot
+        has_rank = plan is not None and plan.rank_of(worker) is not None
+        if has_rank and slot is not None:
+            logs = self.logs.of_slot(effect.restart_count, slot.local_rank)
+        else:
+            logs = self.logs.of_worker(effect.restart_count, worker.number)
+            if slot is not None:
+                self.logs.take_slot(effect.restart_count, logs, slot.local_rank)
+        values = environment.of_process(
+            self.options,
+            plan,
+            slot,
+            self.roles,
+            effect.restart_count,
+            logs.error_file,
+            self.logs.run_directory,
+        )
+        every = self.options.memory_checkpoint_every
+        path = f"/proc/{os.getpid()}/fd/{self._memory.fd}"
+        memory = f"{path},{'' if every is None else every},{self.options.checkpoint_every}"
+        values = {**values, "RESILIENT_MEMORY": memory}
+        attach = self.options.launch.kind != "command"
+        process = self.zygote.fork(worker, slot, values, logs, attach=attach)
+        self.processes[worker] = process
+        self.worker_logs[worker] = logs
+        self.loop.add_reader(process.socket, self._on_worker, process)
+        self._zygote_timers[worker] = self.loop.call_later(ZYGOTE_TIMEOUT_S, self._lost)
+        if plan is not None and not self.managed:
+            self.plan = plan
+            workers = [member.worker for member in self._local_members(plan)]
+            self.detector.watch(plan.generation, workers, time.monotonic(), managed=False)
+
+    def _kill(self, effect: ev.KillWorker) -> None:
+        if effect.after_s:
+            at_once = replace(effect, after_s=0.0)
+            self.loop.call_later(effect.after_s, self._kill, at_once)
+            return
+        to_come = self._delayed_spares.pop(effect.worker, None)
+        if to_come is not None:
+            to_come[0].cancel()
+            self._see(ev.WorkerExited(effect.worker, -signal.SIGKILL, note="was never launched"))
+            return
+        process = self.processes.get(effect.worker)
+        if process is not None and process.pidfd is None:
+            self._kill_when_forked.add(effect.worker)
+        elif process is not None:
+            process.kill()
+
+    def _terminate(self, effect: ev.TerminateWorker) -> None:
+        if effect.worker in self.processes:
+            self._terminated.add(effect.worker)
+            self.zygote.signal_group(effect.worker.number, effect.signum)
+
+    def _send(self, worker: Worker, message: wire.Message, fds: tuple[int, ...] = ()) -> None:
+        process = self.processes.get(worker)
+        if process is not None:
+            process.send(message, fds)
+
+    def allow_checkpoints(self, allowed: bool) -> None:
+        """Tell the workers whether they may write checkpoints."""
+        if allowed is not self._may_persist:
+            self._may_persist = allowed
+            for worker in self.processes:
+                self._send(worker, wire.MayPersist(allowed))
+
+    def _close_workers(self, effect: ev.Close) -> None:
+        for worker in effect.workers:
+            self._send(worker, wire.ReturnFromMain())
+        self.detector.close(time.monotonic())
+
+    def _stop_workers(self, effect: ev.Stop) -> None:
+        code = exit_code(effect.outcome, None, None)
+        for worker in effect.workers:
+            self._send(worker, wire.EndScript(code, effect.reason))
+
+    def forward(self, signum: int) -> None:
+        """Send SIGUSR1 or SIGUSR2 to every worker."""
+        for process in self.processes.values():
+            process.kill(signum)
+
+    # ------------------------------------------------------------ generations
+
+    def _local_members(self, plan: Plan) -> list[Member]:
+        """Return the members of the plan that are on this node."""
+        return plan.members_on(self.options.node)
+
+    def enter(self, plan: Plan) -> None:
+        """Tell this node's members of the plan to enter the generation."""
+        self.plan = plan
+        self._memory.enter(plan.generation)
+        members = self._local_members(plan)
+        pages = [process.page for process in self.processes.values()]
+        injections = self.rank_pages.injections_left(self.options.injections, pages)
+        for member in members:
+            page = self.rank_pages.predecessor(plan, member.rank, member.worker)
+            start = wire.Start(
+                generation=plan.generation,
+                rank=member.rank,
+                local_rank=member.slot.local_rank,
+                world_size=plan.world_size,
+                store_host=plan.store[0],
+                store_port=plan.store[1],
+                resume_point=plan.resume_point,
+                first_world_size=plan.first_world_size,
+                environment=environment.of_member(
+                    self.options, plan, member, self.roles, self.restart_count
+                ),
+                injections=injections,
+                mesh=plan.mesh,
+                donors=tuple(rank for _, rank in plan.donors),
+                in_new_process=self._enters_once or plan.in_new_processes,
+            )
+            self._send(member.worker, start, () if page is None else (page.fd,))
+            process = self.processes.get(member.worker)
+            if process is not None and process.slot != member.slot:
+                process.kill(signal.SIGCONT)  # the spare may have been stopped with SIGSTOP
+        for number, (donor, _) in enumerate(plan.donors):
+            if donor.node == self.options.node:
+                self._send(
+                    donor, wire.Donate(plan.generation, number, *plan.store, plan.resume_point)
+                )
+        now_s = time.monotonic()
+        suspects = [m.worker for m in members if m.rank in self._hung_ranks]
+        self.detector.watch(plan.generation, [m.worker for m in members], now_s, suspects=suspects)
+        self._hung_ranks = set()
+        self._steps_read = {member.rank: plan.resume_point.step for member in members}
+        self.work.begin(self._steps_read)
+        self.rank_pages.enter(plan, {w: p.page for w, p in self.processes.items()})
+        self.loop.call_soon(self._finish_entering, plan, members)
+
+    def _finish_entering(self, plan: Plan, members: list[Member]) -> None:
+        """Do the rest of `enter` that the workers do not have to wait for."""
+        if plan.generation > 0:
+            self.num_entered += 1
+        for member in members:
+            process = self.processes.get(member.worker)
+            if process is not None and process.slot != member.slot:
+                process.slot = member.slot
+                self.logs.take_slot(self.restart_count, process.logs, member.slot.local_rank)
+
+    def _persist(self, effect: ev.Persist) -> None:
+        """Have a worker write a checkpoint.
+
+        The small state of a rank whose process has ended is only in its old progress
+        page. So the worker first gets these pages.
+        """
+        if 0 in effect.shards:
+            for rank, page in self.rank_pages.orphaned(effect.step):
+                self._send(effect.worker, wire.LeaveRandom(effect.step, rank), (page.fd,))
+        order = wire.WriteCheckpoint(
+            effect.step, effect.sharding_id, effect.shards, effect.attempt, effect.from_memory
+        )
+        self._send(effect.worker, order)
+        if process := self.processes.get(effect.worker):
+            process.unanswered_attempt = effect.attempt
+
+    def _kill_frozen_writers(self) -> None:
+        """Kill workers that a signal has stopped while they write the last checkpoint.
+
+        Another worker can then write the checkpoint. This method counts polls instead of seconds,
+        because the agent may have been stopped together with its workers.
+        """
+        if self.plan is None or self.plan.world_size == 1:
+            return  # no other worker has the state
+        for process in self.processes.values():
+            is_frozen = process.unanswered_attempt is not None and diagnostics.is_stopped(
+                process.pid
+            )
+            process.num_frozen_polls = process.num_frozen_polls + 1 if is_frozen else 0
+            if process.num_frozen_polls * POLL_S > FROZEN_WRITER_TIMEOUT_S:
+                process.kill()
+
+    def _abort_generation(self, effect: ev.AbortGeneration) -> None:
+        self._abort(effect.generation, effect.workers, effect.reason)
+
+    def abort_all(self, generation: int, reason: str) -> None:
+        """Tell every worker to leave this generation and all older ones."""
+        self._abort(generation, tuple(self.processes), reason)
+
+    def _abort(self, generation: int, workers: tuple[Worker, ...], reason: str) -> None:
+        abort = wire.Abort(generation, reason)
+        self._rehearsal, self._aborted_generation = None, generation
+        for worker in workers:
+            self._send(worker, abort)
+        self.detector.stop()
+        processes = [self.processes[worker] for worker in workers if worker in self.processes]
+        stopped = probe.stopped_inside(generation, processes)
+        if stopped is not None:
+            self._see(stopped)
+        for process in processes:
+            if process.left is not None and process.page.read().activity == Activity.STARTING:
+                self._report_for_restarting(process, generation)
+        for timer, spare in list(self._delayed_spares.values()):
+            timer.cancel()
+            self._launch_spare(spare)
+
+    def _report_for_restarting(self, process: WorkerProcess, generation: int) -> None:
+        """Report for a rank that is continuing in a new process.
+
+        The rank cannot report by itself before the new process has run the script up to the train
+        function. Without a report, the job would kill it, although it may have the only copy of the
+        state.
+        """
+        left = process.left
+        assert left is not None
+        report = wire.LeftAfterAbort(generation, left.step, left.state_copies, left.persisted_step)
+        self._see(_report_of(process.worker, report))
+
+    def _dump_stacks(self, effect: ev.DumpStacks) -> None:
+        """Read the stacks of these workers. Further effects wait until this is done."""
+        workers = [self.processes[w] for w in effect.workers if w in self.processes]
+        if workers and self.plan is not None:
+            self.is_holding = True
+            self.loop.create_task(self._read_stacks(workers, self.plan))
+
+    async def _read_stacks(self, workers: list[WorkerProcess], plan: Plan) -> None:
+        # The abort waits for the stacks, but the interrupt timeout is already running. So the
+        # flight recorders get only a tenth of this timeout.
+        found = await stacks.read(workers, plan, self.options.config.interrupt_timeout_s / 10)
+        for group in hangs.suspects(found, has_mesh=plan.mesh is not None):
+            self._hung_ranks.update(group.ranks)
+        self.is_holding = False
+        self._see(ev.StacksRead(plan.generation, found))
+        self._resume()
+
+    # ------------------------------------------------------------ replies of the zygote
+
+    def _on_zygote(self) -> None:
+        try:
+            while (received := self.zygote.receive()) is not None:
+                reply, fds = received
+                if isinstance(reply, zg.ImportsDone):
+                    self._on_imports_done(reply)
+                elif isinstance(reply, zg.Forked):
+                    self._on_forked(reply, fds[0])
+                elif isinstance(reply, zg.ForkFailed):
+                    note = f"could not be started: {reply.error}"
+                    self._on_exited(reply.number, 1, note)
+                else:
+                    self._on_exited(reply.number, reply.status)
+        except ConnectionError:
+            self._lost()
+        except OSError as error:
+            self._fail(error)
+
+    def _on_imports_done(self, reply: zg.ImportsDone) -> None:
+        if reply.error:
+            self._fail(ConfigError(reply.error))
+        elif self.is_warm is not None and not self.is_warm.done():
+            self.is_warm.set_result(None)
+
+    def _on_forked(self, reply: zg.Forked, pidfd: int) -> None:
+        worker = Worker(self.options.node, reply.number)
+        process = self.processes[worker]
+        process.pid, process.pidfd = reply.pid, pidfd
+        self._zygote_timers.pop(worker).cancel()
+        self.loop.add_reader(pidfd, self._on_ended, worker, pidfd)
+        if worker in self._kill_when_forked:
+            self._kill_when_forked.discard(worker)
+            process.kill()
+
+    def _on_ended(self, worker: Worker, pidfd: int) -> None:
+        """Handle the end of a worker that the kernel has reported.
+
+        Only the zygote knows the exit status, so the worker stays in `processes` until the zygote
+        reports.
+        """
+        self.loop.remove_reader(pidfd)
+        self._zygote_timers[worker] = self.loop.call_later(ZYGOTE_TIMEOUT_S, self._lost)
+
+    def _on_exited(self, number: int, status: int, note: str = "") -> None:
+        worker = Worker(self.options.node, number)
+        process = self.processes[worker]
+        self._on_worker(process)  # first handle the messages that the worker sent before it ended
+        del self.processes[worker]
+        self._rehearsal = None  # if a rehearsal has killed a spare, it would kill the next one, too
+        timer = self._zygote_timers.pop(worker, None)
+        if timer is not None:
+            timer.cancel()
+        self.loop.remove_reader(process.socket)
+        if process.pidfd is not None:
+            self.loop.remove_reader(process.pidfd)
+        place = stacks.place_of_crash(process.logs.stacks) if status else ""
+        notes = note, place and f"crashed at {place}", self._diagnose(process, status)
+        event = replace(_exited(process, status, "\n".join(filter(None, notes))), place=place)
+        event = replace(event, persisted_step=self._newest_on_disk(event.persisted_step))
+        self._persisted_by_ended = max(self._persisted_by_ended, event.persisted_step or 0)
+        self._report_memory_checkpoints()
+        self.rank_pages.on_exit(worker, process.page)
+        process.close()
+        # Remove the temporary files later. This must not delay a recovery, and processes that the
+        # worker has started may still need a moment to die.
+        path = scratch.of_worker(self.options.launch.scratch, number)
+        self.loop.call_later(SWEEP_DELAY_S, scratch.remove_of_worker, path)
+        self._see(event)
+        if not self.processes and self._all_gone is not None and not self._all_gone.done():
+            self._all_gone.set_result(None)
+
+    def _diagnose(self, process: WorkerProcess, status: int) -> str:
+        """Return notes for the user that help to find out why a worker has failed."""
+        if status == 0:
+            return ""
+        lines = []
+        if status == -signal.SIGKILL and self._num_oom_kills is not None:
+            now = num_oom_kills()
+            if now is not None and now > self._num_oom_kills:
+                lines.append(
+                    "out of memory: the kernel's OOM killer has killed a process of this cgroup"
+                )
+                self._num_oom_kills = now
+        last = process.logs.last_lines()
+        if last:
+            lines.append(f"the last lines of {process.logs.stderr}:\n{last}")
+        if stacks.size(process.logs.stacks) > 0:
+            lines.append(f"stacks: {process.logs.stacks}")
+        return "\n".join(lines)
+
+    # ------------------------------------------------------------ messages of the workers
+
+    def _on_worker(self, process: WorkerProcess) -> None:
+        try:
+            while (message := process.receive()) is not None:
+                self._on_message(process, message)
+        except wire.WireError as error:
+            self._say(f"worker {process.worker.number}: {error}")
+        except ConnectionError:
+            self._lost()
+        if process.is_silent:  # otherwise the event loop would call this method again and again
+            self.loop.remove_reader(process.socket)
+
+    def _on_message(self, process: WorkerProcess, message: wire.FromWorker) -> None:
+        worker = process.worker
+        if isinstance(message, wire.Ready):
+            process.ready = True
+            if not self.managed:
+                self.managed = True
+                self.zygote.always_kill_groups()
+                may_send = message.parallel is not None and self.options.rendezvous.has_peers
+                if self.options.checkpoint_every or may_send:
+                    self.writer.start()
+            self._see(ev.WorkerReady(worker, message.persisted_step, message.parallel))
+            if (self._imports or self._rehearsal) and not self._is_member(worker):
+                process.send(wire.Import(self._imports, self._rehearsal))
+        elif isinstance(message, wire.Joined):
+            process.unanswered_attempt = None  # it has joined a generation, so it writes no more
+            self._see(ev.WorkerJoined(worker, message.generation))
+            if self._rehearses and not message.can_rehearse:
+                self._rehearses = False
+                self._say(
+                    "--rehearse has no effect, because it does not support GPUs, parallel=, FSDP2 "
+                    "or init_process_group=False"
+                )
+        elif isinstance(message, wire.SetUp):
+            process.set_up = message
+        elif isinstance(message, wire.Restored):
+            self.rank_pages.restored(worker)
+            set_up, generation = process.set_up, message.generation
+            set_up_s = set_up.seconds if set_up and set_up.generation == generation else None
+            self._see(ev.WorkerRestored(worker, generation, set_up_s))
+        elif isinstance(message, wire.Stepped):
+            self._see(ev.WorkerStepped(worker, message.generation, message.step))
+            if self._rehearses and message.generation > self._aborted_generation:
+                self._begin_rehearsals()
+        elif isinstance(message, wire.CheckpointOnDisk):
+            if message.attempt == process.unanswered_attempt:
+                process.unanswered_attempt = None
+            self._see(ev.Persisted(worker, message.step, message.note, message.attempt))
+        elif isinstance(message, wire.CollectiveFound):
+            process.collective = message.name
+        elif isinstance(message, wire.DrainRequest):
+            # If all workers of an unmodified script are restarted, one of them may just have
+            # reached a train function. It then takes the SIGTERM of this agent for a request to
+            # stop the job.
+            if worker not in self._terminated:
+                self._see(ev.DrainRequested(message.signum))
+        elif isinstance(message, wire.Imported):
+            self._imports = max(self._imports, message.modules, key=len)
+            self._tell_spares(wire.Import(message.modules))
+            known = tuple(m for m in message.modules if m.partition(".")[0] in IMPORTED_AHEAD)
+            if self.options.launch.forks and len(known) >= MIN_MODULES:
+                self.loop.call_later(
+                    IMPORT_DELAY_S, self._import_for_later_workers, known, message.environment
+                )
+        else:
+            process.left = message
+            self._report_memory_checkpoints()
+            if isinstance(message, wire.Failed) and message.error.reentered:
+                self._check_reentry_error(message.error)
+            report = _report_of(worker, message)
+            # A train function that has returned may have changed the model after the checkpoint of
+            # its last step. Only the worker knows this, so the leader must ask the worker to write
+            # this step.
+            if not isinstance(report, ev.WorkerFinished):
+                report = replace(report, persisted_step=self._newest_on_disk(report.persisted_step))
+            self._see(report)
+
+    def _tell_spares(self, order: wire.Import) -> None:
+        for process in self.processes.values():
+            if process.ready and not self._is_member(process.worker):
+                process.send(order)
+
+    def _begin_rehearsals(self) -> None:
+        """Let the spares rehearse, because the recovery is over and torch's caches are filled."""
+        plan = self.plan
+        if plan is not None and self._rehearsal is None:
+            last = plan.members_on(plan.runs[-1].node)[-1]
+            values = environment.of_member(self.options, plan, last, self.roles, self.restart_count)
+            del values["MASTER_PORT"]  # a rehearsal must not reach the store of the ranks
+            size = plan.first_world_size or plan.world_size
+            self._rehearsal = wire.Rehearsal(plan.generation + 1, size, values)
+            self._tell_spares(wire.Import((), self._rehearsal))
+
+    def _newest_on_disk(self, known: int | None) -> int | None:
+        """Return `known`, or a newer step that the writer process has published."""
+        written = self._memory.persisted_step
+        return written if written > (known or 0) else known
+
+    def _report_memory_checkpoints(self) -> None:
+        """Report the checkpoints in the memory of this node, if they have changed."""
+        if self._is_closed:
+            return
+        found = self._memory.checkpoints()
+        if self.options.memory_checkpoint_every == 0:  # report only steps that are not on disk
+            found = [its for its in found if its.step > (self._memory.persisted_step or -1)]
+        state_copies = tuple(
+            StateCopy(
+                its.step,
+                "memory",
+                its.generation,
+                its.shard,
+                its.num_shards,
+                sharding_id=its.sharding_id,
+            )
+            for its in found
+            # A shard without a sharding id is a copy that is meant only for the disk.
+            if its.num_shards == 1 or its.sharding_id
+        )
+        if state_copies != self._reported_checkpoints:
+            self._reported_checkpoints = state_copies
+            self._see(ev.CheckpointsInMemory(self.options.node, state_copies))
+
+    def _import_for_later_workers(self, modules: tuple[str, ...], known: dict[str, str]) -> None:
+        if self._has_zygote and not self._is_closed:
+            of_script = {k: v for k, v in known.items() if k not in environment.OF_A_RANK}
+            try:
+                self.zygote.import_ahead(modules, of_script)
+            except ConnectionError:
+                self._lost()
+
+    def _check_reentry_error(self, error: ErrorInfo) -> None:
+        """Find out whether a process can call the train function only once.
+
+        `error` was raised when a process called the train function again. Only the second error of
+        the same kind counts, because the first one may be a coincidence.
+        """
+        if error.harm is Harm.MEMORY:  # the coordinator handles this, see `Plan.in_new_processes`
+            return
+        kind = error.type_name, error.frame
+        if kind in self._reentry_errors and not self._enters_once:
+            self._enters_once = True
+            self._say(
+                f"the train function cannot be called twice in one process ({error.frame}). After "
+                "a fault, each rank therefore continues in a new process, which takes seconds. To "
+                "avoid this, run that line only once in each process, for example before main()"
+            )
+        self._reentry_errors.add(kind)
+
+    def _is_member(self, worker: Worker) -> bool:
+        """Return whether the worker has a rank in the newest generation."""
+        return self.plan is not None and self.plan.rank_of(worker) is not None
+
+    # ------------------------------------------------------------ polling of the progress pages
+
+    def _poll(self) -> None:
+        if self._is_closed:
+            return
+        self.loop.call_later(POLL_S, self._poll)
+        pulses = (probe.pulse(process) for process in self.processes.values())
+        findings = self.detector.observe(pulses, time.monotonic())
+        if findings.pace is not None:
+            self._see(findings.pace)
+        if findings.hung is not None and self.options.detect_hangs:
+            self._see(probe.with_stopped(findings.hung, self.processes))
+        if self.options.detect_hangs:
+            self._kill_frozen_writers()
+        self._measure_work()
+        self.writer.poll()
+
+    def _measure_work(self) -> None:
+        """Read how long the ranks have worked in their newest steps."""
+        plan = self.plan
+        if plan is None or not self._steps_read:
+            return
+        for member in self._local_members(plan):
+            process, after = self.processes.get(member.worker), self._steps_read[member.rank]
+            steps = probe.steps(process, plan.generation, after) if process else {}
+            if steps:
+                self._steps_read[member.rank] = max(steps)
+                self.work.add(member.rank, steps.values())
+        ranks = self.work.take(plan.num_nodes, time.monotonic())
+        if ranks:
+            self._see(ev.WorkMeasured(self.options.node, plan.generation, ranks))
+
+    @property
+    def newest_step(self) -> int:
+        """The highest number of committed steps of any worker of this node."""
+        return max((p.page.read().step for p in self.processes.values()), default=0)
+
+    @property
+    def newest_checkpoint(self) -> int | None:
+        """The newest step that this node knows to be on disk, or 0.
+
+        None: rank 0, which writes the checkpoints, is on another node.
+        """
+        if self.plan is None or 0 not in self.plan.ranks_on(self.options.node):
+            return None
+        steps = (process.page.read().persisted_step or 0 for process in self.processes.values())
+        return max([self._memory.persisted_step, *steps])
+
+    def newest_copies(self) -> dict[str, int | None]:
+        """Return the newest steps in the memory of the nodes and on disk.
+
+        The result is empty unless this node has rank 0, which knows what is on disk.
+        """
+        plan, on_disk = self.plan, self.newest_checkpoint
+        if plan is None or on_disk is None or self._is_closed or not self.managed:
+            return {}
+        in_memory = [
+            checkpoint.step
+            for checkpoint in self._memory.checkpoints()
+            if checkpoint.num_shards == 1  # for shards, only the ranks know what other nodes have
+            if checkpoint.generation == plan.generation or checkpoint.step <= plan.resume_point.step
+        ]
+        return {
+            "memory": max(in_memory, default=None),
+            **self._memory.whole_steps(),
+            "disk": max(on_disk, self._persisted_by_ended) or None,
+        }
+
+    def pids(self) -> list[int]:
+        """Return the pids of all workers of this node. Can be called from any thread."""
+        return [process.pid for process in list(self.processes.values()) if process.pid]
+
+    def describe(self) -> dict[str, Any]:
+        """Return the state of this node's ranks as JSON values. Dictionaries have the ranks as
+        keys."""
+        members = self._local_members(self.plan) if self.plan is not None else []
+        living = {m.rank: self.processes[m.worker] for m in members if m.worker in self.processes}
+        readings = {rank: process.page.read() for rank, process in living.items()}
+        now_ns = time.monotonic_ns()
+        losses = [reading.loss for reading in readings.values() if reading.loss is not None]
+        return {
+            "total_steps": max((reading.total_steps for reading in readings.values()), default=0),
+            "loss": sum(loss / len(losses) for loss in losses) if losses else None,
+            "generation": self.plan.generation if self.plan is not None else -1,
+            "world_size": self.plan.world_size if self.plan is not None else 0,
+            "mesh": show(self.plan) if self.plan is not None else "",
+            "steps": {
+                rank: reading.ticks if reading.generation < 0 else reading.step
+                for rank, reading in readings.items()
+            },
+            "states": {m.rank: _state(readings.get(m.rank)) for m in members},
+            "last_step_s": {
+                rank: (now_ns - reading.step_ns) / 1e9 if reading.step_ns else None
+                for rank, reading in readings.items()
+            },
+            "work": {
+                rank: {"data": work.data_s, "compute": work.compute_s, "wait": work.wait_s}
+                for rank, work in self.work.newest.items()
+            },
+            "recoveries": self.num_entered,
+            "spares": sum(1 for process in self.processes.values() if process.slot is None),
+            "pids": {rank: process.pid for rank, process in living.items()},
+        }
+
+
+def _state(reading: Reading | None) -> str:
+    """Return one of RANK_STATES."""
+    if reading is None:
+        return ENDED
+    # The page of an unmodified script only shows that its optimizer makes steps.
+    is_training = reading.generation < 0 and reading.ticks
+    return (Activity.TRAINING if is_training else reading.activity).name.lower()
+
+
+def _exited(process: WorkerProcess, status: int, note: str) -> ev.WorkerExited:
+    """Return the exit event of a worker. The progress page still shows its last step."""
+    reading = process.page.read()
+    return ev.WorkerExited(
+        process.worker,
+        status,
+        step=reading.step,
+        persisted_step=reading.persisted_step,
+        began_s=reading.fault_ns / 1e9 if reading.fault_ns else None,
+        note=note,
+        error=diagnostics.read_error_file(process.logs.error_file) if status > 0 else None,
+        optimizer_steps=reading.ticks if reading.generation < 0 else None,
+    )
+
+
+def _report_of(
+    worker: Worker, message: wire.LeftAfterAbort | wire.Failed | wire.Finished
+) -> ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished:
+    """Return the event for a worker's report that it has left the train function."""
+    known = (message.generation, message.step)
+    persisted_step = message.persisted_step
+    if isinstance(message, wire.Failed):
+        return ev.WorkerFailed(
+            worker,
+            *known,
+            error=message.error,
+            in_collective=message.in_collective,
+            state_copies=message.state_copies,
+            persisted_step=persisted_step,
+        )
+    event = ev.WorkerFinished if isinstance(message, wire.Finished) else ev.WorkerInterrupted
+    return event(worker, *known, state_copies=message.state_copies, persisted_step=persisted_step)

@@ -1,0 +1,70 @@
+"""Reads the progress of workers, and finds out which of them the kernel has stopped.
+
+A worker does not have to answer for this, because its progress page is shared memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from msgspec.structs import replace
+
+from resilient.control.cluster.hang_detector import Activity, Pulse
+from resilient.control.events import WorkersHung
+from resilient.control.job.slow_ranks import WorkTimes
+from resilient.control.model import Worker
+from resilient_run.workers import diagnostics
+from resilient_run.workers.process import WorkerProcess
+
+
+def pulse(process: WorkerProcess) -> Pulse:
+    """Return the progress of a worker, for the hang detector."""
+    reading = process.page.read()
+    is_in_section = reading.activity == Activity.SECTION
+    return Pulse(
+        process.worker,
+        reading.generation,
+        reading.step,
+        Activity(reading.activity),
+        reading.progress_ns / 1e9,
+        commit_s=reading.commit_ns / 1e9,
+        section=reading.section,
+        section_timeout_s=reading.section_timeout_ns / 1e9,
+        ticks=reading.ticks,
+        is_stopped=is_in_section and diagnostics.is_stopped(process.pid),
+    )
+
+
+def steps(process: WorkerProcess, generation: int, after: int) -> dict[int, WorkTimes]:
+    """Return how the worker has spent the steps after that one, by step."""
+    reading = process.page.read()
+    if reading.generation != generation or reading.activity < Activity.TRAINING:
+        return {}  # the page still shows the last generation
+    return {
+        times.step: WorkTimes(
+            times.data_ns / 1e9, times.compute_ns / 1e9, times.wait_ns / 1e9, times.num_samples
+        )
+        for times in process.page.step_times(after)
+    }
+
+
+def with_stopped(hung: WorkersHung, workers: Mapping[Worker, WorkerProcess]) -> WorkersHung:
+    """Put the workers first that the kernel has stopped, because they cannot leave the
+    generation."""
+    stopped = tuple(
+        w for w in hung.workers if w in workers and diagnostics.is_stopped(workers[w].pid)
+    )
+    others = tuple(worker for worker in hung.workers if worker not in stopped)
+    return replace(hung, workers=(*stopped, *others), stopped=stopped)
+
+
+def stopped_inside(generation: int, workers: Iterable[WorkerProcess]) -> WorkersHung | None:
+    """Return the workers that the kernel has stopped inside that generation, or None."""
+    stopped = {w.worker: w for w in workers if diagnostics.is_stopped(w.pid)}
+    pulses = [its for its in map(pulse, stopped.values()) if its.generation == generation]
+    if not pulses:
+        return None
+    began_s = min(its.progress_s for its in pulses)
+    standing = tuple(its.worker for its in pulses)
+    hung = WorkersHung(generation, standing, max(its.step for its in pulses), began_s)
+    return replace(hung, stopped=standing)

@@ -1,0 +1,232 @@
+"""`WorkerProcess`, a worker as the agent sees it, and `ZygoteChannel`, the agent's connection to
+the zygote.
+
+Both stay valid after the process behind them has ended. Signals are sent through a pidfd, so they
+can never reach another process that got the same pid. The progress page outlives its worker. Only
+the zygote, which is the parent of all workers, reports that a worker has ended. A closed socket
+does not show it, because a forked data-loader process may still hold the socket open.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import signal
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from resilient.control.model import Slot, Worker
+from resilient.ipc import wire
+from resilient.ipc.page import Page
+from resilient_run.workers.logs import WorkerLogs
+from resilient_run.zygote import zygote as zg
+
+SEND_TIMEOUT_S = 5.0
+
+
+@dataclass
+class WorkerProcess:
+    """One worker, from the request to fork it until it is reaped.
+
+    Attributes:
+        slot: None for a spare.
+        pid, pidfd: None until the zygote has answered.
+        ready: it has reached the train function.
+        observed: it writes its stacks when it gets the signal for that. A command (`--no-python`)
+            does not.
+        is_silent: its end of the socket is closed, so no message can come any more.
+        left: its report when it last left the train function.
+        collective: its answer to the last `wire.FindCollective`; None until it has answered.
+        set_up: its last message about the set-up of the script.
+        unanswered_attempt: the attempt of a `wire.WriteCheckpoint` that it has not answered.
+        num_frozen_polls: how many consecutive polls have found it stopped in that attempt.
+    """
+
+    worker: Worker
+    slot: Slot | None
+    page: Page
+    logs: WorkerLogs
+    socket: socket.socket
+    pid: int | None = None
+    pidfd: int | None = None
+    ready: bool = False
+    observed: bool = True
+    is_silent: bool = False
+    left: wire.LeftAfterAbort | wire.Failed | wire.Finished | None = None
+    collective: str | None = None
+    set_up: wire.SetUp | None = None
+    unanswered_attempt: int | None = None
+    num_frozen_polls: int = 0
+
+    def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:
+        """Send a message. Return False if the worker has ended, or if its socket is full because it
+        does not read."""
+        try:
+            socket.send_fds(self.socket, [wire.encode(message)], fds)
+        except (BrokenPipeError, ConnectionResetError, BlockingIOError):
+            return False
+        return True
+
+    def receive(self) -> wire.FromWorker | None:
+        """Return the next message, or None if there is none now.
+
+        Raises:
+            WireError: the worker has sent something that is not a message.
+        """
+        try:
+            data = self.socket.recv(zg.MAX_DATAGRAM_BYTES)
+        except (BlockingIOError, ConnectionResetError):
+            return None
+        if not data:
+            self.is_silent = True
+            return None
+        return wire.decode_from_worker(data)
+
+    def kill(self, signum: int = signal.SIGKILL) -> None:
+        """Send a signal to the worker alone. The zygote kills what a dead worker has left
+        behind."""
+        if self.pidfd is not None:
+            try:
+                signal.pidfd_send_signal(self.pidfd, signum)
+            except ProcessLookupError:
+                pass
+
+    def kill_group(self) -> None:
+        """Kill the process group of the worker, after the zygote, which usually does this, has
+        ended."""
+        if self.pid is not None:
+            assert self.pid > 1, self.pid
+            try:
+                os.killpg(self.pid, signal.SIGKILL)
+            except (ProcessLookupError, PermissionError):
+                pass
+
+    def close(self) -> None:
+        """Close the socket and the pidfd. The page stays open, because the next worker of the rank
+        may need it."""
+        self.socket.close()
+        if self.pidfd is not None:
+            os.close(self.pidfd)
+            self.pidfd = None
+
+
+class ZygoteChannel:
+    """The agent's end of the connection to the zygote.
+
+    It never blocks, except while the zygote has too many unread requests.
+
+    Every method that sends raises ConnectionError if the zygote has ended, or has not read any
+    request for SEND_TIMEOUT_S.
+    """
+
+    def __init__(self, pid: int, channel: socket.socket) -> None:
+        assert pid > 1, pid
+        self.pid = pid
+        self.socket = channel
+        channel.setblocking(False)
+
+    def fork(
+        self,
+        worker: Worker,
+        slot: Slot | None,
+        environment: Mapping[str, str | None],
+        logs: WorkerLogs,
+        *,
+        attach: bool,
+    ) -> WorkerProcess:
+        """Ask the zygote for a worker. It replies with `Forked`, and later with `Exited`.
+
+        Args:
+            attach: give the worker a socket, a progress page and a stacks file. A command gets
+                none.
+
+        Raises:
+            OSError: this machine has no file descriptor or memory left for the worker.
+        """
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        ours.setblocking(False)
+        local_rank = None if slot is None else slot.local_rank
+        request = zg.Fork(worker.number, dict(environment), logs.stdout, logs.stderr, local_rank)
+        try:
+            stacks_fd = os.open(logs.stacks, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        except OSError:  # the disk is full; start the worker anyway
+            stacks_fd = os.open(os.devnull, os.O_WRONLY)
+        try:
+            page = Page.create(f"worker-{worker.number}")
+            self._send(request, [theirs.fileno(), page.fd, stacks_fd] if attach else [])
+        finally:
+            theirs.close()
+            os.close(stacks_fd)
+        return WorkerProcess(worker, slot, page, logs, ours, observed=attach)
+
+    def fork_writer(self, memory_fd: int) -> socket.socket:
+        """Ask the zygote for a writer process. Return a socket that reads EOF when it exits."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with ours, theirs:
+            self._send(zg.ForkWriter(), [theirs.fileno(), memory_fd])
+            return ours.dup()
+
+    def kill_writer(self, pid: int) -> None:
+        self.signal_group(-pid, signal.SIGKILL)
+
+    def signal_group(self, number: int, signum: int) -> None:
+        self._send(zg.SignalGroup(number, signum))
+
+    def import_ahead(self, modules: tuple[str, ...], environment: dict[str, str]) -> None:
+        """Have the zygote import modules ahead for the workers that it forks later."""
+        self._send(zg.ImportAhead(modules, environment))
+
+    def always_kill_groups(self) -> None:
+        self._send(zg.AlwaysKillGroup())
+
+    def _send(self, request: zg.Request, fds: list[int] | None = None) -> None:
+        data = zg.encode(request)
+        try:
+            try:
+                socket.send_fds(self.socket, [data], fds or [])
+            except BlockingIOError:
+                # The zygote takes about 10 ms for each new worker, so many requests at once fill
+                # the socket.
+                room = select.poll()
+                room.register(self.socket, select.POLLOUT)
+                room.poll(1000 * SEND_TIMEOUT_S)
+                socket.send_fds(self.socket, [data], fds or [])
+        except OSError as error:
+            raise ConnectionError(f"the zygote does not take requests: {error}") from error
+
+    def receive(self) -> tuple[zg.Reply, list[int]] | None:
+        """Return the next reply and its file descriptors, or None if there is none now.
+
+        Raises:
+            ConnectionError: the zygote has ended.
+            OSError: this process has no free file descriptor for the reply.
+        """
+        try:
+            data, fds, flags, _ = socket.recv_fds(self.socket, zg.MAX_DATAGRAM_BYTES, 4)
+        except BlockingIOError:
+            return None
+        except OSError as error:
+            raise ConnectionError(str(error)) from error
+        if not data:
+            raise ConnectionError("the zygote has ended")
+        if flags & socket.MSG_CTRUNC:
+            raise OSError(errno.EMFILE, "no file descriptor is left for a new worker")
+        return zg.decode_reply(data), fds
+
+    def close(self) -> int:
+        """End the zygote, and with it every worker. Return its exit status.
+
+        The zygote ends when its socket closes. If it takes longer than 5 seconds, it is killed.
+        """
+        self.socket.close()
+        pidfd = os.pidfd_open(self.pid)
+        try:
+            poll = select.poll()
+            poll.register(pidfd, select.POLLIN)
+            if not poll.poll(5000):
+                os.kill(self.pid, signal.SIGKILL)
+        finally:
+            os.close(pidfd)
+        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])

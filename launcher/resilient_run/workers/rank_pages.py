@@ -1,0 +1,113 @@
+"""Keeps the progress pages of workers that have ended, and counts the injected faults.
+
+The progress page of a worker has the small state of its rank. The next
+worker of this rank needs this state, so it gets the old page. If a worker has died before it has
+restored its state, its page is empty, and the page before it is needed. So there is a short list of
+pages for each rank, with the newest page at the end.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+
+from resilient.control.model import Plan, Worker
+from resilient.ipc import injections
+from resilient.ipc.page import Page
+
+NUM_KEPT = 3
+"""The number of pages that are kept for each rank."""
+
+
+def _bits(word: int) -> list[int]:
+    return [index for index in range(word.bit_length()) if word >> index & 1]
+
+
+class RankPages:
+    """The pages of all ranks that this node has had."""
+
+    def __init__(self) -> None:
+        self._by_rank: dict[int, list[tuple[Worker, Page]]] = {}
+        self._dead: set[Worker] = set()
+        self._restored: set[Worker] = set()
+        self._injections_done: Counter[int] = Counter()
+
+    def injections_left(self, specs: Sequence[str], living: Iterable[Page]) -> tuple[str, ...]:
+        """Return the injected faults that are still to happen, and "" in place of the others.
+
+        An option `--inject` may ask for the same fault several times. A living worker counts its
+        own faults. Here, each worker counts once.
+        """
+        if not specs:
+            return ()
+        done = Counter(self._injections_done)
+        for page in living:
+            done.update(_bits(page.read().injections_fired))
+        return tuple(
+            spec if done[index] < injections.parse(spec).times else ""
+            for index, spec in enumerate(specs)
+        )
+
+    def injections_missed(self, specs: Sequence[str]) -> list[str]:
+        """Return the injected faults that have not happened in any worker. Call this after all
+        workers have ended."""
+        return [spec for index, spec in enumerate(specs) if not self._injections_done[index]]
+
+    def enter(self, plan: Plan, pages: dict[Worker, Page]) -> None:
+        """Note which worker has which rank from now on."""
+        for worker, page in pages.items():
+            if (rank := plan.rank_of(worker)) is not None:
+                held = self._by_rank.setdefault(rank, [])
+                if not (held and held[-1][0] == worker):
+                    held.append((worker, page))
+        self._prune()
+
+    def predecessor(self, plan: Plan, rank: int, worker: Worker) -> Page | None:
+        """Return the page with the state of this rank at the resume point of the plan.
+
+        None: there is no such page, or the worker has restored its own state before. A worker that
+        has had the rank before but has not restored its state still needs the page.
+        """
+        held = self._by_rank.get(rank, [])
+        if worker in self._restored:
+            return None
+        for former, page in reversed(held):
+            if former != worker and page.kept(plan.resume_point.step) is not None:
+                return page
+        return None
+
+    def orphaned(self, step: int) -> Iterator[tuple[int, Page]]:
+        """Yield the ranks without a living worker that has restored its state, each with a page.
+
+        The page has the small state of the rank at this step.
+        """
+        for rank, held in self._by_rank.items():
+            if held and held[-1][0] not in self._restored:
+                page = next((p for _, p in reversed(held) if p.kept(step) is not None), None)
+                if page is not None:
+                    yield rank, page
+
+    def restored(self, worker: Worker) -> None:
+        """Note that this worker has restored its state, so it needs no older page any more."""
+        self._restored.add(worker)
+
+    def on_exit(self, worker: Worker, page: Page) -> None:
+        """Note that a worker has ended. Its page is closed when no other worker can need it any
+        more."""
+        self._injections_done.update(_bits(page.read().injections_fired))
+        self._dead.add(worker)
+        self._restored.discard(worker)
+        if not any(worker == w for held in self._by_rank.values() for w, _ in held):
+            self._dead.discard(worker)
+            page.close()
+        self._prune()
+
+    def _prune(self) -> None:
+        for rank, held in self._by_rank.items():
+            surplus, kept = held[:-NUM_KEPT], held[-NUM_KEPT:]
+            self._by_rank[rank] = kept
+            for worker, page in surplus:
+                still = any(worker == w for h in self._by_rank.values() for w, _ in h)
+                if worker in self._dead and not still:
+                    self._dead.discard(worker)
+                    page.close()

@@ -1,0 +1,1 @@
+"""The process from which all workers are forked, and the start of a script in a worker."""

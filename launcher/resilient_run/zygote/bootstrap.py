@@ -1,0 +1,464 @@
+"""Prepares a new worker process, runs the user's script in it, and reports its last exception.
+
+A worker is forked from the zygote, but the script must not notice this. It gets what `python -u
+script` would give it: `sys.argv`, `sys.path[0]`, `__main__`, unbuffered streams and random seeds.
+Its traceback begins with its own first line.
+
+This module also sets up what the agent uses to observe a worker: a signal on which faulthandler
+writes the stacks of all threads, a counter of the steps of the optimizer, and an error file for the
+exception that ends the script.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import errno
+import faulthandler
+import gc
+import importlib.machinery
+import importlib.util
+import io
+import json
+import os
+import runpy
+import signal
+import sys
+import threading
+import time
+import traceback
+import types
+from collections.abc import Callable
+from typing import Any
+
+from resilient import imports
+from resilient.control.model import NEEDS_RANK
+from resilient.ipc import wire
+from resilient.ipc.page import Page
+from resilient.process_title import set_process_title, title_of_rank
+from resilient.stderr import write
+from resilient_run.workers.environment import OF_A_RANK
+from resilient_run.zygote import scratch
+from resilient_run.zygote.zygote import (
+    Child,
+    Fork,
+    Launch,
+    command_of,
+    die_with_parent,
+    set_first_path,
+)
+
+STACKS_SIGNAL = signal.SIGRTMIN + 4
+"""On this signal, a worker writes the stacks of all threads. faulthandler does this in C, so it
+also works if a thread never releases the GIL."""
+START_S = 60.0
+"""Seconds after the start of the script. A later import error may not occur again in a restart."""
+
+
+def run(launch: Launch, child: Child) -> int:
+    """Run the user's script in this process, which was forked for it.
+
+    Returns:
+        The exit code: 0 after a normal end, 1 after an exception. SystemExit is not caught.
+    """
+    page = _set_up_observation(launch, child)
+    # All workers have inherited the same random state. Seed the generators again, as if each worker
+    # were a new process. Python seeds its own generator at each fork.
+    if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.seed()
+        _take_num_threads()
+        _count_optimizer_steps(page, child)
+    if "numpy.random" in sys.modules:
+        sys.modules["numpy.random"].seed()
+    _unbuffer_streams()
+    atexit.register(_collect_at_end)
+    set_first_path(launch)
+    _end_if_spare_reads_rank()
+    imports.begin_script()
+    return _run_script(launch, child)
+
+
+def _collect_at_end() -> None:
+    """Let Python free the objects that the zygote has imported when the worker ends.
+
+    Otherwise Triton, which torch 2.15 imports, prints that its objects have leaked.
+    """
+    if "triton._C.libtriton" in sys.modules:
+        gc.unfreeze()
+
+
+def run_spawned() -> None:
+    """Run the user's script in a fresh interpreter.
+
+    The command line is `python -u -c ... KIND NUMA TARGET ARGUMENTS...`, see zygote.command_of.
+    """
+    kind, numa_binding, target, *arguments = sys.argv[1:]
+    sockets, stacks_fd = os.environ["RESILIENT_WORKER_FDS"], os.environ["RESILIENT_STACKS_FD"]
+    socket_fd, page_fd = map(int, sockets.split(","))
+    local_rank = os.environ.get("LOCAL_RANK")
+    environment = {"RANK": os.environ.get("RANK")}
+    request = Fork(0, environment, local_rank=int(local_rank) if local_rank else None)
+    launch = Launch(kind, target, tuple(arguments), "spawn", numa_binding=numa_binding)
+    if not getattr(sys.flags, "safe_path", False):
+        sys.path.insert(0, "")  # set_first_path replaces this entry
+    child = Child(request, socket_fd, page_fd, int(stacks_fd))
+    page = _set_up_observation(launch, child)
+    try:
+        import torch  # noqa: F401  # almost every script imports torch
+    except ImportError:
+        pass
+    else:
+        _count_optimizer_steps(page, child)
+    set_first_path(launch)
+    _end_if_spare_reads_rank()
+    imports.begin_script()
+    sys.exit(_run_script(launch, child))
+
+
+def _end_if_spare_reads_rank() -> None:
+    """End a spare if the script reads a variable such as RANK before the train function.
+
+    A spare has no rank yet. So the script would continue with a wrong rank, or without DDP. If a
+    fault occurs, the agent then starts a new process, which has a rank from the beginning.
+    """
+    if "RANK" in os.environ:
+        return
+    kind = type(os.environ)
+
+    class Environment(kind):  # type: ignore[misc, valid-type]
+        def __getitem__(self, key: str) -> str:
+            if key in OF_A_RANK:
+                frame = sys._getframe(1)
+                while frame.f_back is not None and frame.f_globals.get("__name__") in _OS_MODULES:
+                    frame = frame.f_back
+                if self.encodekey("RANK") in self._data:
+                    os.environ.__class__ = kind  # the spare has a rank now
+                elif _is_of_script(frame):
+                    write(
+                        f"resilient-run: {frame.f_code.co_filename}:{frame.f_lineno} reads {key} "
+                        "before the train function, so spares cannot run the script. Recoveries "
+                        "take longer. Read it in the train function instead"
+                    )
+                    os._exit(NEEDS_RANK)
+            return kind.__getitem__(self, key)  # type: ignore[no-any-return]
+
+    os.environ.__class__ = Environment
+
+
+def _is_of_script(frame: types.FrameType) -> bool:
+    """Return whether this frame belongs to the script, and not to a library."""
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    is_library = package in sys.stdlib_module_names or package in ("resilient", "resilient_run")
+    return not is_library and "-packages" not in frame.f_code.co_filename
+
+
+_OS_MODULES = ("os", "collections.abc", "_collections_abc")
+"""Modules through which `os.environ.get` and `os.getenv` read a variable."""
+
+
+# ---------------------------------------------------------------- what the agent observes
+
+
+def _set_up_observation(launch: Launch, child: Child) -> Page:
+    for fd in (child.socket_fd, child.page_fd, child.stacks_fd):
+        os.set_inheritable(fd, False)
+    # Only this module needs this variable. `@resilient.train` reads RESILIENT_WORKER_FDS later, and
+    # removes it then.
+    os.environ.pop("RESILIENT_STACKS_FD", None)
+    faulthandler.enable(file=child.stacks_fd, all_threads=True)
+    faulthandler.register(STACKS_SIGNAL, file=child.stacks_fd, all_threads=True)
+    _end_children_with_worker()
+    _set_restart_command(launch, child, scratch.use_in_this_process())
+    return Page(child.page_fd)
+
+
+def _set_restart_command(launch: Launch, child: Child, directory: str) -> None:
+    """Set RESILIENT_NEW_PROCESS, with which a rank can continue in a new process.
+
+    resilient/worker/new_process.py reads and removes this variable.
+    """
+    program = {
+        "command": command_of(launch),
+        "environment": {
+            "RESILIENT_STACKS_FD": str(child.stacks_fd),
+            scratch.VARIABLE: directory,
+        },
+        "directory": directory,
+        "start_directory": os.readlink("/proc/self/cwd"),  # works even if it has been deleted
+        "fds": [child.stacks_fd],
+    }
+    os.environ["RESILIENT_NEW_PROCESS"] = json.dumps(program)
+
+
+def _end_children_with_worker() -> None:
+    """Have processes that the main thread forks, such as data-loader workers, die with this worker.
+
+    This affects only direct children. So a daemon that the script starts by forking twice survives.
+    It affects only children of the main thread, because the kernel sends the signal when the thread
+    that has forked the child ends.
+    """
+    worker_pid, main_thread = os.getpid(), threading.get_ident()
+    forking_pid = 0
+
+    def before() -> None:
+        nonlocal forking_pid
+        forking_pid = os.getpid()
+
+    def after_in_child() -> None:
+        scratch.note_this_process()
+        if forking_pid == worker_pid and threading.get_ident() == main_thread:
+            die_with_parent(worker_pid)
+
+    os.register_at_fork(before=before, after_in_child=after_in_child)
+
+
+def _count_optimizer_steps(page: Page, child: Child) -> None:
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    from resilient.torch_private.gloo import keep_back_ends
+
+    keep_back_ends(True)  # `@resilient.train` ends its process groups in another way
+    tick = page.tick
+    has_reported = child.request.local_rank != 0
+
+    def hook(optimizer: Any, args: Any, kwargs: Any) -> None:
+        nonlocal has_reported
+        tick()
+        if not has_reported:
+            has_reported = True
+            _report_imports(child.socket_fd)
+
+    register_optimizer_step_post_hook(hook)
+
+
+def _report_imports(socket_fd: int) -> None:
+    """Report the modules of an unmodified script. `@resilient.train` reports those of a managed
+    script."""
+    if "RESILIENT_WORKER_FDS" not in os.environ:
+        return
+    with contextlib.suppress(OSError):  # without the report, a restart only takes longer
+        os.write(socket_fd, wire.encode(wire.Imported(*imports.report())))
+
+
+# ---------------------------------------------------------------- the state of a fresh interpreter
+
+
+def _take_num_threads() -> None:
+    """Apply OMP_NUM_THREADS of this worker.
+
+    OpenMP reads the variable when torch is imported. The zygote has done this before the variable
+    was set.
+    """
+    import torch
+
+    value = os.environ.get("OMP_NUM_THREADS", "")
+    if value.isdigit() and int(value) > 0 and torch.get_num_threads() != int(value):
+        torch.set_num_threads(int(value))
+
+
+class _Output(io.FileIO):
+    """A standard stream that drops text if the disk is full, so that a message cannot end the
+    training."""
+
+    def write(self, data: Any, /) -> int:
+        try:
+            return super().write(data) or 0
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+                raise
+            return memoryview(data).nbytes
+
+
+def _unbuffer_streams() -> None:
+    for name, fd in (("stdout", 1), ("stderr", 2)):
+        old = getattr(sys, f"__{name}__")
+        encoding, errors = ("utf-8", "strict") if old is None else (old.encoding, old.errors)
+        if name == "stderr":
+            errors = "backslashreplace"
+        raw = _Output(fd, "w", closefd=False)
+        new = io.TextIOWrapper(
+            raw,  # type: ignore[arg-type]  # like python -u: there is no buffer in between
+            encoding=encoding,
+            errors=errors,
+            newline="\n",
+            write_through=True,
+        )
+        setattr(sys, name, new)
+        setattr(sys, f"__{name}__", new)
+
+
+# ---------------------------------------------------------------- the script
+
+
+def _run_script(launch: Launch, child: Child) -> int:
+    started_s = time.monotonic()
+    try:
+        if launch.numa_binding and child.request.local_rank is not None:
+            from resilient.torch_private.elastic import bind_to_numa_node
+
+            bind_to_numa_node(launch.numa_binding, child.request.local_rank)
+        execute = _prepare(launch)
+        rank = child.request.environment.get("RANK")
+        set_process_title(title_of_rank(int(rank)) if rank else f"spare: {' '.join(sys.argv)}")
+        execute()
+        return 0
+    except SystemExit as error:
+        if error.code and "RESILIENT_WORKER_FDS" in os.environ:  # no train function has ended it
+            strip_own_frames(error)
+            with contextlib.suppress(OSError):
+                _write_error_file(error, at_import=False)
+        raise
+    except KeyboardInterrupt as error:
+        # End like `python script`: print the traceback, shut down normally, and die by SIGINT. The
+        # interpreter does this if nothing catches the exception. Its own traceback would contain
+        # this file, so the excepthook is silenced.
+        _report(error, time.monotonic() - started_s)
+        sys.excepthook = lambda *_: None
+        raise
+    except BaseException as error:
+        cause = error
+        try:
+            _end_child_handler(error)
+        except RuntimeError as raised:  # by the handler, so it explains the error
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            raised.__context__ = None
+            cause = raised.with_traceback(error.__traceback__)
+        _report(cause, time.monotonic() - started_s)
+        return 1
+
+
+def _prepare(launch: Launch) -> Callable[[], object]:
+    """Make a new `__main__` module, and return a function that runs the script in it."""
+    sys.argv = [launch.target, *launch.arguments]
+    if launch.kind == "module":
+        spec = _find_main_spec(launch.target)
+        loader: Any = spec.loader
+        sys.argv[0] = str(spec.origin)
+        code = loader.get_code(spec.name)
+        module = _new_main(str(spec.origin), loader, spec)
+    elif os.path.isdir(launch.target) or not _is_source(launch.target):
+        return lambda: runpy.run_path(launch.target, run_name="__main__")
+    else:
+        path = os.path.abspath(launch.target)
+        with io.open_code(path) as file:
+            code = compile(file.read(), path, "exec", dont_inherit=True)
+        loader = importlib.machinery.SourceFileLoader("__main__", path)
+        module = _new_main(path, loader, None)
+    return lambda: exec(code, module.__dict__)
+
+
+def _is_source(path: str) -> bool:
+    """Return whether the file has Python source code. Python also runs zip archives and compiled
+    code."""
+    with open(path, "rb") as file:
+        return not path.endswith(".pyc") and file.read(4) != b"PK\x03\x04"
+
+
+def _find_main_spec(name: str) -> importlib.machinery.ModuleSpec:
+    spec = importlib.util.find_spec(name)
+    if spec is not None and spec.submodule_search_locations is not None:
+        spec = importlib.util.find_spec(f"{name}.__main__")
+    if spec is None or spec.loader is None:
+        raise ImportError(f"No module named {name}")
+    return spec
+
+
+_replaced_main: list[types.ModuleType] = []
+
+
+def _new_main(path: str, loader: Any, spec: importlib.machinery.ModuleSpec | None) -> Any:
+    module: Any = types.ModuleType("__main__")
+    module.__file__ = path
+    module.__loader__ = loader
+    module.__spec__ = spec
+    module.__cached__ = None if spec is None else spec.cached
+    module.__package__ = None if spec is None else spec.parent
+    module.__builtins__ = sys.modules["builtins"]
+    module.__annotations__ = {}
+    # This function runs in the globals of the old module, so they must stay alive.
+    _replaced_main.append(sys.modules["__main__"])
+    sys.modules["__main__"] = module
+    return module
+
+
+# ---------------------------------------------------------------- an uncaught exception
+
+
+def _end_child_handler(error: BaseException) -> None:
+    """Remove the handler of SIGCHLD, which must not interrupt the report of the error.
+
+    If a data worker was killed, its connection may fail before torch's handler raises an exception
+    that names the cause. So this function gives the handler some time.
+
+    Raises:
+        RuntimeError: a data worker was killed.
+    """
+    if isinstance(error, (ConnectionError, EOFError)):
+        time.sleep(0.2)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+
+
+def _report(error: BaseException, ran_s: float) -> None:
+    """Print the traceback as Python does, and write the error file of torchrun.
+
+    ran_s: how long the script has run, in seconds.
+    """
+    strip_own_frames(error)
+    try:
+        _write_error_file(error, at_import=ran_s < START_S and _is_of_import(error))
+    except OSError as problem:
+        write(f"resilient-run: cannot write the error file: {problem}")
+    try:
+        # Print earlier output first, as at a normal end.
+        sys.stdout.flush()
+        sys.excepthook(type(error), error, error.__traceback__)
+    except (OSError, ValueError):
+        pass  # a full disk or a closed stream; the agent reads the error file
+
+
+def strip_own_frames(error: BaseException) -> None:
+    """Remove the outermost frames, which belong to the launcher, from the traceback."""
+    frames = error.__traceback__
+    own = {__file__, runpy.__file__, "<frozen runpy>"}
+    while frames is not None and (
+        frames.tb_frame.f_code.co_filename in own
+        or frames.tb_frame.f_code.co_filename.startswith("<frozen importlib")
+    ):
+        frames = frames.tb_next
+    error.__traceback__ = frames
+
+
+def _is_of_import(error: BaseException) -> bool:
+    """Return whether the error is a missing module or a syntax error, which a restart does not
+    repair.
+
+    A function of a library may import a file that another rank is still writing, such as an
+    extension that is compiled when it is first used. In this case a restart helps, so the result is
+    False.
+    """
+    if not isinstance(error, (ImportError, SyntaxError)):
+        return False
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return all(f.f_code.co_name == "<module>" or _is_of_script(f) for f in frames)
+
+
+def _write_error_file(error: BaseException, *, at_import: bool) -> None:
+    """Write the error in the format of torch elastic's @record.
+
+    If @record has already written the file, it is not changed.
+
+    at_import: see ErrorInfo.
+    """
+    path = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
+    if not path or (os.path.exists(path) and os.path.getsize(path) > 0):
+        return
+    extra = {
+        "py_callstack": "".join(traceback.format_exception(error)),
+        "timestamp": str(int(time.time())),
+        "type_name": f"{type(error).__module__}.{type(error).__qualname__}",
+        "frame": imports.user_line(error),
+        "at_import": at_import,
+    }
+    message = {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}
+    with open(path, "w") as file:
+        json.dump({"message": message}, file)

@@ -1,0 +1,771 @@
+"""The zygote: the process from which all workers of a node are forked.
+
+A fresh interpreter needs seconds to import torch. A fork of a process that has already imported
+torch takes milliseconds. But only a process without threads can be forked safely. So
+`resilient-run` forks the zygote before it starts any thread itself. The zygote imports torch,
+checks that it still has one thread, and then waits for three things: requests from the agent, the
+end of a worker, and the end of the agent.
+
+The zygote is the parent of every worker. When a worker ends, the zygote kills the processes that
+are left in the worker's process group, and reports the exit status to the agent. It kills the group
+before it reaps the worker, because the kernel can give the group's number to other processes
+afterwards. Workers die with the zygote (PR_SET_PDEATHSIG). When the agent ends, for whatever
+reason, the zygote kills all process groups of the workers, and then ends too.
+
+The zygote is also the parent of the writer process, which writes checkpoints to disk.
+
+The zygote creates and removes the temporary directory of the job (scratch.py), because it ends
+after the agent and the workers.
+
+In a new worker, `start` returns a `Child`. So the script runs near the bottom of the stack, and the
+interpreter ends in the usual way.
+
+A script imports more modules than torch, and a restart would import all of them again. So the
+zygote forks a *successor* while the script trains. The successor imports the modules that the
+script has imported. When this is done, the successor forks all new workers, and the zygote passes
+the requests on to it. Until then, the zygote forks new workers itself, so no worker ever waits for
+the successor.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import fcntl
+import gc
+import importlib
+import os
+import selectors
+import signal
+import socket
+import sys
+import traceback
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NoReturn, Union
+
+import msgspec
+
+from resilient.errors import ConfigError
+from resilient.imports import import_all
+from resilient.stderr import write
+from resilient_run.zygote import scratch
+from resilient_run.zygote.hugepages import collapse_heap
+
+DEFAULT_PRELOAD = ("torch", "torch.distributed", "torch._dynamo", "resilient.worker.train")
+WRITER_MODULE = "resilient.state.writer_process"
+MAX_DATAGRAM_BYTES = 200_000
+_PR_SET_PDEATHSIG = 1
+_SPAWN_CODE = (
+    "import sys; getattr(sys.flags, 'safe_path', False) or sys.path.pop(0);"
+    "from resilient_run.zygote.bootstrap import run_spawned; run_spawned()"
+)
+"""The program of a worker that is started in a fresh interpreter."""
+
+_HANDLED_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+)
+
+
+class Launch(msgspec.Struct, frozen=True):
+    """The program that every worker runs, and how to start it.
+
+    Attributes:
+        kind: "script", "module" (as `python -m`) or "command" (`--no-python`).
+        start_method: "fork", or "spawn" for a fresh interpreter. A command is always executed.
+        python: the interpreter for "spawn".
+        preload: further modules that the zygote imports (`--preload`).
+        numa_binding: the value of torchrun's `--numa-binding`, or "".
+        scratch: path of the temporary directory of the job, or "" if there is none.
+    """
+
+    kind: str
+    target: str
+    arguments: tuple[str, ...] = ()
+    start_method: str = "fork"
+    python: str = sys.executable
+    preload: tuple[str, ...] = ()
+    numa_binding: str = ""
+    scratch: str = ""
+
+    @property
+    def forks(self) -> bool:
+        return self.start_method == "fork" and self.kind != "command"
+
+
+# ---------------------------------------------------------------- agent -> zygote
+
+
+class Fork(msgspec.Struct, frozen=True, tag=True):
+    """Start a worker.
+
+    The worker's socket, progress page and stacks file are attached as file descriptors. A command
+    gets none of them.
+
+    Attributes:
+        number: the number of the worker. It is never used again in the job.
+        environment: variables to set in addition to those of the zygote. None removes a variable.
+        stdout, stderr: files to append the output to. "" keeps the stream of the agent.
+        local_rank: None for a spare.
+    """
+
+    number: int
+    environment: dict[str, Union[str, None]]
+    stdout: str = ""
+    stderr: str = ""
+    local_rank: Union[int, None] = None
+
+
+class ForkWriter(msgspec.Struct, frozen=True, tag=True):
+    """Start the writer process. Its socket and the memory of the node are attached.
+
+    There is no reply. The socket is closed if the process cannot be started, or when it exits.
+    """
+
+
+class SignalGroup(msgspec.Struct, frozen=True, tag=True):
+    """Send a signal to the process group of a worker.
+
+    The zygote does this, and not the agent, because only the zygote knows that it has not reaped
+    the worker yet. Once a worker is reaped, the kernel can give the number of its group to other
+    processes.
+    """
+
+    number: int
+    signum: int
+
+
+class ImportAhead(msgspec.Struct, frozen=True, tag=True):
+    """Import these modules for later workers, with these environment variables set."""
+
+    modules: tuple[str, ...]
+    environment: dict[str, str]
+
+    def without(self, package: str) -> ImportAhead:
+        """Return the same request without the modules of one package."""
+        modules = (name for name in self.modules if name.partition(".")[0] != package)
+        return ImportAhead(tuple(modules), self.environment)
+
+
+class AlwaysKillGroup(msgspec.Struct, frozen=True, tag=True):
+    """Kill the processes that a worker leaves in its process group, even if its exit code is 0.
+
+    The agent sends this once it knows that the script is a managed script.
+    """
+
+
+# ---------------------------------------------------------------- zygote -> agent
+
+
+class ImportsDone(msgspec.Struct, frozen=True, tag=True):
+    """The zygote, or its successor, has imported all modules or has failed to do so.
+
+    Attributes:
+        error: the reason why no worker can be started, or "". The zygote has ended in this case.
+        unforkable: only from a successor: the package that has started threads or opened a GPU when
+            it was imported, so the successor cannot be forked. "" if there is none.
+    """
+
+    error: str = ""
+    unforkable: str = ""
+
+
+class Forked(msgspec.Struct, frozen=True, tag=True):
+    """A worker was started. Its pidfd is attached."""
+
+    number: int
+    pid: int
+
+
+class ForkFailed(msgspec.Struct, frozen=True, tag=True):
+    """A worker could not be started."""
+
+    number: int
+    error: str
+
+
+class Exited(msgspec.Struct, frozen=True, tag=True):
+    """A worker has ended, and was reaped.
+
+    status: the exit code, or minus the signal number.
+    """
+
+    number: int
+    status: int
+
+
+Request = Union[Fork, ForkWriter, SignalGroup, ImportAhead, AlwaysKillGroup]
+Reply = Union[ImportsDone, Forked, ForkFailed, Exited]
+encode = msgspec.msgpack.Encoder().encode
+decode_request = msgspec.msgpack.Decoder(Request).decode
+decode_reply = msgspec.msgpack.Decoder(Reply).decode
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def die_with_parent(parent_pid: int, signum: int = signal.SIGKILL) -> None:
+    """Have the kernel send a signal to this process when the thread that forked it ends."""
+    _libc.prctl(_PR_SET_PDEATHSIG, signum, 0, 0, 0)
+    if os.getppid() != parent_pid:  # the parent had ended before the call of prctl
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def num_threads() -> int:
+    return len(os.listdir("/proc/self/task"))
+
+
+def first_path(launch: Launch) -> str:
+    """Return the entry that Python puts first in sys.path for this script or module."""
+    if launch.kind == "module":
+        return os.getcwd()
+    target = os.path.realpath(launch.target)
+    return target if os.path.isdir(target) else os.path.dirname(target)
+
+
+def set_first_path(launch: Launch) -> None:
+    if not getattr(sys.flags, "safe_path", False):
+        sys.path[0] = first_path(launch)
+
+
+@dataclass(frozen=True)
+class Child:
+    """The request that has started this worker, and its file descriptors. -1: it has none."""
+
+    request: Fork
+    socket_fd: int = -1
+    page_fd: int = -1
+    stacks_fd: int = -1
+
+
+def start(launch: Launch) -> tuple[int, socket.socket] | Child:
+    """Fork the zygote.
+
+    Returns:
+        In the agent, the pid of the zygote and the socket to it. In each worker that is forked
+        later, a `Child`. In the zygote, this function does not return.
+    """
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    agent_pid = os.getpid()
+    _flush()
+    pid = os.fork()
+    if pid:
+        theirs.close()
+        _enlarge_descriptor_table(ours.fileno())
+        return pid, ours
+    ours.close()
+    code = 1
+    try:
+        die_with_parent(agent_pid)
+        zygote = _Zygote(theirs, launch, agent_pid)
+        child = zygote.serve() if zygote.warm_up() else None
+        if child is not None:
+            return child
+        code = 0
+    except BaseException:
+        write(traceback.format_exc().rstrip())
+    os._exit(code)
+
+
+@dataclass
+class _Successor:
+    """The successor: a fork of the zygote that has also imported the modules of the script.
+
+    Attributes:
+        request: the modules that it imports.
+        is_warm: it has imported all modules. From now on, it forks all new workers.
+        worker_numbers: the numbers of its living workers.
+    """
+
+    pid: int
+    channel: socket.socket
+    request: ImportAhead
+    is_warm: bool = False
+    worker_numbers: set[int] = field(default_factory=set)
+
+
+_WITHOUT_THREADS = {
+    "OPENBLAS_NUM_THREADS": "1",
+    "JE_ARROW_MALLOC_CONF": "background_thread:false",  # for pyarrow, which transformers imports
+}
+"""Variables that keep libraries from starting threads when they are imported."""
+
+
+def _can_fork() -> bool:
+    """Return whether a fork of this process is safe: it has no threads and has not opened a GPU."""
+    if num_threads() != 1:
+        return False
+    for fd in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):
+            if os.readlink(f"/proc/self/fd/{fd}").startswith(_GPU_FILES):
+                return False
+    return True
+
+
+_GPU_FILES = ("/dev/nvidia", "/dev/kfd", "/dev/dri/", "/dev/accel")
+
+
+def _thread_names() -> list[str]:
+    """Return the names of the threads of this process besides the main thread."""
+    tasks = sorted(set(os.listdir("/proc/self/task")) - {str(os.getpid())})
+    return [Path(f"/proc/self/task/{task}/comm").read_text().strip() for task in tasks]
+
+
+class _Zygote:
+    """The loop of the zygote, or of its successor."""
+
+    def __init__(self, channel: socket.socket, launch: Launch, agent_pid: int) -> None:
+        self.channel = channel
+        self.launch = launch
+        self.agent_pid = agent_pid
+        self.pid = os.getpid()
+        self.always_kill_group = False
+        self.is_successor = False
+        self.successor: _Successor | None = None
+        self.pids: dict[int, int] = {}  # by the numbers of the workers; negative for writers
+        self.pidfds: dict[int, int] = {}
+        # A terminal or a scheduler may signal all processes of the job, but only the agent must
+        # react. The workers get back the signal handlers with which the agent was started, for
+        # example an ignored SIGHUP after `nohup`.
+        self.dispositions = {s: signal.getsignal(s) for s in _HANDLED_SIGNALS}
+        for signum in _HANDLED_SIGNALS:
+            signal.signal(signum, signal.SIG_IGN)
+
+    # ------------------------------------------------------------ before the first worker
+
+    def warm_up(self) -> bool:
+        """Import all modules, and report the result to the agent. Return False if the zygote must
+        end, because it cannot fork workers or the agent has ended."""
+        gc.disable()
+        try:
+            if self.launch.forks:
+                self._import_all()
+        except ConfigError as error:
+            self.channel.send(encode(ImportsDone(error=str(error))))
+            return False
+        finally:
+            gc.enable()
+        gc.collect()
+        # Otherwise the first garbage collection in each worker would copy all inherited memory
+        # pages.
+        gc.freeze()
+        if self.launch.forks:
+            collapse_heap()
+        try:
+            self.channel.send(encode(ImportsDone()))
+        except OSError:
+            return False  # the agent was stopped in the meantime
+        return True
+
+    def _import_all(self) -> None:
+        if self.launch.preload:
+            set_first_path(self.launch)
+        before = {name: os.environ.get(name) for name in _WITHOUT_THREADS}
+        os.environ.update(_WITHOUT_THREADS)
+        try:
+            for name in DEFAULT_PRELOAD:
+                importlib.import_module(name)
+            for name in self.launch.preload:
+                try:
+                    importlib.import_module(name)
+                except Exception as error:
+                    what = f"{type(error).__name__}: {error}"
+                    raise ConfigError(
+                        f"--preload {name}: the module cannot be imported ({what})"
+                    ) from None
+                if num_threads() != 1:
+                    raise ConfigError(
+                        f"--preload {name}: the import starts threads "
+                        f"({', '.join(_thread_names())}), and a process with threads cannot be "
+                        "forked safely. Remove the option, or use --start-method spawn"
+                    )
+        finally:
+            for variable, value in before.items():
+                if value is None:
+                    del os.environ[variable]
+                else:
+                    os.environ[variable] = value
+        if num_threads() != 1:
+            raise ConfigError(
+                "the import of torch starts threads on this machine, and a process with threads "
+                "cannot be forked safely. Use --start-method spawn"
+            )
+
+    # ------------------------------------------------------------ loop
+
+    def serve(self) -> Child | None:
+        """Handle requests until the agent has ended.
+
+        Returns:
+            In a new worker, its `Child`. In the zygote, None.
+        """
+        # The zygote itself waits for the end of the agent, instead of dying with the agent. So the
+        # zygote can kill the whole process groups of the workers, and not only the workers.
+        try:
+            agent_pidfd = os.pidfd_open(self.agent_pid)
+        except ProcessLookupError:
+            return None
+        if not self.is_successor:
+            _libc.prctl(_PR_SET_PDEATHSIG, 0, 0, 0, 0)
+            if os.getppid() != self.agent_pid:
+                return None
+            # Workers inherit the lock on the directory.
+            self.scratch_fd = scratch.make(self.launch.scratch)
+        self.selector = selectors.DefaultSelector()
+        self.selector.register(agent_pidfd, selectors.EVENT_READ, "agent")
+        self.selector.register(self.channel, selectors.EVENT_READ, "channel")
+        while True:
+            for key, _ in self.selector.select():
+                if key.data == "agent":
+                    self._shut_down()
+                    return None
+                if key.data == "channel":
+                    try:
+                        data, fds, _, _ = socket.recv_fds(self.channel, MAX_DATAGRAM_BYTES, 8)
+                    except ConnectionResetError:
+                        # The agent has ended without reading the last reply.
+                        data = b""
+                    if not data:
+                        self._shut_down()
+                        return None
+                    child = self._handle_request(decode_request(data), fds, data)
+                elif key.data == "successor":
+                    child = self._handle_successor_reply()
+                else:
+                    child = None
+                    self._reap(key.data)
+                if child is not None:
+                    os.close(agent_pidfd)
+                    return child
+
+    def _handle_request(self, request: Request, fds: list[int], data: bytes) -> Child | None:
+        """Carry out a request, or pass it on to the successor.
+
+        Args:
+            data: the encoded request, which the successor gets unchanged.
+
+        Returns:
+            In a new worker, its `Child`. In the zygote, None.
+        """
+        successor = self.successor
+        if isinstance(request, ImportAhead):
+            return self._start_successor(request) if successor is None else None
+        if isinstance(request, ForkWriter):
+            self._fork_writer(fds)
+            return None
+        if isinstance(request, Fork):
+            if successor is None or not successor.is_warm:
+                return self._fork(request, fds)
+            successor.worker_numbers.add(request.number)
+        elif isinstance(request, AlwaysKillGroup):
+            self.always_kill_group = True
+        elif request.number in self.pids:
+            _kill_group(self.pids[request.number], request.signum)
+        if successor is not None and (
+            not isinstance(request, SignalGroup) or request.number in successor.worker_numbers
+        ):
+            # If the successor has ended, `_handle_successor_reply` handles this.
+            with contextlib.suppress(ConnectionError):
+                socket.send_fds(successor.channel, [data], fds)
+            for fd in fds:
+                os.close(fd)
+        return None
+
+    def _fork(self, request: Fork, fds: list[int]) -> Child | None:
+        # Block signals, because the child ignores them like the zygote until it has restored its
+        # signal handlers. A signal that arrives before that would be lost.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED_SIGNALS)
+        try:
+            pid = os.fork()
+        except OSError as error:
+            self._reply(ForkFailed(request.number, str(error)))
+            pid = -1
+        if pid == 0:
+            return self._become_worker(request, fds, mask)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        for fd in fds:
+            os.close(fd)
+        if pid > 0:
+            self._reply(Forked(request.number, pid), [self._watch(request.number, pid)])
+        return None
+
+    def _fork_writer(self, fds: list[int]) -> None:
+        with contextlib.suppress(OSError):
+            pid = os.fork()
+            if pid == 0:
+                self._become_writer(fds)
+            self._watch(-pid, pid)
+        for fd in fds:
+            os.close(fd)
+
+    def _watch(self, number: int, pid: int) -> int:
+        """Have `serve` reap a child when it ends. Return its pidfd."""
+        pidfd = os.pidfd_open(pid)
+        self.pids[number], self.pidfds[number] = pid, pidfd
+        self.selector.register(pidfd, selectors.EVENT_READ, number)
+        return pidfd
+
+    def _reply(self, reply: Reply, fds: Iterable[int] = ()) -> None:
+        try:
+            socket.send_fds(self.channel, [encode(reply)], fds)
+        except ConnectionError:
+            pass  # the agent has ended; `serve` notices this and ends all workers
+
+    def _reap(self, number: int) -> None:
+        """Reap a worker that has ended, and report its exit status.
+
+        Before that, kill what is left of its process group. Only an unmodified script may leave
+        processes behind, if it has ended with exit code 0.
+        """
+        pid, pidfd = self.pids.pop(number), self.pidfds.pop(number)
+        self.selector.unregister(pidfd)
+        info = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        clean = info is not None and info.si_code == os.CLD_EXITED and info.si_status == 0
+        if self.always_kill_group or not clean:
+            _kill_group(pid, signal.SIGKILL)
+        _, status = os.waitpid(pid, 0)
+        os.close(pidfd)
+        if number >= 0:
+            self._reply(Exited(number, os.waitstatus_to_exitcode(status)))
+
+    def _shut_down(self) -> None:
+        for pid in self.pids.values():
+            _kill_group(pid, signal.SIGKILL)
+        if self.successor is not None:
+            self._end_successor(self.successor)
+        for pid in self.pids.values():
+            os.waitpid(pid, 0)
+        if not self.is_successor:
+            scratch.remove(self.launch.scratch)
+
+    # ------------------------------------------------------------ the successor
+
+    def _start_successor(self, request: ImportAhead) -> Child | None:
+        """Fork the successor. Return a `Child` in a new worker of the successor, otherwise None."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        try:
+            pid = os.fork()
+        except OSError:
+            # Nothing breaks without a successor, but later workers take longer to start.
+            ours.close()
+            theirs.close()
+            return None
+        if pid:
+            theirs.close()
+            self.successor = _Successor(pid, ours, request)
+            self.selector.register(ours, selectors.EVENT_READ, "successor")
+            return None
+        try:
+            die_with_parent(self.pid)
+            ours.close()
+            self._become_successor(theirs)
+            child = self.serve() if self._import_ahead(request) else None
+            if child is not None:
+                return child
+        except BaseException:
+            write(traceback.format_exc().rstrip())
+        os._exit(0)
+
+    def _become_successor(self, channel: socket.socket) -> None:
+        self.selector.close()
+        self.channel.close()
+        for fd in self.pidfds.values():
+            os.close(fd)
+        self.pid, self.is_successor, self.successor = os.getpid(), True, None
+        self.channel, self.pids, self.pidfds = channel, {}, {}
+
+    def _import_ahead(self, request: ImportAhead) -> bool:
+        """Import the modules that the script has imported. Return whether this process can still be
+        forked safely."""
+        before = dict(os.environ)
+        os.environ.update(request.environment)
+        set_first_path(self.launch)
+        os.environ.update(_WITHOUT_THREADS)
+        # Hide the output of the imports. The script has already shown it.
+        streams = [os.dup(1), os.dup(2)]
+        for stream_fd in (1, 2):
+            _redirect(stream_fd, os.devnull)
+        gc.disable()
+        try:
+            for name in request.modules:
+                import_all([name])
+                if not _can_fork():
+                    self.channel.send(encode(ImportsDone(unforkable=name.partition(".")[0])))
+                    return False
+        finally:
+            gc.enable()
+            for stream_fd, fd in zip((1, 2), streams, strict=True):
+                os.dup2(fd, stream_fd)
+                os.close(fd)
+            os.environ.clear()
+            os.environ.update(before)
+        gc.collect()
+        gc.freeze()
+        collapse_heap()
+        self.channel.send(encode(ImportsDone()))
+        return True
+
+    def _handle_successor_reply(self) -> Child | None:
+        """Pass a reply of the successor on to the agent, or handle the end of the successor.
+
+        Returns:
+            In a new worker, its `Child`. In the zygote, None.
+        """
+        successor = self.successor
+        assert successor is not None
+        try:
+            data, fds, _, _ = socket.recv_fds(successor.channel, MAX_DATAGRAM_BYTES, 4)
+        except ConnectionError:  # the successor has ended without reading the last request
+            data, fds = b"", []
+        reply = decode_reply(data) if data else None
+        if isinstance(reply, ImportsDone) and not reply.unforkable:
+            successor.is_warm = True
+        elif reply is None or isinstance(reply, ImportsDone):
+            self._end_successor(successor)
+            # The workers of the successor have died with it.
+            for number in successor.worker_numbers:
+                self._reply(Exited(number, -signal.SIGKILL))
+            if reply is not None:
+                return self._start_successor(successor.request.without(reply.unforkable))
+        else:
+            if not isinstance(reply, Forked):
+                successor.worker_numbers.discard(reply.number)
+            self._reply(reply, fds)
+            for fd in fds:
+                os.close(fd)
+        return None
+
+    def _end_successor(self, successor: _Successor) -> None:
+        self.successor = None
+        self.selector.unregister(successor.channel)
+        # If the successor is warm, it now kills its workers and then ends. SIGCONT lets it do so if
+        # it was stopped.
+        successor.channel.close()
+        os.kill(successor.pid, signal.SIGCONT if successor.is_warm else signal.SIGKILL)
+        os.waitpid(successor.pid, 0)
+
+    # ------------------------------------------------------------ in the new process
+
+    def _become_writer(self, fds: list[int]) -> NoReturn:
+        """Run the writer process.
+
+        Like the zygote, the process ignores signals, so that it can complete its checkpoint when a
+        scheduler signals all processes of the job.
+        """
+        try:
+            die_with_parent(self.pid)
+            os.setsid()
+            self.selector.close()
+            self.channel.close()
+            if not self.launch.forks:
+                for fd in fds:
+                    os.set_inheritable(fd, True)
+                python = self.launch.python
+                os.execvp(python, [python, "-m", WRITER_MODULE, *map(str, fds)])
+            importlib.import_module(WRITER_MODULE).main(*fds)
+        except BaseException:
+            write(traceback.format_exc().rstrip())
+        os._exit(0)
+
+    def _become_worker(self, request: Fork, fds: list[int], mask: Iterable[int]) -> Child:
+        """Turn this process, which was just forked, into a worker."""
+        try:
+            die_with_parent(self.pid)
+            _enlarge_descriptor_table(self.channel.fileno())
+            os.setsid()
+            for stream_fd, path in ((1, request.stdout), (2, request.stderr)):
+                if path:
+                    _redirect(stream_fd, path)
+            self.selector.close()
+            self.channel.close()
+            for fd in self.pidfds.values():
+                os.close(fd)
+            for signum, disposition in self.dispositions.items():
+                signal.signal(signum, disposition)
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            for name, value in request.environment.items():
+                if value is None:
+                    os.environ.pop(name, None)
+                else:
+                    os.environ[name] = value
+            child = Child(request, *fds)
+            if fds:
+                path = scratch.of_worker(self.launch.scratch, request.number)
+                os.environ[scratch.VARIABLE] = path
+                os.environ["RESILIENT_WORKER_FDS"] = f"{child.socket_fd},{child.page_fd}"
+                os.environ["RESILIENT_STACKS_FD"] = str(child.stacks_fd)
+            if not self.launch.forks:
+                self._execute(child)
+            return child
+        except BaseException as error:
+            write(f"resilient-run: cannot start a worker: {error}")
+            os._exit(126)
+
+    def _execute(self, child: Child) -> None:
+        """Replace this process by the command, or by a fresh interpreter."""
+        launch = self.launch
+        if launch.kind == "command":
+            os.execvp(launch.target, [launch.target, *launch.arguments])
+        for fd in (child.socket_fd, child.page_fd, child.stacks_fd):
+            os.set_inheritable(fd, True)
+        os.execvp(launch.python, command_of(launch))
+
+
+def _enlarge_descriptor_table(fd: int) -> None:
+    """Make room for 1,024 file descriptors in the kernel's table for this process.
+
+    Linux enlarges this table when a process opens its 65th file. If the process has threads by
+    then, the kernel waits for all processors. This took 30 ms of each recovery of a job with eight
+    ranks.
+
+    Args:
+        fd: any open file descriptor.
+    """
+    with contextlib.suppress(OSError):  # the process may not have this many file descriptors
+        os.close(fcntl.fcntl(fd, fcntl.F_DUPFD, 1023))
+
+
+def command_of(launch: Launch) -> list[str]:
+    """Return the command that runs the script in a fresh interpreter. See bootstrap.run_spawned."""
+    head = [launch.python, "-u", "-c", _SPAWN_CODE]
+    return [*head, launch.kind, launch.numa_binding, launch.target, *launch.arguments]
+
+
+def _redirect(stream_fd: int, path: str) -> None:
+    """Append the output of a stream to a file. If this fails, keep the stream of the agent.
+
+    A missing log file, for example on a full disk, must not prevent the start of a worker.
+    """
+    try:
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+    except OSError as error:
+        write(f"resilient-run: cannot write to {path}: {error.strerror}")
+        return
+    os.dup2(fd, stream_fd)
+    os.close(fd)
+
+
+def _kill_group(pid: int, signum: int) -> None:
+    assert pid > 1, pid  # killpg(0) signals the own process group, and killpg(1) all processes
+    try:
+        os.killpg(pid, signum)
+    except (ProcessLookupError, PermissionError):
+        # The worker has not called setsid yet, so it has no group of its own. Or the group belongs
+        # to another user now, because the worker has started sudo.
+        try:
+            os.kill(pid, signum)
+        except (ProcessLookupError, PermissionError):
+            pass
+
+
+def _flush() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except (OSError, ValueError, AttributeError):
+            pass

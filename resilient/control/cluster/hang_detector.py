@@ -1,0 +1,473 @@
+"""Detects hangs: finds the workers whose shared-memory page shows no more progress.
+
+Only time that the agent has *observed* counts against a worker. Between two observations, at most
+`QUANTUM_S` is added to the time without progress of each worker, however long the pause was. So if
+the agent itself was suspended or got no CPU time, all deadlines move by this time, and a pause of
+the whole machine is not taken for a hang. The price is that an agent which rarely runs notices a
+hang late. The idea of an observer that extends its own timeouts comes from Lifeguard (Dadgar,
+Phillips, Currey, "Lifeguard: Local Health Awareness for More Accurate Failure Detection", 2018).
+Lifeguard multiplies its timeouts by a health score, while this module subtracts the lost time
+itself.
+
+If the user gives no hang timeout, the detector learns one. It is a multiple of the usual step time
+and of the longest step of the last hours, between a minimum and a maximum. Sections have their own
+limit. The first step of a generation has its own limit, too. It begins when the workers are told to
+enter the generation, and ends with the first commit.
+
+After a hang, this first step is the one that has hung. So the ranks with which the hang began are
+*suspects*. They get only a few hang timeouts for the step, and the time that earlier generations
+needed until their first commit, because a new process compiles the model again.
+
+For an unmodified script, progress means that it makes optimizer steps, which are counted as
+*ticks*. Such a script is only watched if the user gave a timeout, and only after the first tick.
+Before that, a long import looks like a hang.
+
+A worker that waits in a collective for another rank makes no progress either. So it is not reported
+while another rank, which is not ahead of it, does something with a longer limit and is still within
+this limit. For example, rank 0 saves a checkpoint in a section, and the others wait for it in the
+next step.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import IntEnum
+from statistics import median
+from typing import NamedTuple
+
+from resilient.control.events import PaceMeasured, WorkersHung
+from resilient.control.model import Worker
+from resilient.errors import ConfigError
+
+USUAL_STEPS = 20.0  # the learned timeout is this many times the usual step time
+LONGEST_STEPS = 3.0  # or this many times the longest recent step, if that is more
+LATELY_S = 3600.0  # a recent step is one of the current or the previous period of this length
+SUSPECT_TIMEOUTS = 3.0  # a suspect may stand still for this many hang timeouts
+NUM_RECENT = 64  # number of steps from which the usual step time (the median) is computed
+PACE_FACTOR = 2.0  # report the step time if it has changed by more than this factor
+QUANTUM_S = 1.0  # the most that one observation adds to the time without progress
+EPSILON_S = 1e-9
+
+START_S = 600.0
+"""How many seconds a rank may take to start the script again in a new process. The limit is long,
+because this process may have the only copy of the state."""
+
+
+class Activity(IntEnum):
+    """Activity of the training thread of a worker, as the progress page shows it."""
+
+    STARTING = 0  # runs the script up to the train function; an unmodified script stays here
+    WAITING = 1  # waits to enter a generation
+    JOINING = 2  # creates the process groups
+    BUILDING = 3  # runs the train function, before job.protect()
+    RESTORING = 4  # restores the state, in job.protect()
+    TRAINING = 5
+    SECTION = 6  # runs a section, such as an evaluation
+    FINISHED = 7  # the train function has returned
+    PERSISTING = 8  # writes a checkpoint while it waits
+
+
+_ENTERING = (Activity.WAITING, Activity.JOINING, Activity.BUILDING, Activity.RESTORING)
+
+
+@dataclass(frozen=True)
+class Limits:
+    """How long a worker may make no progress, in seconds.
+
+    Attributes:
+        hang_timeout_s: the option of the user. If it is None, the timeout is learned from the step
+            time. An unmodified script is then not watched.
+        first_step_timeout_s: for creating process groups, building the model, restoring and the
+            first step.
+        section_timeout_s: for a section without a timeout of its own.
+        floor_s, ceiling_s: the minimum and the maximum of the learned timeout.
+    """
+
+    hang_timeout_s: float | None = None
+    first_step_timeout_s: float = 300.0
+    section_timeout_s: float = 300.0
+    floor_s: float = 30.0
+    ceiling_s: float = 1800.0
+
+    def check(self) -> None:
+        """Raise ConfigError if a value makes no sense."""
+        if self.hang_timeout_s is not None and not self.hang_timeout_s > 0:
+            raise ConfigError("--hang-timeout must be greater than 0 seconds")
+        if not min(self.first_step_timeout_s, self.section_timeout_s) > 0:
+            raise ConfigError("the timeouts of the first step and of sections must be above 0 s")
+        if not 0 < self.floor_s <= self.ceiling_s:
+            raise ConfigError(
+                f"the hang timeout's floor ({self.floor_s:g} s) must be above 0 and not above its "
+                f"ceiling ({self.ceiling_s:g} s)"
+            )
+
+
+@dataclass(frozen=True)
+class Pulse:
+    """Reading of the progress page of a worker. Times are seconds of the monotonic clock of the
+    agent.
+
+    Attributes:
+        generation: the generation that the worker has entered; -1 before the first one.
+        step: number of committed steps.
+        progress_s: time of the last progress.
+        commit_s: time of the newest commit; 0 before the first one.
+        section, section_timeout_s: the current section, and its own limit; 0 if there is none.
+        ticks: number of optimizer steps of an unmodified script.
+        is_stopped: a signal has stopped the process during a section.
+    """
+
+    worker: Worker
+    generation: int
+    step: int
+    activity: Activity
+    progress_s: float
+    commit_s: float = 0.0
+    section: str = ""
+    section_timeout_s: float = 0.0
+    ticks: int = 0
+    is_stopped: bool = False
+
+
+class Findings(NamedTuple):
+    """Events for the coordinator; None if there is nothing to report."""
+
+    hung: WorkersHung | None = None
+    pace: PaceMeasured | None = None
+
+
+@dataclass
+class _Watched:
+    """The record that the detector keeps of one worker.
+
+    Attributes:
+        moved_at_s: when the worker last made progress, in observed time.
+        is_unusual: since the last commit, the worker was in a section, or the agent did not observe
+            it for a while. So the time of this step does not count for the usual step time.
+    """
+
+    pulse: Pulse
+    moved_at_s: float
+    is_unusual: bool = False
+
+
+class _Case(NamedTuple):
+    """The time that one worker has made no progress, and its limit.
+
+    Attributes:
+        has_own_limit: the worker does something that may take longer than a usual step.
+        is_suspect: the worker repeats the step in which its rank began a hang.
+    """
+
+    pulse: Pulse
+    stall_s: float
+    limit_s: float
+    has_own_limit: bool
+    is_suspect: bool = False
+
+
+def learned_timeout_s(usual_step_s: float, longest_step_s: float, limits: Limits) -> float:
+    """Return the hang timeout for these step times: clamp(max(20 usual, 3 longest), floor,
+    ceiling)."""
+    wanted = max(USUAL_STEPS * usual_step_s, LONGEST_STEPS * longest_step_s)
+    return min(max(wanted, limits.floor_s), limits.ceiling_s)
+
+
+class Detector:
+    """Watches the workers of one generation at a time. The learned step time is kept for the next
+    generation.
+
+    The findings depend only on the arguments of the calls, and not on a clock.
+    """
+
+    def __init__(self, limits: Limits) -> None:
+        limits.check()
+        self.limits = limits
+        # At most a quarter of the shortest timeout, so that a single pause cannot exceed the
+        # timeout alone.
+        shortest = min(
+            limits.floor_s if limits.hang_timeout_s is None else limits.hang_timeout_s,
+            limits.first_step_timeout_s,
+            limits.section_timeout_s,
+        )
+        self._quantum_s = min(QUANTUM_S, shortest / 4)
+        self._members: frozenset[Worker] = frozenset()
+        self._suspects: frozenset[Worker] = frozenset()
+        self._longest_start_s = 0.0  # from the start of a generation to its first commit
+        self._generation = -1
+        self._managed = True
+        self._closing = False
+        self._started_s = 0.0
+        self._watched: dict[Worker, _Watched] = {}
+        self._observed_s = 0.0  # observed time so far
+        self._last_s: float | None = None
+        self._recent: deque[float] = deque(maxlen=NUM_RECENT)
+        self._longest = [0.0, 0.0]  # the longest step of the current period, and of the last one
+        self._period_began_s: float | None = None
+        self._reported_pace_s: float | None = None
+        self._suspected = False  # the last generation ended because of a suspected hang
+
+    # ------------------------------------------------------------ what is watched
+
+    def watch(
+        self,
+        generation: int,
+        workers: Iterable[Worker],
+        now_s: float,
+        *,
+        managed: bool = True,
+        suspects: Iterable[Worker] = (),
+    ) -> None:
+        """Watch these workers from now on. They were told to enter this generation, or to start an
+        unmodified script.
+
+        Args:
+            managed: the script is a managed script.
+            suspects: the workers whose ranks began a hang in the last generation.
+        """
+        self._generation = generation
+        self._members, self._suspects = frozenset(workers), frozenset(suspects)
+        self._managed = managed
+        self._closing = False
+        self._started_s = now_s
+        self._watched = {}
+
+    def close(self, now_s: float) -> None:
+        """Watch the workers while they return from main(), because the training is over.
+
+        Only workers whose page still shows FINISHED or PERSISTING are watched, with the limit of a
+        first step. After a worker has returned from main(), its page shows another activity, and
+        the worker may take as long as it likes.
+        """
+        self._closing = True
+        self._started_s = now_s
+        self._watched = {}
+
+    def stop(self) -> None:
+        """Stop watching, because the generation was aborted or is over. The coordinator has its own
+        time limits for what follows."""
+        self._members = frozenset()
+        self._watched = {}
+
+    # ------------------------------------------------------------ what is known
+
+    @property
+    def usual_step_s(self) -> float | None:
+        """The median of the recent step times; None before the first step was measured."""
+        return median(self._recent) if self._recent else None
+
+    @property
+    def step_timeout_s(self) -> float:
+        """How long a step after the first one may take now."""
+        if self.limits.hang_timeout_s is not None:
+            return self.limits.hang_timeout_s
+        if not self._recent:  # no step has been measured yet
+            return max(self.limits.floor_s, self.limits.first_step_timeout_s)
+        return learned_timeout_s(median(self._recent), max(self._longest), self.limits)
+
+    # ------------------------------------------------------------ observing
+
+    def observe(self, pulses: Iterable[Pulse], now_s: float) -> Findings:
+        """Take one reading of every living worker. Call this every 50 to 100 ms.
+
+        Returns:
+            hung: all workers that make no progress, ascending. `began_s` is the time at which the
+                first of them stopped, and `step` is their lowest step. The same hang is reported
+                again only when the limit has passed once more.
+            pace: the usual step time, when it is first known or has changed by more than a factor
+                of two.
+        """
+        gap_s = 0.0 if self._last_s is None else max(0.0, now_s - self._last_s)
+        counted_s = min(gap_s, self._quantum_s)
+        self._observed_s += counted_s
+        self._last_s = now_s
+        self._turn_period(now_s)
+        if gap_s > counted_s:
+            for known in self._watched.values():
+                known.is_unusual = True
+        cases = []
+        for pulse in sorted((p for p in pulses if p.worker in self._members), key=_by_worker):
+            self._take(pulse, now_s, counted_s)
+            case = self._case(pulse)
+            if case is not None:
+                cases.append(case)
+        return Findings(self._verdict(cases), self._pace())
+
+    def _take(self, pulse: Pulse, now_s: float, counted_s: float) -> None:
+        """Note whether the worker has made progress since the last reading, and how long its step
+        took."""
+        known = self._watched.get(pulse.worker)
+        if known is None:
+            self._watched[pulse.worker] = _Watched(pulse, self._observed_s)
+            return
+        before = known.pulse
+        if _moved(before, pulse):
+            # Convert the time of this progress to observed time. It was after the last observation.
+            known.moved_at_s = self._observed_s - min(counted_s, max(0.0, now_s - pulse.progress_s))
+        if pulse.commit_s != before.commit_s or pulse.ticks != before.ticks:
+            self._measure(known, pulse)
+            known.is_unusual = False
+        known.is_unusual |= pulse.activity is Activity.SECTION
+        known.pulse = pulse
+
+    def _measure(self, known: _Watched, pulse: Pulse) -> None:
+        """Measure a step: the time between two commits of one generation, or between two ticks."""
+        before = known.pulse
+        if not self._managed:
+            if pulse.ticks > before.ticks > 0 and not known.is_unusual:
+                took_s = pulse.progress_s - before.progress_s
+                self._learn(took_s / (pulse.ticks - before.ticks), took_s)
+            return
+        if pulse.generation != self._generation or pulse.commit_s <= before.commit_s:
+            return
+        if before.generation == self._generation and self._has_stepped(before):
+            if not known.is_unusual:
+                took_s = pulse.commit_s - before.commit_s
+                self._learn(took_s / max(1, pulse.step - before.step), took_s)
+            return
+        self._longest_start_s = max(self._longest_start_s, pulse.commit_s - self._started_s)
+        if self._suspected and before.activity is Activity.TRAINING and not known.is_unusual:
+            # The last generation ended because of a suspected hang. But now the same step completes
+            # as the first one of a generation, so it was only slow. Remember its time, or it would
+            # be taken for a hang each time.
+            self._longest[0] = max(self._longest[0], pulse.commit_s - before.progress_s)
+            self._suspected = False
+
+    def _learn(self, usual_s: float, longest_s: float) -> None:
+        """Add a measured step time."""
+        self._suspected = False
+        self._recent.append(usual_s)
+        self._longest[0] = max(self._longest[0], longest_s)
+
+    def _turn_period(self, now_s: float) -> None:
+        """Begin a new period when the current one is over, and keep only the previous one."""
+        if self._period_began_s is None:
+            self._period_began_s = now_s
+        elif now_s - self._period_began_s > LATELY_S:
+            self._period_began_s = now_s
+            self._longest = [0.0, self._longest[0]]
+
+    def _has_stepped(self, pulse: Pulse) -> bool:
+        """Return whether the worker has committed a step in this generation."""
+        return pulse.generation == self._generation and pulse.commit_s >= self._started_s
+
+    def _case(self, pulse: Pulse) -> _Case | None:
+        """Return the time that this worker has made no progress, and its limit. Return None if the
+        worker is not watched."""
+        step_limit_s = self.step_timeout_s
+        stall_s = self._observed_s - self._watched[pulse.worker].moved_at_s
+        if not self._managed:
+            if self.limits.hang_timeout_s is None or pulse.ticks == 0:
+                return None
+            return _Case(pulse, stall_s, step_limit_s, False)
+        if self._closing:
+            if pulse.activity not in (Activity.FINISHED, Activity.PERSISTING):
+                return None
+            return _Case(pulse, stall_s, self.limits.first_step_timeout_s, False)
+        entered = pulse.generation == self._generation
+        if entered and pulse.activity in (Activity.FINISHED, Activity.PERSISTING):
+            return None
+        first_step_limit_s = max(self.limits.first_step_timeout_s, step_limit_s)
+        if not entered and pulse.activity is Activity.STARTING:
+            # The script starts again in a new process.
+            return _Case(pulse, stall_s, max(first_step_limit_s, START_S), True)
+        if not entered or pulse.activity in _ENTERING:
+            # The worker was told to enter the generation, and does not train yet.
+            return _Case(pulse, stall_s, first_step_limit_s, True)
+        if pulse.activity is Activity.SECTION:
+            section_limit_s = pulse.section_timeout_s or max(
+                self.limits.section_timeout_s, step_limit_s
+            )
+            # An evaluation may take long. But a process that a signal has stopped does not
+            # evaluate.
+            return _Case(
+                pulse, stall_s, step_limit_s if pulse.is_stopped else section_limit_s, True
+            )
+        if not self._has_stepped(pulse):
+            if pulse.worker in self._suspects and (self._longest_start_s or self._recent):
+                limit_s = SUSPECT_TIMEOUTS * step_limit_s + self._longest_start_s
+                return _Case(pulse, stall_s, min(limit_s, first_step_limit_s), True, True)
+            return _Case(pulse, stall_s, first_step_limit_s, True)
+        return _Case(pulse, stall_s, step_limit_s, False)
+
+    # ------------------------------------------------------------ findings
+
+    def _verdict(self, cases: list[_Case]) -> WorkersHung | None:
+        """Return the workers that hang, or None."""
+        late = [c for c in cases if _is_late(c) and not _is_excused(c, cases)]
+        if not late:
+            return None
+        # Ranks that wait for a hung rank have also made no progress, for a slightly shorter time.
+        # Report all of them together, so that the coordinator sees the whole hang at once.
+        hung = [c for c in cases if c.stall_s >= min(c.limit_s, min(x.limit_s for x in late)) / 2]
+        for case in hung:
+            self._watched[case.pulse.worker].moved_at_s = self._observed_s
+        self._suspected = True
+        return WorkersHung(
+            generation=self._generation,
+            workers=tuple(c.pulse.worker for c in hung),
+            step=min(c.pulse.step for c in hung),
+            began_s=min(c.pulse.progress_s for c in hung),
+            note="; ".join(_describe(c, self._generation) for c in hung),
+        )
+
+    def _pace(self) -> PaceMeasured | None:
+        """Return the usual step time if it is new or has changed much."""
+        usual_s = self.usual_step_s
+        if usual_s is None or usual_s <= 0:
+            return None
+        known_s = self._reported_pace_s
+        if known_s is not None and known_s / PACE_FACTOR <= usual_s <= known_s * PACE_FACTOR:
+            return None
+        self._reported_pace_s = usual_s
+        return PaceMeasured(usual_s)
+
+
+def _by_worker(pulse: Pulse) -> Worker:
+    return pulse.worker
+
+
+def _moved(before: Pulse, after: Pulse) -> bool:
+    """Return whether the worker has made progress between these readings."""
+    return (
+        after.progress_s != before.progress_s
+        or after.step != before.step
+        or after.ticks != before.ticks
+        or after.generation != before.generation
+        or after.is_stopped != before.is_stopped
+    )
+
+
+def _is_late(case: _Case) -> bool:
+    return case.stall_s >= case.limit_s - EPSILON_S
+
+
+def _is_excused(late: _Case, cases: list[_Case]) -> bool:
+    """Return whether the worker may only be waiting for another rank. This other rank is not ahead
+    of it, and does something that may take longer. A process that a signal has stopped does not
+    wait for other ranks, and a suspect did not wait for them the last time."""
+    return not (late.pulse.is_stopped or late.is_suspect) and any(
+        case.has_own_limit
+        and not _is_late(case)
+        and case.limit_s > late.limit_s
+        and case.pulse.step <= late.pulse.step
+        for case in cases
+        if case is not late
+    )
+
+
+def _describe(case: _Case, generation: int) -> str:
+    pulse = case.pulse
+    what = pulse.activity.name.lower()
+    if pulse.activity is Activity.SECTION:
+        what = f"section {pulse.section!r}"
+    elif pulse.activity is Activity.STARTING:
+        what = f"tick {pulse.ticks}"
+    elif pulse.generation != generation:
+        what = f"not yet in generation {generation}"
+    return (
+        f"worker {pulse.worker.node}/{pulse.worker.number}: step {pulse.step}, {what}, "
+        f"no progress for {case.stall_s:.1f} s (limit {case.limit_s:g} s)"
+    )

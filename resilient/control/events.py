@@ -1,0 +1,573 @@
+"""The events that the coordinator receives, and the effects that it asks for.
+
+An event says what an agent has observed, and never what to do. The agents carry out the effects, in
+their order. If an effect names a worker that has ended in the meantime, nothing happens, because
+the end of the worker is an event of its own. If an event names an older generation, it changes only
+what the coordinator knows about this process.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from resilient.control.mesh.parallel import Parallel
+from resilient.control.model import (
+    ErrorInfo,
+    Fault,
+    FaultKind,
+    JobState,
+    Outcome,
+    Plan,
+    RankStack,
+    Slot,
+    StateCopy,
+    Wait,
+    Worker,
+    WorkerReport,
+)
+from resilient.control.ranks import Spans, check_spans
+
+
+class Message(Struct, frozen=True, tag=True):
+    """Base class of events, effects, changes and the datagrams of the workers. The name of the
+    class is the `type` of the encoded message."""
+
+
+# ---------------------------------------------------------------- events
+
+
+class NodeJoined(Message, frozen=True):
+    """A node has joined the job, with the workers that run on it.
+
+    Attributes:
+        incarnation: the incarnation of the node. If the coordinator knows the node in this
+            incarnation already, it ignores the event.
+        workers: the workers on the node. There are some if a new leader asks for them, or if a node
+            returns after its lease had ended. These workers have kept their state.
+        term: the term of the leader for which this report was made.
+        persisted_step: the newest step on disk that one of the workers has reported.
+        managed: one of the workers has reached the train function.
+        parallel: see WorkerReady.
+        in_memory: see CheckpointsInMemory.
+        committed_step: the newest step that a worker of the node has reported, even a dead one.
+    """
+
+    node: str
+    num_slots: int
+    incarnation: int = 0
+    workers: tuple[WorkerReport, ...] = ()
+    term: int = 0
+    persisted_step: int | None = None
+    managed: bool = False
+    parallel: Parallel | None = None
+    in_memory: tuple[StateCopy, ...] = ()
+    committed_step: int = 0
+
+
+class NodeLeft(Message, frozen=True):
+    """A node has left the job.
+
+    Attributes:
+        certain: True if all processes of the node are known to be gone, because its agent said so
+            or reset its connections. False if only its lease has ended: the node may be cut off
+            from the rendezvous, and its ranks may still train.
+    """
+
+    node: str
+    note: str = ""
+    incarnation: int = 0
+    certain: bool = True
+
+
+class StoreOpened(Message, frozen=True):
+    """The TCPStore listens that OpenStore has asked for."""
+
+    generation: int
+    host: str
+    port: int
+
+
+class WorkerReady(Message, frozen=True):
+    """The worker has reached the train function for the first time.
+
+    Attributes:
+        persisted_step: the newest step that is complete on disk, if there is one.
+        parallel: the meshes that the train function allows; None if it asks for none.
+    """
+
+    worker: Worker
+    persisted_step: int | None = None
+    parallel: Parallel | None = None
+
+
+class WorkerJoined(Message, frozen=True):
+    """The worker has created the process groups of the generation."""
+
+    worker: Worker
+    generation: int
+
+
+class WorkerRestored(Message, frozen=True):
+    """The worker has the state of the resume point, and begins to train.
+
+    set_up_s: the time from the call of the train function to `job.protect`. Only rank 0 reports it,
+    so that the events of the other ranks are equal and can be merged.
+    """
+
+    worker: Worker
+    generation: int
+    set_up_s: float | None = None
+
+
+class WorkerStepped(Message, frozen=True):
+    """The worker has committed its first step of the generation. step: number of committed
+    steps."""
+
+    worker: Worker
+    generation: int
+    step: int
+
+
+class WorkerInterrupted(Message, frozen=True):
+    """The worker has left its train function because of an abort, and waits."""
+
+    worker: Worker
+    generation: int
+    step: int
+    state_copies: tuple[StateCopy, ...]
+    persisted_step: int | None = None
+
+
+class WorkerFailed(Message, frozen=True):
+    """The train function raised an exception before the worker had noticed any abort.
+
+    The worker waits. If it can no longer use its device, it ends.
+
+    Attributes:
+        in_collective: the innermost frames are those of a collective.
+    """
+
+    worker: Worker
+    generation: int
+    step: int
+    error: ErrorInfo
+    in_collective: bool
+    state_copies: tuple[StateCopy, ...]
+    persisted_step: int | None = None
+
+    @property
+    def kind(self) -> FaultKind:
+        """The kind of fault that this is."""
+        if self.error.mismatch is not None:
+            return FaultKind.CORRUPTED
+        if self.error.ends_process:
+            return FaultKind.DEVICE
+        return FaultKind.COLLECTIVE if self.in_collective else FaultKind.RAISED
+
+
+class WorkerFinished(Message, frozen=True):
+    """The train function has returned, and the worker waits for the other ranks."""
+
+    worker: Worker
+    generation: int
+    step: int
+    state_copies: tuple[StateCopy, ...]
+    persisted_step: int | None = None
+
+
+class WorkerExited(Message, frozen=True):
+    """The process has ended.
+
+    Attributes:
+        status: the exit code, or minus the number of the signal.
+        step: number of committed steps, which the agent reads from the shared-memory page of the
+            worker.
+        optimizer_steps: number of optimizer steps of an unmodified script, for the report; None for
+            a managed script.
+        place: the line of the user's code at which a signal such as SIGSEGV has ended the process,
+            as "file:line in function"; "" if it is not known.
+    """
+
+    worker: Worker
+    status: int
+    step: int = 0
+    persisted_step: int | None = None
+    began_s: float | None = None
+    note: str = ""
+    error: ErrorInfo | None = None
+    optimizer_steps: int | None = None
+    place: str = ""
+
+
+class CheckpointsInMemory(Message, frozen=True):
+    """The complete checkpoints in the memory of a node.
+
+    The node reports them before it reports that a worker has left its generation or has ended.
+    """
+
+    node: str
+    state_copies: tuple[StateCopy, ...]
+
+
+class WorkersHung(Message, frozen=True):
+    """Workers have made no progress during the hang timeout.
+
+    Attributes:
+        workers: the workers without progress. The first one is the most likely cause.
+        stopped: those of them that the kernel has stopped. They cannot leave the generation.
+    """
+
+    generation: int
+    workers: tuple[Worker, ...]
+    step: int
+    began_s: float
+    note: str = ""
+    stopped: tuple[Worker, ...] = ()
+
+
+class StacksRead(Message, frozen=True):
+    """The answer of a node to DumpStacks. It comes before its ranks leave the generation."""
+
+    generation: int
+    stacks: tuple[RankStack, ...]
+
+
+class RankWork(Struct, frozen=True):
+    """How a rank has spent its newest steps. The work is the time in which it does not wait for the
+    other ranks.
+
+    Attributes:
+        low_s, high_s: a quarter of the steps had less work, and a quarter had more.
+        data_s, compute_s: medians of the two parts of the work: to load the data, and the rest.
+        wait_s: median of the time in which the rank waits for the gradients of the other ranks.
+        num_samples: median of the samples in a step.
+    """
+
+    rank: int
+    low_s: float
+    high_s: float
+    data_s: float
+    compute_s: float
+    wait_s: float
+    num_samples: float
+
+
+class WorkMeasured(Message, frozen=True):
+    """The work of the ranks on one node has changed. The journal leaves this event out."""
+
+    node: str
+    generation: int
+    ranks: tuple[RankWork, ...]
+
+
+class WorkerSlow(Message, frozen=True):
+    """A rank needs more time for its work than the other ranks. Noted in the journal.
+
+    replace: a new process should take its rank.
+    """
+
+    worker: Worker
+    generation: int
+    note: str = ""
+    replace: bool = False
+
+
+class PaceMeasured(Message, frozen=True):
+    """The usual time of a step is now about this long."""
+
+    usual_step_s: float
+
+
+class HealthCheckFailed(Message, frozen=True):
+    """A health check has failed, so the slot must not get a rank any more."""
+
+    slot: Slot
+    note: str
+
+
+class HealthRestored(Message, frozen=True):
+    """The health check that had excluded the slot passes again."""
+
+    slot: Slot
+
+
+class HealthNoted(Message, frozen=True):
+    """A health check has found something that people should know. It is only written to the
+    journal.
+
+    Attributes:
+        name, verdict, text: of the check.
+        slot: the local rank that the check is about; None if it is about the node.
+    """
+
+    node: str
+    name: str
+    verdict: str
+    text: str
+    slot: int | None = None
+
+
+class Persisted(Message, frozen=True):
+    """The answer to Persist and to ScanCheckpoints.
+
+    Attributes:
+        step: the newest step that is complete on disk. None if there is none; the note may say why.
+        attempt: the value in the Persist that this event answers.
+    """
+
+    worker: Worker
+    step: int | None
+    note: str = ""
+    attempt: int = 0
+
+
+class DrainRequested(Message, frozen=True):
+    """The job or a node was asked to stop after the current step, by a signal or by a notice.
+
+    Attributes:
+        force: the request came twice, so everything is killed at once.
+        node: the node that was asked. If the other nodes are enough, it leaves alone. "": the whole
+            job ends.
+    """
+
+    signum: int
+    force: bool = False
+    node: str = ""
+
+
+class OrdersDelayed(Message, frozen=True):
+    """The last decisions have been written to the rendezvous, but this took so long."""
+
+    delay_s: float
+
+
+class TimePassed(Message, frozen=True):
+    """A time at which the decision asked to be woken has come."""
+
+
+MemberEvent = WorkerJoined | WorkerRestored | WorkerStepped | WorkerInterrupted | WorkerFinished
+
+
+class Alike(Message, frozen=True):
+    """The same event of many ranks of one generation.
+
+    In a world of 80,000 ranks, each phase of a recovery brings 80,000 equal events. To handle them
+    one by one would take seconds. So the leader merges events that differ only in the worker.
+
+    Attributes:
+        event: the event of the first of these ranks.
+        ranks: the ranks in the generation of the event.
+    """
+
+    event: MemberEvent
+    ranks: Spans
+
+    def __post_init__(self) -> None:
+        check_spans(self.ranks)
+
+
+Event = (
+    NodeJoined
+    | NodeLeft
+    | StoreOpened
+    | WorkerReady
+    | WorkerJoined
+    | WorkerRestored
+    | WorkerStepped
+    | WorkerInterrupted
+    | WorkerFailed
+    | WorkerFinished
+    | WorkerExited
+    | CheckpointsInMemory
+    | WorkersHung
+    | StacksRead
+    | WorkMeasured
+    | WorkerSlow
+    | PaceMeasured
+    | HealthCheckFailed
+    | HealthRestored
+    | HealthNoted
+    | Persisted
+    | DrainRequested
+    | OrdersDelayed
+    | TimePassed
+    | Alike
+)
+
+# ---------------------------------------------------------------- effects
+
+
+class OpenStore(Message, frozen=True):
+    """Open a new TCPStore for that generation, and answer with StoreOpened."""
+
+    generation: int
+
+
+class AnnouncePlan(Message, frozen=True):
+    """Tell the nodes the intended first plan, before its workers are started.
+
+    An unmodified script trains with this plan. A script with a train function waits for
+    PublishPlan.
+    """
+
+    plan: Plan
+
+
+class StartWorker(Message, frozen=True):
+    """Start a process.
+
+    Attributes:
+        slot: the worker gets the environment of the rank that this slot has in the newest plan.
+            None for a spare, which has no RANK in its environment.
+    """
+
+    worker: Worker
+    slot: Slot | None
+    restart_count: int = 0
+
+
+class PublishPlan(Message, frozen=True):
+    """Write the plan to the rendezvous, so that all nodes see it and enter its generation."""
+
+    plan: Plan
+
+
+class AbortGeneration(Message, frozen=True):
+    """Let these workers abort their process groups and leave the generation."""
+
+    generation: int
+    workers: tuple[Worker, ...]
+    reason: str
+
+
+class DumpStacks(Message, frozen=True):
+    """Write the stacks of these workers to the log directory, and answer with StacksRead. The
+    effects that follow have to wait for it, because an abort changes the stacks."""
+
+    workers: tuple[Worker, ...]
+
+
+class TerminateWorker(Message, frozen=True):
+    """Send SIGTERM or another signal to the worker. KillWorker follows when the grace period is
+    over."""
+
+    worker: Worker
+    signum: int = 15
+
+
+class KillWorker(Message, frozen=True):
+    """Send SIGKILL to the worker and to everything that it has started.
+
+    Attributes:
+        after_s: wait this long, because the worker is about to end by itself.
+    """
+
+    worker: Worker
+    reason: str
+    after_s: float = 0.0
+
+
+class ExcludeSlot(Message, frozen=True):
+    """Report that the slot gets no rank any more."""
+
+    slot: Slot
+    reason: str
+
+
+class Persist(Message, frozen=True):
+    """Let this worker write its copy of a step to the checkpoint directory, and answer with
+    Persisted.
+
+    Attributes:
+        sharding_id: the sharding metadata of the copy; see StateCopy.
+        shards: the shards that the worker writes.
+        attempt: only shards of the same attempt are combined into a checkpoint.
+        from_memory: prefer the memory checkpoint of the node to the state of the worker.
+    """
+
+    worker: Worker
+    step: int
+    sharding_id: int = 0
+    shards: tuple[int, ...] = (0,)
+    attempt: int = 0
+    from_memory: bool = False
+
+
+class ScanCheckpoints(Message, frozen=True):
+    """Let this waiting worker find the newest step that is complete on disk, and answer with
+    Persisted."""
+
+    worker: Worker
+
+
+class Close(Message, frozen=True):
+    """Tell these workers that every rank has finished, so that their `main()` returns."""
+
+    workers: tuple[Worker, ...]
+
+
+class Stop(Message, frozen=True):
+    """Tell these workers that the job has failed or was asked to stop. The worker whose train
+    function raised raises this error again out of `main()`, and the others exit."""
+
+    workers: tuple[Worker, ...]
+    outcome: Outcome
+    reason: str
+
+
+class Release(Message, frozen=True):
+    """Let this node kill its workers and leave the job. The job continues without it."""
+
+    node: str
+    reason: str
+
+
+class Finish(Message, frozen=True):
+    """End the agents, because all processes have ended."""
+
+    outcome: Outcome
+    root_cause: Fault | None
+    reason: str
+
+
+Effect = (
+    OpenStore
+    | AnnouncePlan
+    | StartWorker
+    | PublishPlan
+    | AbortGeneration
+    | DumpStacks
+    | TerminateWorker
+    | KillWorker
+    | ExcludeSlot
+    | Persist
+    | ScanCheckpoints
+    | Close
+    | Stop
+    | Release
+    | Finish
+)
+
+
+class Decision(NamedTuple):
+    """The result of one step of the coordinator.
+
+    Attributes:
+        state: the new state.
+        effects: what to do, in this order.
+        wake_s: call `step` again with TimePassed at this time; None if that is not needed.
+        reason: one sentence for people. It is never parsed.
+        faults: the faults that this step has noted.
+        cause: the root cause, if this step has chosen it or has learned more about it.
+        wait: what the job waits for from now on, if this step has changed it.
+    """
+
+    state: JobState
+    effects: tuple[Effect, ...] = ()
+    wake_s: float | None = None
+    reason: str = ""
+    faults: tuple[Fault, ...] = ()
+    cause: Fault | None = None
+    wait: Wait | None = None

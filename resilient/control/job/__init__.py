@@ -1,0 +1,1 @@
+"""The decisions of the leader about the job. Begin to read at coordinator.py."""

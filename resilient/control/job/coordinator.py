@@ -1,0 +1,981 @@
+"""The decisions of the leader: who is in the next generation, and what must be done to start it.
+
+Theory of operation
+-------------------
+
+A job is a sequence of *generations*. Within a generation, the ranks and their process groups stay
+the same. A fault ends the generation, but the surviving processes keep the training state in their
+memory. The coordinator then publishes a *plan* for the next generation. The plan says which worker
+has which rank, from which step the training continues, and which ranks have the state of this step.
+
+Everything is one pure function, `step(state, event, now_s) -> Decision`. The agent feeds it with
+events and carries out the effects that it returns. `TABLE` names the handler of each event in each
+phase. A handler records what the event says, and reacts if the reaction depends on this event
+alone. Some decisions depend on all ranks: whether every rank has reported, whether every dead rank
+has a replacement, or whether a time limit has passed. These decisions are in transitions.py, and
+are made after every event.
+
+    FORMING ──► RESTORING ──► RUNNING ──► CLOSED
+                 ▲     │         │
+                 │     └──► STOPPING ◄┘
+                 └─ COLLECTING ◄┘
+
+FORMING: The job waits for its nodes, and starts a worker in each slot. The first generation begins
+when the workers have reached the train function. An unmodified script has no train function, so it
+runs in this phase, and all its processes are restarted after a fault.
+
+RESTORING: The ranks create their process groups. Ranks that lack the state receive it from other
+ranks, or read a checkpoint. A fault in this phase leads to STOPPING, like a fault in the training.
+
+RUNNING: The ranks train, and need no decision for a step. The phase ends with a fault, with a
+planned change such as a scale-up or a drain, or when the train function has returned on every rank.
+
+STOPPING: The generation is aborted. Each rank leaves the train function, and reports which copies
+of the state it has. A rank that does not leave in time is killed. Then policy.py chooses the root
+cause, and decides whether the job continues.
+
+COLLECTING: The coordinator waits for replacements, and chooses the next members (membership.py) and
+the resume point (resume_point.py). If the job ends instead, a worker may first write the newest
+step to disk.
+
+CLOSED: The outcome is decided. The job waits for its processes to end, and kills the late ones.
+
+The decisions keep these invariants. The simulator checks their consequences
+(tests/simulation/checks/checkers.py).
+
+1. A decision depends only on the arguments of `step`. So the journal is enough to repeat all
+   decisions of a real job.
+2. No plan is published while the last generation may still train on unreachable nodes. Two
+   generations would otherwise write different states for the same step.
+3. The root cause is chosen only when every rank has reported or is dead. With half of the reports,
+   a broken connection would look like the cause of the death that broke it.
+4. The resume point is the newest step of which every shard is available. It is computed from the
+   reported copies, because an aborted collective may have completed on only some of the ranks.
+5. If an unreachable node may have a newer step, the job waits for it for a limited time. A short
+   network fault would otherwise lose committed steps.
+6. A plan discards all copies of steps after its resume point. A rank that used such a copy later
+   would have other parameters than its replicas.
+7. An excluded slot keeps its rank while it has the only copy of the state. It is left out after the
+   next committed step, when other ranks have the state too.
+8. Every wait in a recovery has a time limit, so a stuck process cannot block the job.
+9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
+   deaths in each slot, and the generations without progress.
+10. No plan has fewer ranks than the user allows (`JobState.min_world_size`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from msgspec.structs import replace
+
+from resilient.control import events as ev
+from resilient.control.events import Decision, Event
+from resilient.control.job.draft import DecisionDraft, describe_status
+from resilient.control.job.policy import explain, root_cause
+from resilient.control.job.transitions import (
+    abort,
+    advance,
+    close,
+    continue_from,
+    count,
+    end,
+    exclude,
+    is_held_outside,
+    kill_hung,
+    kill_late,
+    staff,
+    terminate_group,
+)
+from resilient.control.mesh.parallel import Parallel
+from resilient.control.model import (
+    INSIDE,
+    NEEDS_RANK,
+    SIGKILL_STATUS,
+    Config,
+    FaultKind,
+    JobState,
+    Outcome,
+    Phase,
+    Status,
+    Worker,
+    WorkerState,
+    unranked_state_of,
+)
+from resilient.control.ranks import Ranks, bit, from_ranks, from_spans, full, union
+
+LOST_DEVICE = "it can no longer use its device"
+UNVERIFIED = "its state may be corrupted"
+ENDS_WITHIN_S = 1.0  # the time that such a process has to write its last messages
+
+
+def initial(config: Config) -> JobState:
+    """Return the state of a new job.
+
+    Raises:
+        ConfigError: an option is out of range, or the timeouts are not in order.
+    """
+    config.check()
+    return JobState(config)
+
+
+def step(state: JobState, event: Event, now_s: float) -> Decision:
+    """Return the new state and the effects of an event.
+
+    Args:
+        now_s: the monotonic clock of the caller, which never goes back.
+
+    Returns:
+        The effects in their order: AnnouncePlan comes before the start of its workers, and
+        DumpStacks before the abort. After Finish, nothing more is decided.
+    """
+    if state.finished:
+        return Decision(state, reason="the job has ended")
+    draft = DecisionDraft(state, now_s)
+    TABLE[type(event)][state.phase](draft, event)
+    advance(draft)
+    _release_asked(draft)
+    return Decision(
+        draft.state,
+        tuple(draft.effects),
+        draft.state.deadline_s,
+        "; ".join(draft.reasons) or "noted",
+        tuple(draft.noted),
+        draft.state.root_cause if draft.state.root_cause is not state.root_cause else None,
+    )
+
+
+Handler = Callable[[DecisionDraft, Any], None]
+
+
+def _ignore(draft: DecisionDraft, event: Event) -> None:
+    """Do nothing, because the event has no consequence in this phase."""
+
+
+# ---------------------------------------------------------------- nodes, stores, clocks
+
+
+def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
+    """Add a node, with the workers that it already runs."""
+    state, node = draft.state, event.node
+    if node in state.nodes:
+        if state.incarnations.get(node) == event.incarnation:
+            return
+        # The agent of this node has restarted, and its old workers are gone. Handle their loss
+        # first, or the coordinator would wait for processes that do not exist.
+        gone = ev.NodeLeft(
+            node, "its agent has restarted", state.incarnations.get(node, 0), certain=False
+        )
+        _node_left(draft, gone)
+    first = not draft.state.nodes
+    numbers = [report.worker.number for report in event.workers]
+    draft.set(
+        nodes={**draft.state.nodes, node: event.num_slots},
+        incarnations={**draft.state.incarnations, node: event.incarnation},
+        in_memory={**draft.state.in_memory, node: event.in_memory},
+        next_number=max([draft.state.next_number - 1, *numbers]) + 1,
+    )
+    ranks = _ranks_on(draft, node)
+    inside = 0
+    for report in event.workers:
+        known = unranked_state_of(report)
+        draft.own_unranked()[report.worker] = replace(
+            known, state_copies=draft.usable(known.state_copies, known.generation)
+        )
+        if draft.current(known.generation):
+            # A rank of the last generation is back, and knows whether this generation has committed
+            # a step.
+            draft.set(commit_status_unknown=False)
+            if known.status in INSIDE:
+                inside |= _rank_bit(draft, report.worker)
+            if _is_beyond_resume_point(draft, report.step):
+                _count_step(draft, report.step)
+    draft.know_progress(event)
+    draft.set(managed=draft.state.managed or event.managed)
+    _ask_for_mesh(draft, event.parallel)
+    roster = draft.state.roster
+    # The report of the node lists its ranks that are still in the generation. All its other ranks
+    # have left the generation, and cannot train any more.
+    out = ranks & ~inside
+    draft.set(
+        roster=replace(roster, lost=roster.lost & ~ranks),
+        unreachable_nodes=draft.state.unreachable_nodes - {node},
+        ranks_possibly_training=draft.state.ranks_possibly_training & ~out,
+    )
+    draft.why(f"node {node} joined with {event.num_slots} slots")
+    if draft.state.phase is Phase.FORMING and draft.state.plan is None:
+        if first and not draft.state.stores:
+            draft.do(ev.OpenStore(draft.state.num_restarts))
+    elif draft.state.phase in (Phase.RUNNING, Phase.COLLECTING, Phase.FORMING):
+        staff(draft, node)
+
+
+def _joined_closed(draft: DecisionDraft, event: ev.NodeJoined) -> None:
+    """Note which ranks of a returning node have left the last generation.
+
+    The end of the job waits until no rank can still be training.
+    """
+    inside = [
+        report.worker
+        for report in event.workers
+        if report.status in INSIDE and draft.current(report.generation)
+    ]
+    out = _ranks_on(draft, event.node) & ~union(_rank_bit(draft, worker) for worker in inside)
+    draft.set(ranks_possibly_training=draft.state.ranks_possibly_training & ~out)
+
+
+def _left_closed(draft: DecisionDraft, event: Leaving | ev.Alike) -> None:
+    """Note that these ranks have left the last generation, so that the end of the job need not wait
+    for them."""
+    if isinstance(event, ev.Alike):
+        generation, out = event.event.generation, from_spans(event.ranks)
+    else:
+        generation, out = event.generation, _rank_bit(draft, event.worker)
+    if draft.current(generation):
+        draft.set(ranks_possibly_training=draft.state.ranks_possibly_training & ~out)
+
+
+def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
+    """Remove a node, and abort the generation if the node had ranks in it."""
+    state, node = draft.state, event.node
+    if state.incarnations.get(node, 0) != event.incarnation:
+        return
+    if node not in state.nodes:
+        # The lease of this node had ended before. The event only says something new if the
+        # processes of the node are known to be gone.
+        if event.certain:
+            _is_dead(draft, node)
+        return
+    draft.set(
+        nodes={n: slots for n, slots in state.nodes.items() if n != node},
+        in_memory={n: held for n, held in state.in_memory.items() if n != node},
+        drain_requested_nodes=state.drain_requested_nodes - {node},
+        released_nodes=state.released_nodes - {node},
+    )
+    note = event.note
+    if node in state.released_nodes:
+        note = "it was asked to leave"
+    else:
+        draft.set(losses={**state.losses, node: state.losses.get(node, 0) + 1})
+    ranks = _ranks_on(draft, node)
+    roster = draft.state.roster
+    lost = draft.workers(ranks & roster.alive)
+    if draft.state.phase is not Phase.CLOSED:
+        draft.faults(FaultKind.NODE_LOST, lost, draft.state.committed_step, note=note)
+    unranked = [w for w in draft.state.unranked if w.node == node]
+    has_copies = state.memory_of(node) or any(_may_hold(state.unranked[w]) for w in unranked)
+    if not event.certain and (lost or has_copies):
+        # Only the lease has ended. The ranks of this node may still train and commit steps, so
+        # their state may become newer than all other copies. These limits say how long to wait for
+        # them.
+        config = state.config
+        draft.set(
+            unreachable_nodes=state.unreachable_nodes | {node},
+            ranks_possibly_training=state.ranks_possibly_training | (ranks & roster.inside),
+            orphans_until_s=draft.now_s + config.orphan_timeout_s + config.kill_timeout_s,
+            unreachable_deadline_s=draft.now_s
+            + config.orphan_timeout_s
+            + config.min_nodes_timeout_s,
+            newer_copy_deadline_s=draft.now_s + config.rendezvous_timeout_s,
+        )
+    if lost:
+        # The lost ranks may have written a checkpoint that no remaining rank knows of.
+        draft.set(checkpoint_scan_needed=True)
+    draft.set(roster=replace(roster, lost=roster.lost | ranks))
+    draft.drop([*lost, *unranked])
+    if not lost:
+        _abort_without_donors(draft, unranked)
+        return
+    if draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        if node in state.released_nodes:
+            if not state.stepped:
+                # The node leaves on request, so this generation must not count as one without
+                # progress.
+                draft.set(num_without_progress=state.num_without_progress - 1)
+            abort(draft, f"node {node} leaves")
+        else:
+            abort(draft, f"node {node} is lost")
+    elif draft.state.phase is Phase.FORMING and not draft.state.managed:
+        # An unmodified script cannot continue without some of its ranks. End all of them, so that
+        # the script can start again.
+        draft.set(root_cause=root_cause(draft.state.faults))
+        terminate_group(draft, 15, f"node {node} is lost")
+
+
+def _is_dead(draft: DecisionDraft, node: str) -> None:
+    """Note that a node whose lease had ended is gone: it does not train any more, and does not
+    return."""
+    state = draft.state
+    if node in state.unreachable_nodes:
+        draft.set(
+            unreachable_nodes=state.unreachable_nodes - {node},
+            ranks_possibly_training=state.ranks_possibly_training & ~_ranks_on(draft, node),
+        )
+        draft.why(f"all processes of node {node} are known to be gone")
+
+
+def _may_hold(known: WorkerState) -> bool:
+    """Return whether a worker without a rank has a copy of the state, or may still report one."""
+    return bool(known.state_copies) or known.status in INSIDE
+
+
+def _rank_bit(draft: DecisionDraft, worker: Worker) -> Ranks:
+    """Return the rank of the worker in the last plan as a set, even if its node was lost."""
+    rank = draft.state.plan.rank_of(worker) if draft.state.plan else None
+    return 0 if rank is None else bit(rank)
+
+
+def _ranks_on(draft: DecisionDraft, node: str) -> Ranks:
+    return from_ranks(draft.state.plan.ranks_on(node)) if draft.state.plan else 0
+
+
+def _store_opened(draft: DecisionDraft, event: ev.StoreOpened) -> None:
+    stores = {**draft.state.stores, event.generation: (event.host, event.port)}
+    draft.set(stores=stores)
+
+
+def _pace(draft: DecisionDraft, event: ev.PaceMeasured) -> None:
+    draft.set(usual_step_s=event.usual_step_s)
+
+
+def _delayed(draft: DecisionDraft, event: ev.OrdersDelayed) -> None:
+    """Extend the time limit of the phase by the delay. Otherwise ranks could be killed for not
+    obeying an order that they could not read."""
+    if draft.state.deadline_s is not None:
+        draft.set(deadline_s=draft.state.deadline_s + event.delay_s)
+        draft.why(f"the rendezvous took {event.delay_s:.1f} s to store the orders")
+
+
+def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
+    """Note what is on disk. This may end the search for a checkpoint, or the job itself."""
+    draft.know(persisted_step=event.step)
+    if draft.state.checkpoint_scan_worker == event.worker:
+        draft.set(
+            checkpoint_scan_worker=None, checkpoint_scan_needed=False, checkpoint_scan_done=True
+        )
+    if draft.state.persisting is None or event.attempt != draft.state.write_attempt:
+        return
+    has_failed = event.worker in draft.state.shard_writers and bool(event.note)
+    draft.set(shard_writers=draft.state.shard_writers - {event.worker})
+    if draft.state.persisting == event.worker or has_failed:
+        draft.set(persisting=None)
+        assert draft.state.outcome is not None
+        how = f"the newest step was not written to disk: {event.note}"
+        if event.step is not None:
+            how = f"step {draft.state.persisted_step} is on disk"
+        close(draft, draft.state.outcome, f"{draft.state.outcome_reason}; {how}")
+
+
+def _in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
+    """Note which checkpoints the memory of a node has."""
+    draft.set(in_memory={**draft.state.in_memory, event.node: event.state_copies})
+
+
+def _health(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
+    """Exclude a slot that has failed a health check, and abort the generation if the slot has a
+    rank."""
+    if event.slot in draft.state.excluded:
+        return
+    unhealthy = draft.state.unhealthy | {event.slot}
+    draft.set(excluded=draft.state.excluded | {event.slot}, unhealthy=unhealthy)
+    draft.do(ev.ExcludeSlot(event.slot, event.note))
+    # A worker that waits for this slot can never get a rank.
+    warm = [w for w, known in draft.state.unranked.items() if known.slot == event.slot]
+    draft.kill(sorted(warm), "its slot is excluded")
+    plan = draft.state.plan
+    has_rank = plan is not None and plan.has_slot(event.slot)
+    if has_rank and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"slot {event.slot} is excluded: {event.note}")
+
+
+def _healthy(draft: DecisionDraft, event: ev.HealthRestored) -> None:
+    """Let the slot have a rank again, unless it was excluded for another reason."""
+    slots = frozenset({event.slot})
+    if slots & draft.state.unhealthy:
+        draft.set(excluded=draft.state.excluded - slots, unhealthy=draft.state.unhealthy - slots)
+        draft.why(f"slot {event.slot} passes its health check again")
+
+
+# ---------------------------------------------------------------- workers that are well
+
+
+def _ready(draft: DecisionDraft, event: ev.WorkerReady) -> None:
+    """Note that a worker has reached the train function. The first one shows that the script has
+    one."""
+    known = draft.worker(event.worker)
+    if known is None or known.status is not Status.STARTING:
+        return
+    draft.know(persisted_step=event.persisted_step)
+    _ask_for_mesh(draft, event.parallel)
+    draft.change(event.worker, status=Status.READY)
+    if draft.state.phase is Phase.FORMING and not draft.state.managed:
+        draft.set(managed=True)
+        draft.enter(Phase.FORMING, draft.state.config.start_timeout_s)
+        draft.why("the script has a train function")
+
+
+def _ask_for_mesh(draft: DecisionDraft, parallel: Parallel | None) -> None:
+    """Keep the meshes that the first worker asks for. After the first plan, the mesh options are
+    fixed."""
+    plan = draft.state.plan
+    if draft.state.parallel is None and (plan is None or not plan.first_world_size):
+        draft.set(parallel=parallel)
+
+
+# The handlers below take a set of ranks, because many ranks of a generation report the same event.
+
+RanksHandler = Callable[[DecisionDraft, Any, Ranks], None]
+Leaving = ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished
+
+
+def _of_ranks(handler: RanksHandler) -> Handler:
+    """Make a handler for the event of one rank, or of many ranks, of the current generation.
+
+    The same code handles both, so that one event for many ranks has the same effect as many events.
+    Events of an older generation are ignored.
+    """
+
+    def handle(draft: DecisionDraft, event: ev.MemberEvent | ev.WorkerFailed | ev.Alike) -> None:
+        reported = event.event if isinstance(event, ev.Alike) else event
+        if not isinstance(event, ev.Alike) and reported.worker in draft.state.unranked:
+            # The node of this worker was lost, so the worker has no rank, whatever the plan says.
+            _unranked_left(draft, reported)
+            return
+        plan = draft.state.plan
+        if plan is None or not draft.current(reported.generation):
+            return
+        if isinstance(event, ev.Alike):
+            handler(draft, reported, from_spans(event.ranks) & full(plan.world_size))
+        elif (rank := plan.rank_of(reported.worker)) is not None:
+            handler(draft, reported, bit(rank))
+
+    return handle
+
+
+def _unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFailed) -> None:
+    """Note that a worker without a rank has left the generation that it was in.
+
+    Its node had been lost, so another worker has its rank. But its copy of the state may be needed.
+    """
+    known = draft.state.unranked[reported.worker]
+    if not isinstance(reported, Leaving):
+        return
+    if known.status not in INSIDE or reported.generation != known.generation:
+        return
+    draft.know(reported.step, reported.persisted_step)
+    state_copies = draft.usable(reported.state_copies, reported.generation)
+    draft.change(reported.worker, status=Status.READY, state_copies=state_copies)
+    if isinstance(reported, ev.WorkerFailed) and reported.error.ends_process:
+        draft.kill([reported.worker], LOST_DEVICE, ENDS_WITHIN_S)
+    if draft.current(reported.generation):
+        draft.set(
+            ranks_possibly_training=draft.state.ranks_possibly_training
+            & ~_rank_bit(draft, reported.worker)
+        )
+
+
+@_of_ranks
+def _joined(draft: DecisionDraft, event: ev.WorkerJoined, ranks: Ranks) -> None:
+    draft.put(ranks & draft.state.roster.entered, Status.JOINED)
+
+
+@_of_ranks
+def _restored(draft: DecisionDraft, event: ev.WorkerRestored, ranks: Ranks) -> None:
+    draft.put(ranks & draft.state.roster.inside, Status.RESTORED)
+
+
+@_of_ranks
+def _stepped(draft: DecisionDraft, event: ev.WorkerStepped, ranks: Ranks) -> None:
+    """Note the first step that the generation has committed."""
+    draft.know(event.step)
+    _count_step(draft, event.step)
+
+
+def _count_step(draft: DecisionDraft, step: int) -> None:
+    """Reset what is counted until the current generation commits a step."""
+    if not draft.state.stepped:
+        newer = frozenset(key for key in draft.state.errors_seen if key[0] >= step)
+        draft.set(stepped=True, deaths={}, errors_seen=newer, mismatch=None)
+        draft.why(f"step {step - 1} is committed in this generation")
+
+
+def _is_beyond_resume_point(draft: DecisionDraft, step: int) -> bool:
+    """Return whether the generation has committed this step. The event of its first step may be
+    lost, but the number of steps that a rank reports later shows it too."""
+    return draft.state.plan is not None and step > draft.state.plan.resume_point.step
+
+
+@_of_ranks
+def _finished(draft: DecisionDraft, event: ev.WorkerFinished, ranks: Ranks) -> None:
+    _leave(draft, event, ranks, Status.FINISHED)
+
+
+def _leave(draft: DecisionDraft, event: Leaving, ranks: Ranks, status: Status) -> Ranks:
+    """Note that these ranks have left the current generation. Return those that were still in
+    it."""
+    roster = draft.state.roster
+    ranks &= roster.inside
+    if ranks:
+        draft.know(event.step, event.persisted_step)
+        if ranks & roster.restored and _is_beyond_resume_point(draft, event.step):
+            _count_step(draft, event.step)
+        draft.put(ranks, status, draft.usable(event.state_copies, event.generation))
+    return ranks
+
+
+# ---------------------------------------------------------------- workers that are not
+
+
+@_of_ranks
+def _interrupted(draft: DecisionDraft, event: ev.WorkerInterrupted, ranks: Ranks) -> None:
+    """Note that ranks have left after an abort. An abort that the coordinator has not ordered came
+    from the agent of the node, so the other ranks have to leave too."""
+    left = _leave(draft, event, ranks, Status.READY)
+    if left and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"worker {event.worker} has left its generation")
+
+
+@_of_ranks
+def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
+    """Note that the train function of a rank has raised, and abort the generation."""
+    if not _leave(draft, event, ranks, Status.READY):
+        return
+    if event.kind is FaultKind.CORRUPTED:
+        _discard_state(draft, event)
+        return
+    draft.fault(event.kind, event.worker, event.step, error=event.error)
+    if event.error.ends_process:
+        draft.kill([event.worker], LOST_DEVICE, ENDS_WITHIN_S)
+    if draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        # This fault may be only the consequence of another one: peers often notice a dead rank by
+        # its broken connection before the agent reports the death. judge() finds the root cause
+        # later.
+        what = "a collective was interrupted" if event.in_collective else event.error.type_name
+        abort(draft, f"rank {draft.rank(event.worker)}: {what}")
+
+
+def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
+    """Exclude the ranks with a wrong state, and let the job return to the last verified step.
+
+    The gradients of these ranks have reached all other ranks, and any variable of the script may
+    depend on them. So all ranks get new processes, which continue from a checkpoint.
+    """
+    state, mismatch = draft.state, event.error.mismatch
+    assert state.plan is not None and mismatch is not None
+    if any(fault.kind is FaultKind.CORRUPTED for fault in state.faults):
+        return  # every rank reports the same mismatch
+    wrong = [member for member in state.plan.members if member.rank in mismatch.wrong_ranks]
+    worker = wrong[0].worker if wrong else event.worker
+    draft.fault(FaultKind.CORRUPTED, worker, event.step, error=event.error)
+    for member in wrong:
+        draft.do(ev.ExcludeSlot(member.slot, f"its state was corrupted at step {event.step}"))
+    slots = {member.slot for member in wrong}
+    draft.set(mismatch=mismatch, excluded=state.excluded | slots, unhealthy=state.unhealthy - slots)
+    # A node that is unreachable now may return later with a copy of an unverified step.
+    continue_from(draft, state.plan.generation + 1, mismatch.verified_step)
+    draft.kill_ranks(draft.state.roster.alive, UNVERIFIED)
+    if state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"{mismatch}, so the job returns to the last verified checkpoint")
+
+
+def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
+    """Handle the end of a process in RUNNING, RESTORING, STOPPING and COLLECTING."""
+    known = draft.worker(event.worker)
+    if known is None:
+        return
+    draft.know(event.step, event.persisted_step)
+    member = draft.member(event.worker)
+    if member is None:
+        _lose_unranked(draft, event, known)
+        return
+    if known.status is Status.RESTORED and _is_beyond_resume_point(draft, event.step):
+        _count_step(draft, event.step)
+    # If the coordinator has killed the process, its end is the consequence of a fault, and no new
+    # fault.
+    if not known.killed:
+        draft.fault(
+            FaultKind.DIED,
+            event.worker,
+            event.step,
+            began_s=event.began_s,
+            status=event.status,
+            note=event.note,
+            error=event.error,
+            place=event.place,
+        )
+    draft.drop([event.worker])
+    phase = draft.state.phase
+    if phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"rank {member.rank} {describe_status(event.status)}")
+    elif phase is Phase.COLLECTING and not known.killed:
+        # judge() has already run in this recovery, so this death must be counted here.
+        count(draft, draft.state.faults[-1:])
+        draft.set(root_cause=draft.state.root_cause or root_cause(draft.state.faults))
+
+
+def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerState) -> None:
+    """Handle the end of a spare, or of a replacement that has no rank yet."""
+    draft.drop([event.worker])
+    _abort_without_donors(draft, [event.worker])
+    if known.killed:
+        return
+    draft.why(f"worker {event.worker}, which has no rank, {describe_status(event.status)}")
+    if known.slot is None and event.status == NEEDS_RANK:
+        # Every other spare would end at the same line of the script.
+        draft.set(can_have_spares=False)
+    elif known.slot is None:
+        draft.set(num_spare_deaths=draft.state.num_spare_deaths + 1)
+        if draft.state.phase is Phase.RUNNING:
+            staff(draft, event.worker.node)
+    else:
+        deaths = {**draft.state.deaths, known.slot: draft.state.deaths.get(known.slot, 0) + 1}
+        draft.set(deaths=deaths)
+        if deaths[known.slot] >= draft.state.config.max_deaths_per_slot:
+            exclude(draft, [known.slot])
+        if draft.state.phase is Phase.RUNNING:
+            staff(draft, event.worker.node)
+
+
+def _abort_without_donors(draft: DecisionDraft, gone: Iterable[Worker]) -> None:
+    """Abort the generation if one of these workers was to give its state to a rank. The rank would
+    wait for it for ever."""
+    plan = draft.state.plan
+    if plan is None or not plan.donors or draft.state.phase is not Phase.RESTORING:
+        return
+    if {worker for worker, _ in plan.donors}.intersection(gone):
+        abort(draft, "a process that was to send its part of the state has ended")
+
+
+def _exited_forming(draft: DecisionDraft, event: ev.WorkerExited) -> None:
+    """Handle the end of a process before the first generation has begun."""
+    known = draft.worker(event.worker)
+    if known is None:
+        return
+    draft.know(event.step, event.persisted_step)
+    if draft.member(event.worker) is None:
+        _lose_unranked(draft, event, known)
+        return
+    # An unmodified script may end its processes one after the other, so exit code 0 is no fault.
+    if known.killed or (event.status == 0 and not draft.state.managed):
+        draft.drop([event.worker])
+        return
+    draft.fault(
+        FaultKind.DIED,
+        event.worker,
+        event.step,
+        began_s=event.began_s,
+        status=event.status,
+        note=event.note,
+        error=event.error,
+    )
+    draft.set(root_cause=root_cause(draft.state.faults))
+    draft.drop([event.worker])
+    if draft.state.managed:
+        # No rank trains yet, so only this worker is replaced.
+        count(draft, draft.state.faults[-1:])
+        if event.status == 0:
+            draft.why("a process ended with exit code 0 before it called the train function")
+    else:
+        rank = draft.state.faults[-1].rank
+        terminate_group(draft, 15, f"rank {rank} {describe_status(event.status)}")
+
+
+def _exited_closed(draft: DecisionDraft, event: ev.WorkerExited) -> None:
+    """Handle the end of a process after the outcome of the job was decided."""
+    draft.set(
+        ranks_possibly_training=draft.state.ranks_possibly_training
+        & ~_rank_bit(draft, event.worker)
+    )
+    known = draft.worker(event.worker)
+    if known is None:
+        return
+    member = draft.member(event.worker)
+    draft.drop([event.worker])
+    failed = event.status != 0 and not known.killed and member is not None
+    if failed and draft.state.outcome is Outcome.DONE:
+        draft.fault(
+            FaultKind.DIED,
+            event.worker,
+            event.step,
+            status=event.status,
+            note="after main() had returned",
+            error=event.error,
+        )
+        _fail_closed(draft)
+
+
+def _fail_closed(draft: DecisionDraft) -> None:
+    """End all processes, because one script has failed after the training. Any launcher does
+    this."""
+    draft.set(outcome=Outcome.SCRIPT_FAILED, root_cause=draft.state.faults[-1])
+    for worker in draft.living():
+        draft.do(ev.TerminateWorker(worker))
+    draft.enter(Phase.CLOSED, draft.state.config.grace_s)
+
+
+def _hung_closed(draft: DecisionDraft, event: ev.WorkersHung) -> None:
+    """Handle ranks that were told that the training is over, and do not return from main()."""
+    known = ((worker, draft.worker(worker)) for worker in event.workers)
+    living = [worker for worker, k in known if k and not k.killed]
+    if not draft.current(event.generation) or draft.state.outcome is not Outcome.DONE or not living:
+        return
+    draft.do(ev.DumpStacks(tuple(living)))
+    details = {"began_s": event.began_s, "status": SIGKILL_STATUS, "note": event.note}
+    draft.faults(FaultKind.HUNG, living, event.step, **details)
+    draft.kill(living, "does not return from main()")
+    _fail_closed(draft)
+
+
+def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
+    """Handle the first report that ranks make no progress: read all stacks, then abort the
+    generation."""
+    if not draft.current(event.generation) or not event.workers:
+        return
+    roster = draft.state.roster
+    draft.know(event.step)
+    if _is_beyond_resume_point(draft, event.step):
+        _count_step(draft, event.step)
+    draft.fault(
+        FaultKind.HUNG, event.workers[0], event.step, began_s=event.began_s, note=event.note
+    )
+    draft.do(ev.DumpStacks(tuple(draft.workers(roster.alive & ~roster.killed))))
+    # A process under SIGSTOP cannot leave the generation. To wait for it would only delay the
+    # others, so kill it now. But if all ranks inside are stopped, they may have the only copies of
+    # the state. Then they get the usual time, because somebody may continue them.
+    inside = draft.inside()
+    stopped = draft.bits(event.stopped) & inside
+    if stopped and stopped != inside:
+        kill_hung(draft, stopped, "stopped")
+    abort(draft, "no progress during the hang timeout")
+
+
+def _slow(draft: DecisionDraft, event: ev.WorkerSlow) -> None:
+    """Replace the process of a slow rank. All ranks have the same state, so nothing is lost."""
+    rank = draft.rank(event.worker)
+    if not event.replace or not draft.current(event.generation) or rank is None:
+        return
+    details = {"status": SIGKILL_STATUS, "note": event.note}
+    draft.fault(FaultKind.SLOW, event.worker, draft.state.committed_step, **details)
+    draft.kill([event.worker], "it is slow")
+    abort(draft, f"rank {rank} gets a new process")
+
+
+def _hung_stopping(draft: DecisionDraft, event: ev.WorkersHung) -> None:
+    """Handle WorkersHung while the generation is being aborted, because another node reported a
+    fault first.
+
+    A rank under SIGSTOP cannot leave the generation, so kill it now instead of waiting for the
+    interrupt timeout. But do not kill the ranks with the only copies of the state.
+    """
+    inside = draft.inside()
+    stopped = draft.bits(event.stopped) & inside
+    if not stopped or not draft.current(event.generation) or not draft.state.managed:
+        return
+    if stopped != inside or is_held_outside(draft):
+        kill_hung(draft, stopped, "stopped")
+
+
+def _hung_forming(draft: DecisionDraft, event: ev.WorkersHung) -> None:
+    """Handle workers that hang before they reach the train function."""
+    known = ((w, draft.worker(w)) for w in event.workers)
+    living = [w for w, k in known if k and not k.killed and k.status is Status.STARTING]
+    if not draft.current(event.generation) or not living:
+        return
+    draft.fault(FaultKind.HUNG, living[0], 0, began_s=event.began_s, note=event.note)
+    draft.set(root_cause=root_cause(draft.state.faults))
+    draft.do(ev.DumpStacks(tuple(living)))
+    if not draft.state.managed:
+        terminate_group(draft, 15, "no progress during the hang timeout")
+        return
+    kill_late(draft, living, "hung before it reached the train function")
+
+
+def _stacks_read(draft: DecisionDraft, event: ev.StacksRead) -> None:
+    """Keep the stacks until the cause of the fault is decided."""
+    if not draft.current(event.generation):
+        return
+    draft.set(stacks=(*draft.state.stacks, *event.stacks))
+    cause = draft.state.root_cause
+    if cause is not None and cause in draft.state.faults:
+        # The cause was decided before the stacks came.
+        draft.set(root_cause=explain(draft.state, cause))
+
+
+# ---------------------------------------------------------------- asked to stop
+
+
+def _drain(draft: DecisionDraft, event: ev.DrainRequested) -> None:
+    """Handle a request to stop the job, or one node of it.
+
+    A node leaves alone if the other nodes are enough to continue. Otherwise the whole job stops
+    after the current step and writes its state to disk. A second request kills everything at once.
+    """
+    if event.node in draft.state.drain_requested_nodes and not event.force:
+        return  # the node repeats its request, because it does not know that the leader has it
+    if not event.force and _can_do_without(draft.state, event.node):
+        draft.set(drain_requested_nodes=draft.state.drain_requested_nodes | {event.node})
+        draft.why(f"node {event.node} was asked to leave by signal {event.signum}")
+        return
+    if draft.state.draining is not None and not event.force:
+        return  # the whole job is stopping already
+    if not event.force and _is_done_without(draft.state, event.node):
+        draft.set(
+            drain_requested_nodes=draft.state.drain_requested_nodes | {event.node},
+            released_nodes=draft.state.released_nodes | {event.node},
+        )
+        draft.do(ev.Release(event.node, "asked to leave"))
+        draft.why(f"node {event.node} was asked to leave; every rank has finished")
+        return
+    first = draft.state.draining is None
+    if first:
+        drain_by_s = draft.now_s + draft.state.config.grace_s
+        draft.set(draining=event.signum, drain_by_s=drain_by_s)
+    if event.force:
+        managed = draft.state.managed
+        outcome = draft.state.outcome or (Outcome.DRAINED if managed else Outcome.SIGNALLED)
+        draft.kill(draft.living(), "asked to stop twice")
+        draft.set(outcome=outcome, persisting=None)
+        draft.enter(Phase.CLOSED, draft.state.config.kill_timeout_s)
+        draft.why("asked to stop twice: killing everything")
+    elif draft.state.phase is Phase.FORMING and draft.state.managed:
+        end(draft, Outcome.DRAINED, f"asked to stop by signal {event.signum}")
+    elif draft.state.phase is Phase.FORMING:
+        terminate_group(draft, event.signum, f"asked to stop by signal {event.signum}")
+    elif draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"asked to stop by signal {event.signum}")
+    elif draft.state.phase is Phase.COLLECTING and draft.state.outcome is Outcome.DONE:
+        # The job has finished, and the last step is being written to disk. From now on, this may
+        # only take as long as the grace period.
+        end(draft, Outcome.DRAINED, f"asked to stop by signal {event.signum}")
+    elif draft.state.phase is Phase.CLOSED and draft.state.deadline_s is None:
+        draft.set(outcome=Outcome.SIGNALLED)  # the training has finished, but the script has not
+        for worker in draft.living():
+            draft.do(ev.TerminateWorker(worker, event.signum))
+        draft.enter(Phase.CLOSED, draft.state.config.grace_s)
+
+
+SIGTERM = 15
+
+
+def _can_do_without(state: JobState, node: str) -> bool:
+    """Return whether the job can continue if this node leaves, with all nodes that were asked
+    before."""
+    others = state.nodes.keys() - state.drain_requested_nodes - {node}
+    has_begun = state.managed and state.phase is not Phase.CLOSED
+    if node in state.nodes and state.plan is not None and node not in state.plan.nodes:
+        # A standby node has no rank, so the job does not need it. This holds even if the nodes that
+        # train cannot be reached at the moment.
+        return has_begun and state.may_grow and state.draining is None
+    enough = len(others) >= max(1, state.config.min_nodes)
+    # At least one node that stays must have had ranks. Standby nodes have no copy of the state.
+    stays = state.plan is None or bool(state.plan.nodes & others)
+    return node in state.nodes and has_begun and state.draining is None and enough and stays
+
+
+def _is_done_without(state: JobState, node: str) -> bool:
+    """Return whether the training is over and scripts still run on other nodes. These must not be
+    stopped."""
+    is_done = state.phase is Phase.CLOSED and state.outcome is Outcome.DONE
+    return (
+        is_done
+        and node in state.nodes
+        and bool(state.nodes.keys() - state.drain_requested_nodes - {node})
+    )
+
+
+def _holds(state: JobState, node: str) -> bool:
+    """Return whether a worker without a rank on this node has a copy of the state."""
+    return any(known.state_copies for w, known in state.unranked.items() if w.node == node)
+
+
+def _release_asked(draft: DecisionDraft) -> None:
+    """Let nodes leave that were asked to leave, once other nodes have everything that they have."""
+    state = draft.state
+    due = sorted(state.drain_requested_nodes - state.released_nodes)
+    if not due or state.plan is None or state.phase is Phase.CLOSED:
+        return
+    # A node without a rank may leave at once, unless it has a copy of the state that may be needed.
+    standby = [node for node in due if node not in state.plan.nodes]
+    if standby and not any(_holds(state, node) for node in standby):
+        for node in standby:
+            draft.do(ev.Release(node, "asked to leave"))
+        draft.set(released_nodes=state.released_nodes | set(standby))
+        state, due = draft.state, sorted(set(due) - set(standby))
+    # In RUNNING, all ranks have restored the state, so the ranks that stay have a copy of it.
+    if not due or state.phase is not Phase.RUNNING or state.plan is None:
+        return
+    staying = state.plan.nodes - state.drain_requested_nodes
+    if not staying:
+        # The nodes that should continue were lost in the meantime, so the whole job stops.
+        _drain(draft, ev.DrainRequested(SIGTERM))
+        return
+    for node in due:
+        draft.do(ev.Release(node, "asked to leave"))
+    draft.set(released_nodes=state.released_nodes | state.drain_requested_nodes)
+
+
+def _alike(draft: DecisionDraft, event: ev.Alike) -> None:
+    """Handle an event of many ranks with the handler for one rank."""
+    TABLE[type(event.event)][draft.state.phase](draft, event)
+
+
+# ---------------------------------------------------------------- the table
+
+_ORDER = tuple(Phase)  # forming, running, stopping, collecting, restoring, closed
+
+
+def _row(*handlers: Handler) -> dict[Phase, Handler]:
+    assert len(handlers) == len(_ORDER)
+    return dict(zip(_ORDER, handlers, strict=True))
+
+
+def _always(handler: Handler) -> dict[Phase, Handler]:
+    return _row(*[handler] * len(_ORDER))
+
+
+_no: Handler = _ignore
+
+# fmt: off
+TABLE: dict[type[Any], dict[Phase, Handler]] = {
+    #   forming       running       stopping      collecting    restoring     closed
+    ev.NodeJoined: _row(
+        _node_joined, _node_joined, _node_joined, _node_joined, _node_joined, _joined_closed),
+    ev.NodeLeft: _always(_node_left),
+    ev.StoreOpened: _always(_store_opened),
+    ev.WorkerReady: _row(
+        _ready,       _ready,       _ready,       _ready,       _ready,       _no),
+    ev.WorkerJoined: _row(
+        _no,          _no,          _no,          _no,          _joined,      _no),
+    ev.WorkerRestored: _row(
+        _no,          _no,          _no,          _no,          _restored,    _no),
+    ev.WorkerStepped: _row(
+        _no,          _stepped,     _stepped,     _stepped,     _stepped,     _no),
+    ev.WorkerFinished: _row(
+        _finished,    _finished,    _finished,    _finished,    _finished,    _left_closed),
+    ev.WorkerInterrupted: _row(
+        _interrupted, _interrupted, _interrupted, _interrupted, _interrupted, _left_closed),
+    ev.WorkerFailed: _row(
+        _failed,      _failed,      _failed,      _failed,      _failed,      _left_closed),
+    ev.WorkerExited: _row(
+        _exited_forming, _exited,   _exited,      _exited,      _exited,      _exited_closed),
+    ev.WorkersHung: _row(
+        _hung_forming, _hung,       _hung_stopping, _no,        _hung,        _hung_closed),
+    ev.CheckpointsInMemory: _always(_in_memory),
+    ev.StacksRead: _always(_stacks_read),
+    ev.WorkMeasured: _always(_no),
+    ev.WorkerSlow: _row(
+        _no,          _slow,        _no,          _no,          _no,          _no),
+    ev.PaceMeasured: _always(_pace),
+    ev.HealthCheckFailed: _row(
+        _health,      _health,      _health,      _health,      _health,      _no),
+    ev.HealthRestored: _always(_healthy),
+    ev.HealthNoted: _always(_no),
+    ev.Persisted: _row(
+        _persisted,   _no,          _no,          _persisted,   _no,          _no),
+    ev.DrainRequested: _always(_drain),
+    ev.OrdersDelayed: _always(_delayed),
+    ev.TimePassed: _always(_no),
+    ev.Alike: _always(_alike),
+}
+# fmt: on

@@ -1,0 +1,292 @@
+"""A mutable draft of one decision: the state so far, the effects so far, and the reasons.
+
+The state of the job is frozen, but a decision changes it several times. So the handlers and
+transitions of one step write into the same `DecisionDraft`, and the coordinator returns its result.
+`DecisionDraft` contains no rules. What concerns many ranks is done with sets of ranks, so that it
+is fast in a large world. A single worker is looked up by name, whether it has a rank or not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from resilient.control import events as ev
+from resilient.control.events import Effect
+from resilient.control.model import (
+    Fault,
+    FaultKind,
+    Group,
+    JobState,
+    Member,
+    Phase,
+    Roster,
+    Slot,
+    StateCopy,
+    Status,
+    Worker,
+    WorkerState,
+)
+from resilient.control.ranks import Ranks, bit, from_ranks, has, iterate
+
+
+class DecisionDraft:
+    """The draft of one decision."""
+
+    def __init__(self, state: JobState, now_s: float) -> None:
+        self.state = state
+        self.now_s = now_s
+        self.effects: list[Effect] = []
+        self.reasons: list[str] = []
+        self.noted: list[Fault] = []
+        # The copy of state.unranked that this step may change.
+        self._unranked: dict[Worker, WorkerState] | None = None
+
+    def set(self, **changes: Any) -> None:
+        """Change these fields of the state."""
+        self.state = replace(self.state, **changes)
+
+    def do(self, *effects: Effect) -> None:
+        """Add effects, which the agents carry out in this order."""
+        self.effects.extend(effects)
+
+    def why(self, reason: str) -> None:
+        """Add a reason for people."""
+        self.reasons.append(reason)
+
+    def enter(self, phase: Phase, timeout_s: float | None = None) -> None:
+        """Enter a phase, which may take this long."""
+        deadline_s = None if timeout_s is None else self.now_s + timeout_s
+        by_s = self.state.drain_by_s
+        if deadline_s is not None and by_s is not None and self.now_s < by_s:
+            deadline_s = min(deadline_s, by_s)  # a drain must end in time, whatever the phase
+        self.set(phase=phase, deadline_s=deadline_s)
+
+    @property
+    def expired(self) -> bool:
+        """Whether the time limit of the phase has passed."""
+        return self.state.deadline_s is not None and self.now_s >= self.state.deadline_s
+
+    @property
+    def drain_is_over(self) -> bool:
+        """Whether a drain was requested and its grace period has passed. Then only SIGKILL is
+        used."""
+        return self.state.drain_by_s is not None and self.now_s >= self.state.drain_by_s
+
+    # ---------------------------------------------------------------- members, as sets of ranks
+
+    def put(self, ranks: Ranks, status: Status, state_copies: tuple[StateCopy, ...] = ()) -> None:
+        """Set the status of these ranks, and the copies of the state that they have."""
+        self.set(roster=self.state.roster.put(ranks, status, state_copies))
+
+    def inside(self) -> Ranks:
+        """Return the living ranks that have not left the current generation."""
+        return self.state.roster.inside & ~self.state.roster.killed
+
+    def workers(self, ranks: Ranks) -> list[Worker]:
+        """Return the workers with these ranks, in ascending order of workers."""
+        members = self.state.plan.members if self.state.plan else ()
+        return sorted([members[rank].worker for rank in iterate(ranks)])
+
+    def bits(self, workers: Iterable[Worker]) -> Ranks:
+        """Return the ranks of these workers. Workers without a rank are left out."""
+        ranks = (self.rank(worker) for worker in workers)
+        return from_ranks([rank for rank in ranks if rank is not None])
+
+    def held(self) -> list[Group]:
+        """Return the copies that waiting ranks have reported. Ranks that were killed are left
+        out."""
+        roster = self.state.roster
+        waiting = roster.waiting & ~roster.killed
+        return [(ranks & waiting, what) for ranks, what in roster.state_copies if ranks & waiting]
+
+    # ---------------------------------------------------------------- workers, by name
+
+    def member(self, worker: Worker) -> Member | None:
+        """Return the member that this worker is in the plan, or None."""
+        plan, rank = self.state.plan, self.rank(worker)
+        return None if plan is None or rank is None else plan.members[rank]
+
+    def rank(self, worker: Worker) -> int | None:
+        """Return the rank of the worker in the plan. A worker whose node was lost has none any
+        more."""
+        if self.state.plan is None or worker in self.state.unranked:
+            return None
+        return self.state.plan.rank_of(worker)
+
+    def worker(self, worker: Worker) -> WorkerState | None:
+        """Return what is known of the worker; None if its process has ended or never existed."""
+        rank = self.rank(worker)
+        return self.state.unranked.get(worker) if rank is None else self.state.member_state(rank)
+
+    def living(self, *statuses: Status) -> list[Worker]:
+        """Return the workers that were not killed, ascending. Only those with one of these
+        statuses, if any are given."""
+        roster = self.state.roster
+        ranks = 0
+        for status in statuses or Status:
+            ranks |= roster.of(status)
+        unranked = [
+            worker
+            for worker, known in self.state.unranked.items()
+            if not known.killed and (not statuses or known.status in statuses)
+        ]
+        return sorted([*self.workers(ranks & ~roster.killed), *unranked])
+
+    def change(self, worker: Worker, **changes: Any) -> None:
+        """Change what is known of a worker. If it has a rank, this can be its status and its
+        copies."""
+        rank = self.rank(worker)
+        if rank is None:
+            unranked = self.own_unranked()
+            unranked[worker] = replace(unranked[worker], **changes)
+        else:
+            status = changes.pop("status")
+            self.put(bit(rank), status, **changes)
+
+    def drop(self, workers: Iterable[Worker]) -> None:
+        """Remove these workers, because their processes have ended."""
+        ranks = []
+        for worker in workers:
+            rank = self.rank(worker)
+            if rank is not None:
+                ranks.append(rank)
+            elif worker in self.state.unranked:
+                del self.own_unranked()[worker]
+        if ranks:
+            self.set(roster=self.state.roster.without(from_ranks(ranks)))
+
+    def drop_all(self) -> None:
+        """Remove all workers. The ranks on lost nodes remain known."""
+        self.set(roster=Roster(lost=self.state.roster.lost), unranked={})
+
+    def own_unranked(self) -> dict[Worker, WorkerState]:
+        """Return the workers without a rank, as a dictionary that may be changed. It is copied once
+        in a step."""
+        if self._unranked is None or self._unranked is not self.state.unranked:
+            self._unranked = dict(self.state.unranked)
+            self.set(unranked=self._unranked)
+        return self._unranked
+
+    def launch(self, slot: Slot | None, node: str) -> None:
+        """Start a worker for this slot; None: start a spare."""
+        worker = Worker(node, self.state.next_number)
+        self.own_unranked()[worker] = WorkerState(slot=slot)
+        self.set(next_number=worker.number + 1)
+        self.do(ev.StartWorker(worker, slot, self.state.num_restarts))
+
+    def kill_ranks(self, ranks: Ranks, reason: str) -> None:
+        """Kill the workers with these ranks, except those that were killed already."""
+        fresh = ranks & ~self.state.roster.killed
+        self.do(*(ev.KillWorker(worker, reason) for worker in self.workers(fresh)))
+        self._killed(fresh)
+
+    def kill(self, workers: Iterable[Worker], reason: str, after_s: float = 0.0) -> None:
+        """Kill these workers in this order, except those that were killed already.
+
+        Args:
+            after_s: see events.KillWorker.
+        """
+        roster = self.state.roster
+        ranks = []
+        for worker in workers:
+            rank = self.rank(worker)
+            if rank is None:
+                unranked = self.own_unranked()
+                if unranked[worker].killed:
+                    continue
+                unranked[worker] = replace(unranked[worker], killed=True)
+            elif has(roster.killed, rank):
+                continue
+            else:
+                ranks.append(rank)
+            self.do(ev.KillWorker(worker, reason, after_s))
+        self._killed(from_ranks(ranks), after_s)
+
+    def _killed(self, ranks: Ranks, after_s: float = 0.0) -> None:
+        """Note that these ranks were killed, and when their processes must have ended."""
+        if ranks:
+            roster, by_s = self.state.roster, self.state.killed_by_s
+            gone_by_s = self.now_s + after_s + self.state.config.kill_timeout_s
+            self.set(
+                roster=replace(roster, killed=roster.killed | ranks),
+                killed_by_s=gone_by_s if by_s is None else max(by_s, gone_by_s),
+            )
+
+    @property
+    def anyone(self) -> bool:
+        """Whether any process is left."""
+        return bool(self.state.roster.alive or self.state.unranked)
+
+    @property
+    def anyone_living(self) -> bool:
+        """Whether any process is left that was not killed."""
+        roster = self.state.roster
+        return bool(roster.alive & ~roster.killed) or any(
+            not known.killed for known in self.state.unranked.values()
+        )
+
+    # ---------------------------------------------------------------- faults and knowledge
+
+    def usable(self, state_copies: Iterable[StateCopy], generation: int) -> tuple[StateCopy, ...]:
+        """Return the copies that a worker has reported, without those of steps that the job has
+        given up."""
+        named = (state_copy.of(generation) for state_copy in state_copies)
+        return tuple(filter(self.state.is_continued, named))
+
+    def know(self, committed_step: int = 0, persisted_step: int | None = None) -> None:
+        """Note the newest committed step and the newest step on disk, if these are newer than what
+        is known."""
+        known = self.state.persisted_step
+        if persisted_step is not None and (known is None or persisted_step > known):
+            self.set(persisted_step=persisted_step)
+        newest = max(self.state.committed_step, committed_step, self.state.persisted_step or 0)
+        self.set(committed_step=newest)
+
+    def know_progress(self, joined: ev.NodeJoined) -> None:
+        """Note the newest step that a node knows of. If no other node has reported this step, it
+        counts as progress of the job."""
+        step = max([joined.committed_step, *(report.step for report in joined.workers)])
+        if step > self.state.committed_step:
+            self.set(num_without_progress=0)
+        self.know(step, joined.persisted_step)
+
+    def fault(self, kind: FaultKind, worker: Worker, step: int, **details: Any) -> None:
+        """Note a fault of one worker."""
+        self.faults(kind, [worker], step, **details)
+
+    def faults(self, kind: FaultKind, workers: Iterable[Worker], step: int, **details: Any) -> None:
+        """Note the same fault of each of these workers, in this order."""
+        self._faults(kind, ((self.rank(worker), worker) for worker in workers), step, details)
+
+    def faults_of(self, kind: FaultKind, ranks: Ranks, step: int, **details: Any) -> None:
+        """Note the same fault of each of these ranks, in ascending order of workers."""
+        members = self.state.plan.members if self.state.plan else ()
+        found = sorted((members[rank].worker, rank) for rank in iterate(ranks))
+        self._faults(kind, ((rank, worker) for worker, rank in found), step, details)
+
+    def _faults(
+        self,
+        kind: FaultKind,
+        whom: Iterable[tuple[int | None, Worker]],
+        step: int,
+        details: Mapping[str, Any],
+    ) -> None:
+        generation = self.state.plan.generation if self.state.plan else -1
+        seen = [
+            Fault(kind, worker, rank, generation, step, self.now_s, **details)
+            for rank, worker in whom
+        ]
+        self.noted += seen
+        self.set(faults=(*self.state.faults, *seen))
+
+    def current(self, generation: int) -> bool:
+        """Return whether this is the current generation."""
+        return self.state.plan is not None and self.state.plan.generation == generation
+
+
+def describe_status(status: int) -> str:
+    """Return "ended with exit code 1" or "was killed by signal 9"."""
+    return f"was killed by signal {-status}" if status < 0 else f"ended with exit code {status}"

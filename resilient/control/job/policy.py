@@ -1,0 +1,290 @@
+"""The root cause of a failure, and what follows from it for the job.
+
+These functions turn the faults of one generation into one root cause and one verdict: continue,
+exclude a slot, or end the job. The coordinator calls them only when every rank has reported or is
+dead. With half of the reports, an error that is only a consequence would look like the cause.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from resilient.control.job import hangs
+from resilient.control.model import (
+    DEVICE_LOST_EXIT_CODE,
+    SIGKILL_STATUS,
+    ErrorInfo,
+    Fault,
+    FaultKind,
+    Harm,
+    JobState,
+    Outcome,
+    Slot,
+)
+
+CONFIG_ERROR = "resilient.errors.ConfigError"
+
+_DEATHS = (FaultKind.NODE_LOST, FaultKind.DIED, FaultKind.DEVICE)
+_RAISED = (FaultKind.RAISED, FaultKind.DEVICE)
+_ANY_STEP = 1 << 60
+"""Stands for a step that is later than all others, so that no committed step removes the error from
+`errors_seen`."""
+
+
+def root_cause(faults: Sequence[Fault]) -> Fault | None:
+    """Return the fault from which the others followed.
+
+    A dead process, or a process that has lost its device, comes first. Its peers see broken
+    connections, and often report them before anything else is known. Then comes a hang; a rank that
+    had to be killed comes before one that left its generation. Then come a slow rank, the earliest
+    exception of the user's own code, and last the earliest collective that failed. A corrupted
+    state precedes all of these, because it decides from which step the job continues.
+    """
+
+    def order(indexed: tuple[int, Fault]) -> tuple[int, int]:
+        index, fault = indexed
+        if fault.kind is FaultKind.CORRUPTED:
+            return -1, index
+        if fault.kind in _DEATHS:
+            return 0, index
+        if fault.kind in (FaultKind.HUNG, FaultKind.SLOW):
+            return (1 if fault.status is not None else 2), index
+        return (3 if fault.kind is FaultKind.RAISED else 4), index
+
+    return min(enumerate(faults), key=order)[1] if faults else None
+
+
+@dataclass(frozen=True)
+class FaultVerdict:
+    """What follows from the faults of one generation.
+
+    Attributes:
+        state: the new state. Deaths, errors, generations without progress and exclusions are
+            counted.
+        outcome: how the job ends; None if it continues.
+        excluded: the slots that this verdict excludes, ascending.
+    """
+
+    state: JobState
+    outcome: Outcome | None
+    reason: str
+    excluded: tuple[Slot, ...] = ()
+
+
+def judge(state: JobState) -> FaultVerdict:
+    """Return what follows from the faults of the generation that has just ended."""
+    cause = root_cause(state.faults)
+    if cause is not None:
+        cause = explain(state, cause)
+    state = replace(state, root_cause=cause)
+    needs_new_process = False
+    if state.draining is not None:
+        return FaultVerdict(state, Outcome.DRAINED, f"asked to stop by signal {state.draining}")
+    if cause is not None and cause.kind in _RAISED and cause.error is not None:
+        if cause.error.type_name == CONFIG_ERROR:
+            return FaultVerdict(state, Outcome.MISCONFIGURED, config_error_text(cause.error))
+        key = _key(cause.step, cause.error)
+        # An error that comes again at the same step would come for ever, so it ends the job. But a
+        # process may raise an error only because it calls the train function for the second time.
+        # Then the ranks get new processes, which may not raise it.
+        if key in state.errors_seen and not cause.error.reentered:
+            return FaultVerdict(
+                state,
+                Outcome.TRAIN_FUNCTION_FAILED,
+                f"the same error came again at step {cause.step}, so the cause is in the script",
+            )
+        if key is not None:
+            needs_new_process = cause.error.reentered and key not in state.errors_seen
+            state = replace(state, errors_seen=state.errors_seen | {key})
+    if cause is not None and cause.hang:
+        has_mesh = state.plan is not None and state.plan.mesh is not None
+        origin = hangs.origin(state.stacks, has_mesh=has_mesh)
+        hang = cause.step, "hang", origin
+        # A job that hangs again at the same place and step would do so for ever.
+        if hang in state.errors_seen:
+            return FaultVerdict(
+                state,
+                Outcome.TRAIN_FUNCTION_FAILED,
+                f"the job hung twice at the same place in step {cause.step}: the cause is in the "
+                "script, or in something that the script waits for",
+            )
+        if origin:
+            state = replace(state, errors_seen=state.errors_seen | {hang})
+    crashes = {_crash_key(fault): fault for fault in reversed(state.faults) if _is_crash(fault)}
+    # A crash that comes again at the same place and step is like an error that does so. It is not
+    # always the first fault, because several ranks may crash in any order.
+    if repeated := sorted(crashes.keys() & state.errors_seen):
+        crash = crashes[repeated[0]]
+        return FaultVerdict(
+            replace(state, root_cause=crash),
+            Outcome.TRAIN_FUNCTION_FAILED,
+            f"the same crash came again at step {crash.step}, so the cause is in the script, or in "
+            "a library that it calls",
+        )
+    state = replace(state, errors_seen=state.errors_seen.union(crashes))
+
+    counted, excluded = count_deaths(state, state.faults)
+    if _have_deaths_moved(state, excluded):
+        return FaultVerdict(
+            state,
+            Outcome.TRAIN_FUNCTION_FAILED,
+            f"ranks still die at step {state.committed_step}, although a slot was excluded for "
+            "this. So the cause is not the hardware, but for example too little memory",
+        )
+    state = counted
+    # An error that shows that the ranks need new processes costs one generation. If the same error
+    # comes again, the generation counts as any other.
+    made_no_progress = (not state.stepped or _is_repeated(state)) and not _may_be_ahead(state)
+    num_without_progress = (
+        state.num_without_progress + (not needs_new_process) if made_no_progress else 0
+    )
+    is_corrupted = cause is not None and cause.kind is FaultKind.CORRUPTED
+    if is_corrupted and _is_same_checkpoint(state):
+        num_without_progress = state.num_without_progress + 1
+    if excluded or (is_corrupted and state.mismatch and state.mismatch.wrong_ranks):
+        # The next generation has other slots, and may succeed.
+        num_without_progress = 0
+    state = replace(state, num_without_progress=num_without_progress)
+    if num_without_progress >= state.config.max_generations_without_progress:
+        return FaultVerdict(
+            state,
+            Outcome.UNRECOVERABLE,
+            f"no new step was committed in {num_without_progress} generations in a row",
+            excluded,
+        )
+    what = f"{cause.kind.value}, rank {cause.rank}" if cause else "interrupted"
+    return FaultVerdict(state, None, f"continuing after: {what}", excluded)
+
+
+def _is_crash(fault: Fault) -> bool:
+    """Return whether a process has ended itself, by a signal such as SIGSEGV or with an exit code.
+
+    SIGKILL comes from outside, and the loss of a device only counts against its slot.
+    """
+    is_own = fault.status not in (SIGKILL_STATUS, DEVICE_LOST_EXIT_CODE)
+    return fault.kind is FaultKind.DIED and is_own
+
+
+def _crash_key(fault: Fault) -> tuple[int, str, str]:
+    return fault.step, str(fault.status), fault.place
+
+
+def _have_deaths_moved(state: JobState, suspects: Sequence[Slot]) -> bool:
+    """Return whether the same step fails in these slots, after another slot was excluded for it.
+
+    The work has not succeeded elsewhere, so further exclusions would only hit healthy slots. But if
+    the job has several nodes, all slots of one node may be broken.
+    """
+    assert state.plan is not None
+    limit = state.config.max_deaths_per_slot
+    before = [its for its in state.excluded if state.deaths.get(its, 0) >= limit]
+    nodes = {slot.node for slot in (*before, *suspects)}
+    return bool(before and suspects) and (len(nodes) > 1 or state.plan.num_nodes == 1)
+
+
+def is_too_full_to_recover(cause: Fault | None) -> bool:
+    """Return whether the root cause is a survivor that had too little memory for the recovery.
+
+    All survivors then continue in new processes. The others are probably as full, and finding this
+    out for one after the other would take a generation each.
+    """
+    error = None if cause is None else cause.error
+    return error is not None and error.reentered and error.harm is Harm.MEMORY
+
+
+def _is_repeated(state: JobState) -> bool:
+    """Return whether the generation has only repeated steps, because it began from an older
+    checkpoint.
+
+    Such a generation counts as one without progress. Otherwise a job whose ranks all die at the
+    same step would return to the checkpoint for ever.
+    """
+    plan = state.plan
+    return (
+        plan is not None
+        and plan.resume_point.step < state.reached_step - 1
+        and state.committed_step <= state.reached_step
+    )
+
+
+def _may_be_ahead(state: JobState) -> bool:
+    """Return whether the generation may have committed more steps than the coordinator knows of.
+
+    A rank reports only its first step until it leaves the generation. So if all ranks are lost with
+    their nodes, they may have trained for hours since that report, or may still be training.
+    """
+    assert state.plan is not None
+    lost = {fault.rank for fault in state.faults if fault.kind is FaultKind.NODE_LOST}
+    may_have_trained = state.stepped or bool(state.ranks_possibly_training)
+    return may_have_trained and len(lost) == state.plan.world_size
+
+
+def _is_same_checkpoint(state: JobState) -> bool:
+    """Return whether the job returns to the same checkpoint as after the last mismatch."""
+    assert state.plan is not None
+    resumed = state.plan.resume_point
+    if state.mismatch is None or resumed.mismatch is None:
+        return False
+    return state.mismatch.verified_step <= resumed.step
+
+
+def explain(state: JobState, fault: Fault) -> Fault:
+    """Return the fault. If it is a hang, add what the stacks of the ranks say about it."""
+    if fault.kind is not FaultKind.HUNG or state.plan is None or not state.stacks:
+        return fault
+    return hangs.explain(fault, state.stacks, [member.worker for member in state.plan.members])
+
+
+def config_error_text(error: ErrorInfo) -> str:
+    """Return the line of the script that must be changed, and what to do."""
+    message = error.text.rstrip().rpartition(f"{CONFIG_ERROR}: ")[2]
+    return f"{error.frame}: {message}" if error.frame else message
+
+
+def _key(step: int, error: ErrorInfo) -> tuple[int, str, str] | None:
+    """Return what identifies an error. None for an error of the hardware, which only counts against
+    its slot.
+
+    An error of a device appears at the next call to the device, and an error for lack of memory at
+    the next allocation. So their frames say nothing, and are left out.
+    """
+    if error.harm is Harm.HARDWARE:
+        return None
+    frame = error.frame if error.harm is Harm.NONE else ""
+    return _ANY_STEP if error.in_section else step, error.type_name, frame
+
+
+def count_deaths(state: JobState, faults: Sequence[Fault]) -> tuple[JobState, tuple[Slot, ...]]:
+    """Count the deaths of each slot, and exclude a slot that has died too often without a committed
+    step.
+
+    A rank that had to be killed because it hung counts as dead. So does a process that has lost its
+    device.
+    """
+    deaths = dict(state.deaths)
+    excluded = []
+    for fault in faults:
+        slot = _slot_of(state, fault)
+        died = fault.kind in (FaultKind.DIED, FaultKind.DEVICE) or (
+            fault.kind is FaultKind.HUNG and fault.status is not None
+        )
+        if slot is None or not died:
+            continue
+        deaths[slot] = deaths.get(slot, 0) + 1
+        if deaths[slot] >= state.config.max_deaths_per_slot and slot not in state.excluded:
+            excluded.append(slot)
+    state = replace(state, deaths=deaths, excluded=state.excluded | frozenset(excluded))
+    return state, tuple(sorted(set(excluded)))
+
+
+def _slot_of(state: JobState, fault: Fault) -> Slot | None:
+    """Return the slot in which the fault happened, if it is known."""
+    known, plan = state.unranked.get(fault.worker), state.plan
+    if known is not None or plan is None:
+        return known.slot if known else None
+    current = fault.generation == plan.generation
+    rank = fault.rank if current else plan.rank_of(fault.worker)
+    return None if rank is None else plan.members[rank].slot

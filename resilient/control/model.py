@@ -1,0 +1,857 @@
+"""Data types of the decisions: slots, workers, plans, faults, and the state of the coordinator.
+
+All classes are frozen. A decision returns a new state and never changes the old one, so the
+simulator, the tests and a replayed journal can repeat any decision. All times are in seconds of the
+caller's monotonic clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, KeysView, Mapping
+from enum import Enum
+from functools import cached_property
+from math import prod
+from typing import NamedTuple, TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from resilient.control.mesh.parallel import Parallel
+from resilient.control.ranks import (
+    MAX_RANKS,
+    Ranks,
+    Spans,
+    check_spans,
+    from_ranks,
+    from_spans,
+    has,
+    iterate,
+    show,
+    spans,
+)
+from resilient.errors import ConfigError
+
+
+class Slot(NamedTuple):
+    """A place that can run a worker: a node, and a local rank on it."""
+
+    node: str
+    local_rank: int
+
+    def __str__(self) -> str:
+        return f"{self.node}:{self.local_rank}"
+
+
+class Worker(NamedTuple):
+    """A worker process, named by its node and by a number that the job never uses again."""
+
+    node: str
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.node}/{self.number}"
+
+
+class Phase(Enum):
+    """The phase of the job. The journal and the report use these names."""
+
+    FORMING = "forming"  # the workers start; an unmodified script stays here until it ends
+    RUNNING = "running"  # every rank has restored its state and trains
+    STOPPING = "stopping"  # aborted: wait until every rank has left the generation or is dead
+    COLLECTING = "collecting"  # choose the next members, and wait for replacements
+    RESTORING = "restoring"  # the ranks create their process groups and restore the state
+    CLOSED = "closed"  # the outcome is decided; wait until every process has ended
+
+
+NEEDS_RANK = 72
+"""The exit code of a spare whose script reads its rank before the train function. Such a script
+cannot have spares, because a spare has no rank yet."""
+
+DEVICE_LOST_EXIT_CODE = 71
+SIGKILL_STATUS = -9
+
+
+class Status(Enum):
+    """What a living worker is doing."""
+
+    STARTING = "starting"  # runs, but has not reached the train function
+    READY = "ready"  # waits: it has never been in a generation, or has left the last one
+    ENTERED = "entered"  # was told to enter a generation, and has no process groups yet
+    JOINED = "joined"  # has the process groups of the generation, and restores the state
+    RESTORED = "restored"  # trains
+    FINISHED = "finished"  # its train function has returned; it waits, and may have to enter again
+
+
+INSIDE = (Status.ENTERED, Status.JOINED, Status.RESTORED)
+"""The states of a worker that is in a generation, and reports when it leaves this generation."""
+
+
+class FaultKind(Enum):
+    """What went wrong. The values are texts for people."""
+
+    DIED = "died"  # the process ended, with an exit code or by a signal
+    RAISED = "raised"  # the train function raised
+    DEVICE = "device"  # the train function raised, and the process can no longer use its device
+    COLLECTIVE = "collective"  # a collective failed in the train function
+    HUNG = "hung"  # no progress during the hang timeout
+    SLOW = "slow"  # slower than the other ranks, and killed to be replaced
+    CORRUPTED = "corrupted"  # the ranks have found that their states differ
+    NODE_LOST = "node lost"
+
+
+class Harm(Enum):
+    """What an error has damaged, beyond ending the call of the train function."""
+
+    NONE = ""
+    MEMORY = "out of memory"
+    CONTEXT = "context"  # the CUDA context is lost: every later call in this process fails
+    HARDWARE = "hardware"  # the same, and the device reports that it is broken
+
+
+class Mismatch(Struct, frozen=True):
+    """A difference between the states of the ranks, which `--verify-every` has found.
+
+    Attributes:
+        step: number of committed steps at the comparison.
+        tensor: name of a tensor that differs.
+        wrong_ranks: the ranks that have a wrong state. Empty if they are not known.
+        checksums: the checksum of each rank, if repeating the step can show which rank was wrong.
+        verified_step: the newest step whose copies may still be used.
+        verified_checksum: the checksum on which the ranks agreed at that step, if it is known.
+    """
+
+    step: int
+    tensor: str
+    wrong_ranks: tuple[int, ...] = ()
+    checksums: tuple[int, ...] = ()
+    verified_step: int = 0
+    verified_checksum: int | None = None
+
+    def __str__(self) -> str:
+        if not self.wrong_ranks:
+            return f"the ranks had different values in {self.tensor}"
+        noun = "rank" if len(self.wrong_ranks) == 1 else "ranks"
+        return f"{noun} {', '.join(map(str, self.wrong_ranks))} had wrong values in {self.tensor}"
+
+
+class ErrorInfo(Struct, frozen=True):
+    """One exception. The coordinator compares errors to recognize one that repeats.
+
+    Attributes:
+        type_name: the full name of the class, with its module.
+        frame: the innermost frame of the user's own code, as "file:line in function".
+        text: the formatted traceback, for people. It is never parsed.
+        harm: what the error has damaged.
+        in_section: the error was raised in work between two steps. This work does not run again at
+            the same step, so the same error may come at any later step.
+        reentered: a process raised the error when it called the train function again, and a new
+            process may not raise it. This is any error before `job.protect`, or a full memory
+            before the first commit.
+        at_import: an import failed soon after the start of an unmodified script. It would fail
+            again after a restart.
+        mismatch: the rank has left the train function because the states of the ranks differ.
+        exit_code: the train function has called `sys.exit` with this number; otherwise 0.
+    """
+
+    type_name: str
+    frame: str
+    text: str = ""
+    harm: Harm = Harm.NONE
+    in_section: bool = False
+    reentered: bool = False
+    at_import: bool = False
+    mismatch: Mismatch | None = None
+    exit_code: int = 0
+
+    @property
+    def ends_process(self) -> bool:
+        """Return whether the process that raised the error has to be replaced."""
+        return self.harm in (Harm.CONTEXT, Harm.HARDWARE)
+
+
+class Fault(Struct, frozen=True):
+    """One fault, as an agent observed it.
+
+    Attributes:
+        worker, rank, generation, step: where the fault was. The step counts committed steps.
+        seen_s: when the fault was noticed.
+        began_s: when the fault began, if that is known. For a hang, this is the time of the last
+            progress. For an injected fault, it is the time of the injection.
+        status: the exit code, or minus the number of the signal. None if the process has not ended.
+        error: the exception, if there was one.
+        note: evidence for people, such as the last lines of the log or "out of memory".
+        hang: one sentence about the ranks that began the hang and those that wait for them. "" for
+            other faults, and if no stacks were read.
+        place: see `events.WorkerExited`.
+    """
+
+    kind: FaultKind
+    worker: Worker
+    rank: int | None
+    generation: int
+    step: int
+    seen_s: float
+    began_s: float | None = None
+    status: int | None = None
+    error: ErrorInfo | None = None
+    note: str = ""
+    hang: str = ""
+    place: str = ""
+
+
+class RankStack(Struct, frozen=True):
+    """Where a rank was when its stack was read.
+
+    Attributes:
+        function: the innermost function of the user's code, or the collective that it has called.
+        place: the line of the user's code, as "data.py:7"; or "the end of the train function".
+        waits: the rank waits there for other ranks.
+        state: why there is no stack, as "stopped (SIGSTOP)"; "" if there is one.
+        stall_s: seconds since the last progress of the rank.
+    """
+
+    rank: int
+    function: str = ""
+    place: str = ""
+    waits: bool = False
+    state: str = ""
+    stall_s: float = 0.0
+
+
+class ResumeKind(Enum):
+    """Where the state of a resume point comes from."""
+
+    INITIAL = "initial"  # no step was ever committed, so the job begins at step 0
+    MEMORY = "memory"  # living ranks have a copy of the state
+    DISK = "disk"  # the newest complete checkpoint on disk has the state
+
+
+class ResumePoint(Struct, frozen=True):
+    """A resume point: the step from which a generation continues, and the ranks that have its
+    state.
+
+    Attributes:
+        step: number of committed steps.
+        sources: ranks of the new generation that have the state of this step in memory.
+            Empty unless kind is MEMORY. All other ranks receive the state from them;
+            state/routes.py says who sends to whom.
+        lost: shards that no rank has any more. This is why an older step has to do.
+        num_shards: the number of shards that `lost` counts in.
+        sharding_id: the sharding metadata of the copies; see StateCopy. If it is set, a rank that
+            has any of the shards is a source rank.
+        mismatch: the job returns to this step because the states of the ranks differed.
+    """
+
+    kind: ResumeKind
+    step: int
+    sources: Spans = ()
+    lost: Spans = ()
+    num_shards: int = 1
+    sharding_id: int = 0
+    mismatch: Mismatch | None = None
+
+    def __post_init__(self) -> None:
+        check_spans(self.sources)
+        check_spans(self.lost)
+
+    @classmethod
+    def in_memory(cls, step: int, source_ranks: Iterable[int]) -> ResumePoint:
+        """Return the resume point whose whole state each of these ranks has."""
+        return cls(ResumeKind.MEMORY, step, spans(from_ranks(source_ranks)))
+
+    @property
+    def source_ranks(self) -> tuple[int, ...]:
+        """The ranks of `sources`, ascending."""
+        return tuple(iterate(from_spans(self.sources)))
+
+
+class Member(Struct, frozen=True):
+    """One rank of a plan, with its slot and its process."""
+
+    rank: int
+    slot: Slot
+    worker: Worker
+
+
+class RankRun(NamedTuple):
+    """Consecutive ranks on one node, whose local ranks and workers' numbers are consecutive too.
+
+    Attributes:
+        local_rank, number: those of the first of these ranks.
+    """
+
+    node: str
+    local_rank: int
+    number: int
+    length: int
+
+
+def runs_of(members: Iterable[Member]) -> tuple[RankRun, ...]:
+    """Return the runs of members that are in the order of their ranks."""
+    runs: list[RankRun] = []
+    for member in members:
+        node, local_rank = member.slot
+        number, last = member.worker.number, runs[-1] if runs else None
+        if last and last[:3] == (node, local_rank - last.length, number - last.length):
+            runs[-1] = RankRun(*last[:3], last.length + 1)
+        else:
+            runs.append(RankRun(node, local_rank, number, 1))
+    return tuple(runs)
+
+
+class Plan(Struct, frozen=True, dict=True):
+    """The description of a generation.
+
+    Every node reads every plan. So a plan has about one entry for each node, and only the leader
+    expands it to a `Member` for each rank.
+
+    Attributes:
+        runs: the slots and the workers, in the order of the ranks 0..world_size-1.
+        store: (host, port) of the TCPStore of this generation.
+        resume_point: the resume point.
+        first_world_size: world size of the first generation, which determines the size of the
+            global batch for the whole job. With a mesh, it is the data-parallel size.
+        mesh: sizes of the axes (pp, dp, tp). Rank (p * dp + d) * tp + t is at (p, d, t). None if
+            the train function has asked for no mesh.
+        idle: slots with a living worker that have no place in the mesh.
+        parallel: the options from which the mesh was chosen.
+        donors: workers of idle slots that have a part of the state which no rank has. Each comes
+            with the rank that receives this part.
+        in_new_processes: workers that have trained before continue in new processes, because one of
+            them had too little memory for the recovery.
+    """
+
+    generation: int
+    runs: tuple[RankRun, ...]
+    store: tuple[str, int]
+    resume_point: ResumePoint
+    first_world_size: int = 0
+    mesh: tuple[int, int, int] | None = None
+    idle: tuple[Slot, ...] = ()
+    parallel: Parallel | None = None
+    donors: tuple[tuple[Worker, int], ...] = ()
+    in_new_processes: bool = False
+
+    def __post_init__(self) -> None:
+        if min((run.length for run in self.runs), default=1) < 1 or self.world_size > MAX_RANKS:
+            raise ValueError("impossible runs of ranks")
+        if self.mesh is not None and (min(self.mesh) < 1 or prod(self.mesh) != self.world_size):
+            raise ValueError("the mesh does not fit the number of ranks")
+        if not all(0 <= rank < self.world_size for _, rank in self.donors):
+            raise ValueError("a donor for a rank that does not exist")
+
+    @cached_property
+    def world_size(self) -> int:
+        return sum(run.length for run in self.runs)
+
+    @cached_property
+    def members(self) -> tuple[Member, ...]:
+        """The members of the plan, in the order of their ranks."""
+        everywhere = (member for node in self.nodes for member in self.members_on(node))
+        return tuple(sorted(everywhere, key=lambda member: member.rank))
+
+    @property
+    def nodes(self) -> KeysView[str]:
+        """The nodes that have a rank, in the order of their lowest ranks."""
+        return self._by_node.keys()
+
+    @property
+    def num_nodes(self) -> int:
+        return len(self._by_node)
+
+    def members_on(self, node: str) -> list[Member]:
+        """Return the members on that node, in the order of their ranks."""
+        return [
+            Member(first + i, Slot(node, run.local_rank + i), Worker(node, run.number + i))
+            for first, run in self._by_node.get(node, ())
+            for i in range(run.length)
+        ]
+
+    def ranks_on(self, node: str) -> tuple[int, ...]:
+        """Return the ranks on that node, ascending."""
+        runs = self._by_node.get(node, ())
+        return tuple([rank for first, run in runs for rank in range(first, first + run.length)])
+
+    def rank_of(self, worker: Worker) -> int | None:
+        """Return the rank of the worker in this plan, or None."""
+        for first, run in self._by_node.get(worker.node, ()):
+            if 0 <= (offset := worker.number - run.number) < run.length:
+                return first + offset
+        return None
+
+    def has_slot(self, slot: Slot) -> bool:
+        runs = self._by_node.get(slot.node, ())
+        return any(0 <= slot.local_rank - run.local_rank < run.length for _, run in runs)
+
+    @cached_property
+    def _by_node(self) -> dict[str, list[tuple[int, RankRun]]]:
+        """The runs of each node, each with its first rank."""
+        found: dict[str, list[tuple[int, RankRun]]] = {}
+        first = 0
+        for run in self.runs:
+            found.setdefault(run.node, []).append((first, run))
+            first += run.length
+        return found
+
+
+BEGINNING = "beginning"
+"""The source of step 0, which the script can build again. A worker offers it only until the first
+memory checkpoint is complete, and it is used only if there is no other copy."""
+
+
+class StateCopy(Struct, frozen=True):
+    """One copy of the state that a worker can give.
+
+    Attributes:
+        step: number of committed steps in the copy.
+        source: "live" (the parameters as they are now), "copy" (a shard that a donor has sent),
+            "memory" (a checkpoint in the memory of the node) or BEGINNING.
+        generation: the generation that restored or committed this state. A copy is useless if a
+            later generation continued from an older step. -1 means the generation of the report
+            that contains this copy.
+        shard, num_shards: which part of the state the copy has. Ranks with the same part are
+            replicas.
+        sharding_id: identifies the sharding metadata (state/sharding.py) that says which elements
+            each shard has. Only shards with the same metadata make a complete state. 0: the job
+            has no mesh, and the copy has the whole state.
+    """
+
+    step: int
+    source: str = "live"
+    generation: int = -1
+    shard: int = 0
+    num_shards: int = 1
+    sharding_id: int = 0
+
+    def of(self, generation: int) -> StateCopy:
+        """Return the copy with this generation, if the report has not named one."""
+        return self if self.generation >= 0 else replace(self, generation=generation)
+
+
+class WorkerReport(Struct, frozen=True):
+    """A living worker, as its node reports it to a new leader.
+
+    Attributes:
+        status: the last status that the agent knows. READY also if the worker has left its
+            generation.
+        slot: None for a spare.
+        generation: the generation that the worker is in, or has left last; -1 before the first one.
+        step: number of committed steps that the node has heard of.
+        state_copies: the copies of the state that the worker has. Empty while it is in a
+            generation.
+    """
+
+    worker: Worker
+    status: Status
+    slot: Slot | None = None
+    generation: int = -1
+    step: int = 0
+    state_copies: tuple[StateCopy, ...] = ()
+
+
+class Outcome(Enum):
+    """How the job ended. The launcher and the documentation map each outcome to an exit code."""
+
+    DONE = "done"
+    TRAIN_FUNCTION_FAILED = "train function failed"
+    MISCONFIGURED = "misconfigured"  # the train function raised a ConfigError
+    UNRECOVERABLE = "unrecoverable"
+    DRAINED = "drained"
+    UNFIT = "unfit"  # this node never got a rank
+    SCRIPT_FAILED = "script failed"  # an unmodified script failed; the job has its exit code
+    SIGNALLED = "signalled"  # an unmodified script was stopped by a signal
+
+
+class Config(Struct, frozen=True):
+    """The options of the user. Times are in seconds.
+
+    Attributes:
+        min_world_size: the job never trains on fewer ranks. None: the user has not set it, and
+            `JobState.min_world_size` follows from the other options.
+        num_spares: number of spares on each node, for scripts with a train function.
+        replace: if False, the world shrinks at once instead of replacing a dead rank.
+        max_restarts: how often all processes of a script without a train function start again.
+        max_deaths_per_slot: a slot is excluded after this number of deaths without a committed
+            step.
+        max_generations_without_progress: the job ends after this number of generations without a
+            committed step.
+        interrupt_timeout_s: the least time that a rank has to leave its train function after an
+            abort. The limit is three usual steps if that is longer.
+        kill_timeout_s: the time in which a process must end after SIGKILL. Otherwise its slot is
+            excluded.
+        start_timeout_s: the time from the first worker that reaches the train function to the last
+            one, at the start of the job. Late workers are killed and replaced. A recovery waits
+            this long for replacements without which the job cannot continue.
+        rendezvous_timeout_s: how long a recovery waits for replacements, before the world shrinks.
+        last_source_timeout_s: extra time to leave the generation for ranks that have the only copy
+            of the state. If their node may not have heard of the generation, they get
+            orphan_timeout_s.
+        grace_s: the time from SIGTERM to SIGKILL. It also limits a drain.
+        persists: the job has a checkpoint directory.
+        min_nodes, max_nodes: the option `--nnodes MIN:MAX`. With fewer nodes, the job waits and
+            keeps its state. Further nodes are standby nodes.
+        last_call_s: how long the start waits for further nodes, after min_nodes have joined.
+        min_nodes_timeout_s: the job ends if it has had fewer than min_nodes for this long.
+        grow_delay_s: a new node gets ranks at the earliest this long after the generation began.
+        orphan_timeout_s: how long a node without a lease may continue to train. If no rank of the
+            last generation can be reached, the next generation waits this long, because the old one
+            may still train.
+    """
+
+    min_world_size: int | None = 1
+    num_spares: int = 1
+    replace: bool = True
+    max_restarts: int = 0
+    max_deaths_per_slot: int = 3
+    max_generations_without_progress: int = 3
+    interrupt_timeout_s: float = 5.0
+    kill_timeout_s: float = 10.0
+    start_timeout_s: float = 600.0
+    rendezvous_timeout_s: float = 60.0
+    last_source_timeout_s: float = 30.0
+    grace_s: float = 30.0
+    persists: bool = False
+    min_nodes: int = 1
+    max_nodes: int = 1
+    last_call_s: float = 30.0
+    min_nodes_timeout_s: float = 600.0
+    grow_delay_s: float = 30.0
+    orphan_timeout_s: float = 300.0
+
+    def check(self) -> None:
+        """Raise ConfigError if a value is out of range, or if the timeouts are not in order."""
+        if self.min_world_size is not None and self.min_world_size < 1:
+            raise ConfigError("--min-world-size must be at least 1")
+        if self.num_spares < 0 or self.max_restarts < 0:
+            raise ConfigError("--spares and --max-restarts must not be negative")
+        if not 1 <= self.min_nodes <= self.max_nodes:
+            raise ConfigError("--nnodes must be MIN:MAX with 1 <= MIN <= MAX")
+        if min(self.interrupt_timeout_s, self.kill_timeout_s, self.grace_s) <= 0:
+            raise ConfigError("timeouts must be greater than 0 seconds")
+        if not self.interrupt_timeout_s < self.kill_timeout_s < self.rendezvous_timeout_s:
+            raise ConfigError(
+                "timeouts must be ordered: interrupt < kill < rendezvous; they are "
+                f"{self.interrupt_timeout_s:g} s, {self.kill_timeout_s:g} s and "
+                f"{self.rendezvous_timeout_s:g} s"
+            )
+
+
+class WorkerState(Struct, frozen=True):
+    """What the coordinator knows of one living worker.
+
+    Attributes:
+        slot: None for a spare.
+        generation: the generation that the worker is in, or has left last; -1 before the first one.
+        state_copies: the copies of the state that the worker reported when it left its generation.
+            Empty while it is in a generation.
+        killed: the worker was sent SIGKILL, and the coordinator waits for its end.
+    """
+
+    status: Status = Status.STARTING
+    slot: Slot | None = None
+    generation: int = -1
+    state_copies: tuple[StateCopy, ...] = ()
+    killed: bool = False
+
+
+def unranked_state_of(report: WorkerReport, taken: Container[Slot | None] = ()) -> WorkerState:
+    """Return the state of a worker without a rank. If another worker has its slot, it becomes a
+    spare."""
+    slot = None if report.slot in taken else report.slot
+    status = Status.READY if report.status is Status.FINISHED else report.status
+    return WorkerState(status, slot, report.generation, report.state_copies)
+
+
+Group: TypeAlias = tuple[Ranks, tuple[StateCopy, ...]]
+"""A set of ranks that have the same copies of the state."""
+
+
+class Roster(Struct, frozen=True):
+    """What the members of the current plan are doing, as sets of ranks.
+
+    Each living rank is in exactly one of the sets that are named like the values of `Status`. A
+    rank in none of these sets has no process any more. Sets keep a decision about 80,000 ranks as
+    fast as one about a few.
+
+    Attributes:
+        killed: living ranks that were sent SIGKILL.
+        lost: ranks whose node has left the job. Their process and their slot are gone.
+        state_copies: the copies that ranks reported when they left the generation. A rank is in at
+            most one of the groups, and in none if it has no copy or is still inside.
+    """
+
+    starting: Ranks = 0
+    ready: Ranks = 0
+    entered: Ranks = 0
+    joined: Ranks = 0
+    restored: Ranks = 0
+    finished: Ranks = 0
+    killed: Ranks = 0
+    lost: Ranks = 0
+    state_copies: tuple[Group, ...] = ()
+
+    @property
+    def alive(self) -> Ranks:
+        """The ranks that have a process, even if it was sent SIGKILL."""
+        return (
+            self.starting | self.ready | self.entered | self.joined | self.restored | self.finished
+        )
+
+    @property
+    def inside(self) -> Ranks:
+        """The ranks that are in the generation, and report when they leave it."""
+        return self.entered | self.joined | self.restored
+
+    @property
+    def waiting(self) -> Ranks:
+        """The ranks that can enter the next generation."""
+        return self.ready | self.finished
+
+    def of(self, status: Status) -> Ranks:
+        found: Ranks = getattr(self, status.value)
+        return found
+
+    def status_of(self, rank: int) -> Status | None:
+        return next((status for status in Status if has(self.of(status), rank)), None)
+
+    def state_copies_of(self, rank: int) -> tuple[StateCopy, ...]:
+        return next((held for ranks, held in self.state_copies if has(ranks, rank)), ())
+
+    def put(self, ranks: Ranks, status: Status, state_copies: tuple[StateCopy, ...] = ()) -> Roster:
+        """Set the status of these ranks, and the copies that they have."""
+        rest = self._before(ranks)
+        groups = rest.state_copies
+        if state_copies and ranks:
+            same = next((held for held, what in groups if what == state_copies), 0)
+            others = (group for group in groups if group[1] != state_copies)
+            groups = (*others, (same | ranks, state_copies))
+        changes = {status.value: rest.of(status) | ranks}
+        return replace(rest, state_copies=groups, **changes)
+
+    def without(self, ranks: Ranks) -> Roster:
+        """Remove these ranks, because their processes have ended."""
+        return replace(self._before(ranks), killed=self.killed & ~ranks)
+
+    def _before(self, ranks: Ranks) -> Roster:
+        """Remove these ranks from all statuses and from all groups of copies."""
+        others = ~ranks
+        groups = ((held & others, what) for held, what in self.state_copies)
+        return replace(
+            self,
+            **{status.value: self.of(status) & others for status in Status},
+            state_copies=tuple(group for group in groups if group[0]),
+        )
+
+    def __repr__(self) -> str:
+        sets = {status.value: self.of(status) for status in Status}
+        sets |= {"killed": self.killed, "lost": self.lost}
+        shown = [f"{name}={show(ranks)}" for name, ranks in sets.items() if ranks]
+        shown += [f"{show(ranks)} hold {held}" for ranks, held in self.state_copies]
+        return f"Roster({'; '.join(shown)})"
+
+
+class WaitKind(Enum):
+    """The reasons for which a job waits."""
+
+    NODES = "nodes"
+
+
+class Wait(Struct, frozen=True):
+    """The reason why the job does not train at the moment.
+
+    Attributes:
+        text: completes the sentence "waiting until 12:04:10 for ...".
+        until_s: when the job gives up this wait; None if it has no time limit.
+    """
+
+    kind: WaitKind
+    text: str
+    until_s: float | None
+
+
+class JobState(Struct, frozen=True):
+    """Everything that the coordinator remembers between two events.
+
+    Attributes:
+        nodes: number of slots of each node.
+        roster: what the members of the plan are doing.
+        unranked: living workers without a rank: spares, and replacements that are not ready yet.
+        incarnations: the incarnation of each node. Nodes that have left keep their last one.
+        losses: how often each node was lost.
+        num_asked_ranks: the number of slots of the `config.min_nodes` smallest nodes with which the
+            job began, including excluded slots. With a mesh, it is at most the size of the first
+            mesh.
+        next_number: the number of the next worker that starts.
+        plan: the plan of the current generation. In FORMING, it is the intended plan of generation
+            0.
+        stores: address of the TCPStore of each later generation, as far as it is open.
+        excluded: slots that must not get a rank.
+        unhealthy: excluded slots that a health check has excluded.
+        managed: a worker has reached `@resilient.train`. So the script has a train function.
+        parallel: the meshes that the train function allows; None if it asks for none.
+        committed_step: the newest step that any worker is known to have committed.
+        reached_step: the value of `committed_step` when the current generation began.
+        mismatch: why the state of all ranks was discarded. The next committed step resets it.
+        persisted_step: the newest step that is known to be complete on disk.
+        in_memory: the complete checkpoints in the memory of each node.
+        resume_steps: (generation, step) of the resume points so far. If a generation resumed from a
+            step, all later steps of older generations were given up. Entries that rule out nothing
+            more are removed.
+        usual_step_s: the measured time of a step, from which some limits are derived; None before
+            it is known.
+        began_s: when the current generation was published, or an unmodified script was started.
+        unreachable_nodes: nodes whose lease ended while workers lived there. They may return with a
+            newer state.
+        ranks_possibly_training: ranks that were in the generation when the lease of their node
+            ended.
+        checkpoint_scan_needed: ranks were lost with their nodes, and may have written a newer
+            checkpoint.
+        checkpoint_scan_done: a worker has looked for a newer checkpoint in this recovery.
+        checkpoint_scan_worker: the worker that is looking for it now.
+        commit_status_unknown: no rank is left that knows whether the last generation committed a
+            step.
+        orphans_until_s: from this time on, no unreachable node can train any more.
+        unreachable_deadline_s: how long to wait for unreachable nodes, if only they can have the
+            state.
+        newer_copy_deadline_s: how long to wait for unreachable nodes to return with a newer step,
+            before the job continues from an older checkpoint.
+        min_nodes_deadline_s: set while there are too few nodes: the time at which the job gives up.
+        last_call_over: the wait for nodes beyond the minimum is over. Only used at the start.
+        stepped: the current generation has committed a step.
+        faults: the faults of the current recovery, in the order in which they were noticed.
+        stacks: stacks of the ranks of the current generation, which were read because of a fault.
+        root_cause: the root cause of the latest recovery, or of the end of the job.
+        errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
+            reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
+            the exit status, the line of the script).
+        deaths: number of deaths of each slot since the last committed step.
+        can_have_spares: False if a spare has ended with NEEDS_RANK.
+        num_without_progress: number of generations in a row that ended without a committed step.
+        num_restarts: number of restarts of an unmodified script.
+        num_scale_ups: restarts whose only reason was a new node. `--max-restarts` does not count
+            them.
+        draining: the signal that asked the whole job to stop.
+        drain_requested_nodes: nodes that were asked to leave the job. The others are enough to
+            continue.
+        released_nodes: nodes that were asked to leave, and may end now.
+        drain_by_s: when everything must have ended after a request to stop.
+        killed_by_s: when the ranks that were killed last must be gone.
+        persisting: the worker that writes the last step to disk, at the end of the job.
+        shard_writers: the workers that still write further shards of that step.
+        write_attempt: identifies the current attempt to write that step; see `events.Persist`.
+        outcome, outcome_reason: how the job ends, and why.
+        grace_extended: the ranks with the last copies of the state have got extra time to leave the
+            generation.
+        deadline_s: the time limit of the current phase; None without one.
+        finished: the job has ended, and no event has an effect any more.
+    """
+
+    config: Config
+    phase: Phase = Phase.FORMING
+    nodes: Mapping[str, int] = {}
+    incarnations: Mapping[str, int] = {}
+    losses: Mapping[str, int] = {}
+    num_asked_ranks: int = 1
+    next_number: int = 0
+    plan: Plan | None = None
+    roster: Roster = Roster()
+    unranked: Mapping[Worker, WorkerState] = {}
+    stores: Mapping[int, tuple[str, int]] = {}
+    excluded: frozenset[Slot] = frozenset()
+    unhealthy: frozenset[Slot] = frozenset()
+    managed: bool = False
+    parallel: Parallel | None = None
+    committed_step: int = 0
+    reached_step: int = 0
+    mismatch: Mismatch | None = None
+    persisted_step: int | None = None
+    in_memory: Mapping[str, tuple[StateCopy, ...]] = {}
+    resume_steps: tuple[tuple[int, int], ...] = ()
+    usual_step_s: float | None = None
+    began_s: float = 0.0
+    unreachable_nodes: frozenset[str] = frozenset()
+    ranks_possibly_training: Ranks = 0
+    checkpoint_scan_needed: bool = False
+    checkpoint_scan_done: bool = False
+    commit_status_unknown: bool = False
+    checkpoint_scan_worker: Worker | None = None
+    orphans_until_s: float | None = None
+    unreachable_deadline_s: float | None = None
+    newer_copy_deadline_s: float | None = None
+    min_nodes_deadline_s: float | None = None
+    last_call_over: bool = False
+    stepped: bool = False
+    faults: tuple[Fault, ...] = ()
+    stacks: tuple[RankStack, ...] = ()
+    root_cause: Fault | None = None
+    errors_seen: frozenset[tuple[int, str, str]] = frozenset()
+    deaths: Mapping[Slot, int] = {}
+    num_spare_deaths: int = 0
+    can_have_spares: bool = True
+    num_without_progress: int = 0
+    num_restarts: int = 0
+    num_scale_ups: int = 0
+    draining: int | None = None
+    drain_requested_nodes: frozenset[str] = frozenset()
+    released_nodes: frozenset[str] = frozenset()
+    drain_by_s: float | None = None
+    killed_by_s: float | None = None
+    persisting: Worker | None = None
+    shard_writers: frozenset[Worker] = frozenset()
+    write_attempt: int = 0
+    outcome: Outcome | None = None
+    outcome_reason: str = ""
+    grace_extended: bool = False
+    deadline_s: float | None = None
+    finished: bool = False
+
+    @property
+    def may_grow(self) -> bool:
+        """Return whether other nodes can join. Without a rendezvous, nodes have no incarnation."""
+        return self.config.max_nodes > 1 or any(self.incarnations.values())
+
+    @property
+    def min_world_size(self) -> int:
+        """Return the smallest number of ranks on which the user lets the job train.
+
+        Many scripts compute something else on fewer ranks, so this needs a permission. A range of
+        nodes allows as few ranks as its minimum has, whether nodes or single slots are missing.
+        """
+        if self.config.min_world_size is not None:
+            return self.config.min_world_size
+        mesh_has_minimum = self.parallel is not None and self.parallel.min_world_size > 1
+        return 1 if mesh_has_minimum or not self.config.replace else self.num_asked_ranks
+
+    def is_continued(self, state_copy: StateCopy) -> bool:
+        """Return whether the job has continued from the state in this copy.
+
+        A later generation may have resumed from an older step. Then the copy is of a branch that
+        the job has given up, and mixing both would corrupt the parameters.
+        """
+        step, generation = state_copy.step, state_copy.generation
+        return all(step <= resumed for later, resumed in self.resume_steps if later > generation)
+
+    def memory_of(self, node: str) -> tuple[StateCopy, ...]:
+        """Return the memory checkpoints of the node, without those that the job has given up."""
+        return tuple(filter(self.is_continued, self.in_memory.get(node, ())))
+
+    def member_state(self, rank: int) -> WorkerState | None:
+        """Return what is known of the member with that rank; None if its process has ended."""
+        status = self.roster.status_of(rank)
+        if status is None or self.plan is None:
+            return None
+        return WorkerState(
+            status,
+            self.plan.members[rank].slot,
+            self.plan.generation if self.plan.first_world_size else -1,
+            self.roster.state_copies_of(rank),
+            has(self.roster.killed, rank),
+        )
+
+    @property
+    def workers(self) -> Mapping[Worker, WorkerState]:
+        """All living workers. This builds a dictionary, so use it to describe a job and not for
+        decisions."""
+        members = self.plan.members if self.plan else ()
+        known = ((member.worker, self.member_state(member.rank)) for member in members)
+        return {**{w: state for w, state in known if state is not None}, **self.unranked}

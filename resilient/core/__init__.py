@@ -1,1 +1,0 @@
-"""All decisions about a job, as pure functions. Begin to read at coordinator.py."""

@@ -1,0 +1,276 @@
+"""The verdicts on the readings of a host.
+
+The functions here decide from the readings alone, and resilient/health/host.py reads the host. A
+field that is None could not be read, and its check says that it is unknown. The kernel and the
+drivers count some errors since the start of the machine. For these, only the increase since the
+last reading counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from resilient.health.checks import Check, Verdict
+
+GIB = 1 << 30
+
+
+@dataclass(frozen=True)
+class Disk:
+    """The file system of the checkpoint directory.
+
+    Attributes:
+        free_bytes, total_bytes: its free and its total size.
+        write_s: the time to write, sync and remove a small file; None: not tried.
+        error: why no file can be written; "" if it can. If both this and free_bytes are missing,
+            the file system has not answered in time.
+        is_needed: the job has not begun yet, and should not begin without a place for its
+            checkpoints.
+    """
+
+    path: str
+    free_bytes: int | None = None
+    total_bytes: int | None = None
+    write_s: float | None = None
+    error: str = ""
+    is_needed: bool = True
+
+
+@dataclass(frozen=True)
+class Nic:
+    """A network interface, or a port of InfiniBand.
+
+    Attributes:
+        errors: number of errors since the interface came up. Dropped packets are left out, because
+            most of them were not meant for this host.
+    """
+
+    name: str
+    is_up: bool
+    errors: int = 0
+
+
+@dataclass(frozen=True)
+class Host:
+    """One reading of a host.
+
+    Attributes:
+        memory_bytes, memory_free_bytes: of the machine, or of the cgroup if it has less. Free is
+            what can be used without swapping.
+        oom_kills: number of processes in this cgroup that were killed for lack of memory.
+        load: number of runnable tasks of the machine, as an average over a minute.
+        num_cpus: number of processors of the machine, even if this process may use fewer.
+        is_single_threaded: OMP_NUM_THREADS is 1.
+        disk: None: no directory was given.
+        shm_bytes, shm_free_bytes: size of /dev/shm.
+        max_files, max_processes: soft limits of this process; -1: no limit.
+        wall_ahead_s: the wall clock minus the monotonic clock. Only a change of this value means
+            anything.
+        nics: the hardware interfaces, or all if there are none; None: not known.
+        throttles: number of thermal throttling events of all cores.
+    """
+
+    memory_bytes: int | None = None
+    memory_free_bytes: int | None = None
+    oom_kills: int | None = None
+    load: float | None = None
+    num_cpus: int | None = None
+    is_single_threaded: bool = False
+    disk: Disk | None = None
+    shm_bytes: int | None = None
+    shm_free_bytes: int | None = None
+    max_files: int | None = None
+    max_processes: int | None = None
+    wall_ahead_s: float | None = None
+    nics: tuple[Nic, ...] | None = None
+    throttles: int | None = None
+
+
+@dataclass(frozen=True)
+class HostLimits:
+    """The limits beyond which a check warns or excludes the host.
+
+    Attributes:
+        memory_warn, memory_least: free memory, as a part of all memory.
+        load_warn: runnable tasks for each processor.
+        disk_warn_bytes: free space for checkpoints.
+        write_warn_s: the time of the write test.
+        shm_warn_bytes: free space in /dev/shm, through which data workers pass their batches.
+        files_warn, processes_warn: the limits of the process.
+        clock_warn_s: the jump of the wall clock between two readings.
+        nic_warn: new errors of an interface between two readings.
+    """
+
+    memory_warn: float = 0.05
+    memory_least: float = 0.01
+    load_warn: float = 4.0
+    disk_warn_bytes: int = GIB
+    write_warn_s: float = 1.0
+    shm_warn_bytes: int = GIB // 4
+    files_warn: int = 1024
+    processes_warn: int = 1024
+    clock_warn_s: float = 1.0
+    nic_warn: int = 100
+
+
+def judge(host: Host, before: Host | None = None, limits: HostLimits | None = None) -> list[Check]:
+    """Return all checks of a host, in a fixed order.
+
+    Args:
+        before: the last reading. Without it, the numbers that only increase are not judged.
+    """
+    limits = limits or HostLimits()
+    return [check(host, before or host, limits) for check in _CHECKS if _is_asked(check, host)]
+
+
+def _is_asked(check: _Rule, host: Host) -> bool:
+    """Return whether the check applies: without a checkpoint directory, the disk is not checked."""
+    return check is not _disk or host.disk is not None
+
+
+def _memory(host: Host, before: Host, limits: HostLimits) -> Check:
+    total, free = host.memory_bytes, host.memory_free_bytes
+    if not total or free is None:
+        return _unknown("host.memory")
+    share = free / total
+    reading = f"{_size(free)} of {_size(total)} free"
+    if share < limits.memory_least:
+        why = "the kernel is about to kill a process: give the job more memory, or let it use less"
+        return Check("host.memory", reading, Verdict.EXCLUDE, why)
+    if share < limits.memory_warn:
+        why = "the kernel may soon kill a process: find out which one uses more and more memory"
+        return Check("host.memory", reading, Verdict.WARN, why)
+    return Check("host.memory", reading, Verdict.OK)
+
+
+def _oom(host: Host, before: Host, limits: HostLimits) -> Check:
+    now, then = host.oom_kills, before.oom_kills
+    if now is None:
+        return _unknown("host.oom")
+    reading = f"{now} killed for memory"
+    if then is not None and now > then:
+        why = f"the kernel has killed {now - then} more: the job needs more memory than it is given"
+        return Check("host.oom", reading, Verdict.WARN, why)
+    return Check("host.oom", reading, Verdict.OK)
+
+
+def _load(host: Host, before: Host, limits: HostLimits) -> Check:
+    if host.load is None or not host.num_cpus:
+        return _unknown("host.load")
+    reading = f"{host.load:.1f} on {host.num_cpus} processors"
+    if host.load > limits.load_warn * host.num_cpus:
+        why = "ranks wait for a processor: end other programs, or use fewer ranks or data workers"
+        if not host.is_single_threaded:
+            why += ", or set OMP_NUM_THREADS=1"
+        return Check("host.load", reading, Verdict.WARN, why)
+    return Check("host.load", reading, Verdict.OK)
+
+
+def _disk(host: Host, before: Host, limits: HostLimits) -> Check:
+    disk = host.disk
+    assert disk is not None
+    if disk.error:
+        reading = f"{disk.path}: {disk.error}"
+        if disk.is_needed:
+            why = "checkpoints cannot be written: make room, or use another --checkpoint-dir"
+            return Check("host.disk", reading, Verdict.EXCLUDE, why)
+        why = "checkpoints cannot be written any more: repair this before the job ends"
+        return Check("host.disk", reading, Verdict.WARN, why)
+    if disk.free_bytes is None:
+        why = "the file system has not answered in time"
+        return Check("host.disk", disk.path, Verdict.WARN, why)
+    reading = f"{disk.path}: {_size(disk.free_bytes)} free"
+    if disk.write_s is not None:
+        reading += f", written in {disk.write_s * 1000:.0f} ms"
+    if disk.free_bytes < limits.disk_warn_bytes:
+        why = "the next checkpoints may not fit: remove old ones"
+        return Check("host.disk", reading, Verdict.WARN, why)
+    if disk.write_s is not None and disk.write_s > limits.write_warn_s:
+        return Check("host.disk", reading, Verdict.WARN, "it is slow: checkpoints will be late")
+    return Check("host.disk", reading, Verdict.OK)
+
+
+def _shm(host: Host, before: Host, limits: HostLimits) -> Check:
+    total, free = host.shm_bytes, host.shm_free_bytes
+    if total is None or free is None:
+        return _unknown("host.shm")
+    reading = f"{_size(free)} of {_size(total)} free"
+    if free < limits.shm_warn_bytes:
+        why = "data workers pass batches through /dev/shm, and die of a bus error if it is full: "
+        why += "enlarge it (docker run --shm-size, or a memory volume)"
+        return Check("host.shm", reading, Verdict.WARN, why)
+    return Check("host.shm", reading, Verdict.OK)
+
+
+def _limits(name: str, what: str, number: int | None, least: int, remedy: str) -> Check:
+    if number is None:
+        return _unknown(name)
+    reading = "no limit" if number < 0 else f"{number} {what}"
+    if 0 <= number < least:
+        return Check(name, reading, Verdict.WARN, f"a job needs more: {remedy}")
+    return Check(name, reading, Verdict.OK)
+
+
+def _files(host: Host, before: Host, limits: HostLimits) -> Check:
+    return _limits("host.files", "files", host.max_files, limits.files_warn, "ulimit -n 65536")
+
+
+def _processes(host: Host, before: Host, limits: HostLimits) -> Check:
+    remedy = "ulimit -u, or the container's limit of processes"
+    return _limits("host.processes", "processes", host.max_processes, limits.processes_warn, remedy)
+
+
+def _clock(host: Host, before: Host, limits: HostLimits) -> Check:
+    if host.wall_ahead_s is None or before.wall_ahead_s is None:
+        return _unknown("host.clock")
+    jump_s = host.wall_ahead_s - before.wall_ahead_s
+    reading = f"moved by {jump_s:+.3f} s"
+    if abs(jump_s) > limits.clock_warn_s:
+        why = "the wall clock has jumped, so the logs of the nodes differ: check the time service"
+        return Check("host.clock", reading, Verdict.WARN, why)
+    return Check("host.clock", reading, Verdict.OK)
+
+
+def _nics(host: Host, before: Host, limits: HostLimits) -> Check:
+    if host.nics is None:
+        return _unknown("host.network")
+    there = {nic.name: nic for nic in host.nics}
+    reading = f"{', '.join(nic.name for nic in host.nics if nic.is_up) or 'nothing'} up"
+    for then in before.nics or ():
+        nic = there.get(then.name)
+        if then.is_up and (nic is None or not nic.is_up):
+            how = "is gone" if nic is None else "went down"
+            why = f"{then.name} {how}: look at its cable, switch and driver"
+            return Check("host.network", reading, Verdict.WARN, why)
+        new = 0 if nic is None else nic.errors - then.errors
+        if new >= limits.nic_warn:
+            why = f"{then.name} has {new} new errors: look at its cable and switch"
+            return Check("host.network", reading, Verdict.WARN, why)
+    return Check("host.network", reading, Verdict.OK)
+
+
+def _thermal(host: Host, before: Host, limits: HostLimits) -> Check:
+    now, then = host.throttles, before.throttles
+    if now is None:
+        return _unknown("host.thermal")
+    reading = f"{now} throttled"
+    if then is not None and now > then:
+        why = "processors were slowed down because of heat: look at the cooling"
+        return Check("host.thermal", reading, Verdict.WARN, why)
+    return Check("host.thermal", reading, Verdict.OK)
+
+
+_Rule = Callable[[Host, Host, HostLimits], Check]
+
+_CHECKS: tuple[_Rule, ...] = (
+    _memory, _oom, _load, _disk, _shm, _files, _processes, _clock, _nics, _thermal
+)  # fmt: skip
+
+
+def _unknown(name: str) -> Check:
+    return Check(name, "not known here", Verdict.UNKNOWN)
+
+
+def _size(num_bytes: int) -> str:
+    return f"{num_bytes / GIB:.1f} GiB" if num_bytes >= GIB / 10 else f"{num_bytes / 2**20:.1f} MiB"

@@ -1,0 +1,1 @@
+"""The rendezvous in etcd. Begin to read at backend.py."""

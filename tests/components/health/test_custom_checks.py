@@ -1,0 +1,228 @@
+"""Checks of the user's own: what they may say, and whatever else they do."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from resilient import cli
+from resilient.errors import ConfigError
+from resilient.health import custom_checks
+from resilient.health.checks import Check, Verdict
+from tests.support.waiting import wait_until
+
+FUNCTIONS = """
+import os, sys, time
+from resilient.health.checks import Check, Verdict
+
+def fit(): return None
+def yes(): return True
+def no(): return False
+def text(): return "the fan is loud"
+def one(): return Check("lab.fan", "900 rpm", Verdict.EXCLUDE, "too slow", 2)
+def several():
+    print("what it prints does not matter")
+    return [Check("lab.a", "1", Verdict.OK), Check("lab.b", "2", Verdict.EXCLUDE, "bad")]
+def number(): return [1]
+def raises(): raise OSError("no such sensor")
+def exits(): os._exit(7)
+def hangs(): time.sleep(60)
+"""
+
+
+@pytest.fixture(autouse=True)
+def functions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    (tmp_path / "lab_checks.py").write_text(FUNCTIONS)
+    monkeypatch.chdir(tmp_path)
+    root = Path(__file__).parents[3]
+    monkeypatch.setenv("PYTHONPATH", str(root))
+    return tmp_path
+
+
+def said(name: str, timeout_s: float = 20.0) -> list[Check]:
+    return custom_checks.Run(f"lab_checks:{name}", timeout_s).result()
+
+
+@pytest.mark.parametrize(
+    ("name", "verdicts", "words"),
+    [
+        ("fit", [Verdict.OK], ""),
+        ("yes", [Verdict.OK], ""),
+        ("no", [Verdict.EXCLUDE], "the check has returned False"),
+        ("text", [Verdict.WARN], "the fan is loud"),
+        ("one", [Verdict.EXCLUDE], "too slow"),
+        ("several", [Verdict.OK, Verdict.EXCLUDE], ""),
+        ("number", [Verdict.UNKNOWN], "TypeError"),
+        ("raises", [Verdict.UNKNOWN], "no such sensor"),
+        ("exits", [Verdict.UNKNOWN], "exit code 7"),
+        ("missing", [Verdict.UNKNOWN], "AttributeError"),
+    ],
+)
+def test_functions(name: str, verdicts: list[Verdict], words: str) -> None:
+    checks = said(name)
+    assert [check.verdict for check in checks] == verdicts, checks
+    assert words in checks[0].reason, checks
+    if name == "one":
+        assert checks == [Check("lab.fan", "900 rpm", Verdict.EXCLUDE, "too slow", 2)]
+    if name == "yes":
+        assert checks[0].name == "own.lab_checks:yes"
+
+
+def script(directory: Path, text: str) -> str:
+    path = directory / "check.sh"
+    path.write_text("#!/bin/sh\n" + text)
+    path.chmod(0o755)
+    return str(path)
+
+
+@pytest.mark.parametrize(
+    ("code", "verdict"),
+    [(0, "ok"), (1, "warn"), (2, "exclude"), (3, "unknown"), (127, "unknown")],
+)
+def test_scripts(tmp_path: Path, code: int, verdict: str) -> None:
+    what = script(tmp_path, f"echo 31 degrees; echo look at the fan; exit {code}\n")
+    (check,) = custom_checks.Run(what).result()
+    assert (check.name, check.reading) == ("own.check.sh", "31 degrees")
+    assert check.verdict.value == verdict
+    assert check.reason == ("look at the fan" if code else "")
+
+
+def test_what_hangs_is_killed_with_all_that_it_started(tmp_path: Path) -> None:
+    what = script(tmp_path, "sleep 77 & echo $! > child; wait\n")
+    began_s = time.monotonic()
+    runs = [custom_checks.Run(each, timeout_s=1.0) for each in (what, "lab_checks:hangs")]
+    checks = [check for run in runs for check in run.result()]
+    assert time.monotonic() - began_s < 10
+    assert [check.verdict for check in checks] == [Verdict.UNKNOWN] * 2
+    assert "has not answered in 1 s" in checks[0].reason
+    wait_gone(tmp_path / "child")
+
+
+def test_an_exit_code_counts_whoever_buries_the_process(tmp_path: Path) -> None:
+    """As process 1 of a container does with all of them; here the kernel, at once."""
+    ask = (
+        "import signal, sys; from resilient.health import custom_checks\n"
+        "signal.signal(signal.SIGCHLD, signal.SIG_IGN)\n"
+        "print(custom_checks.Run(sys.argv[1]).result()[0].verdict.value)"
+    )
+    command = [sys.executable, "-c", ask, script(tmp_path, "exit 2\n")]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    assert done.stdout == "exclude\n"
+
+
+def test_what_it_leaves_in_the_background_is_killed(tmp_path: Path) -> None:
+    what = script(tmp_path, "sleep 77 & echo $! > child; echo fine\n")
+    (check,) = custom_checks.Run(what).result()
+    assert (check.reading, check.verdict) == ("fine", Verdict.OK)
+    wait_gone(tmp_path / "child")
+
+
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
+def test_nothing_of_a_check_outlives_who_asks(tmp_path: Path, signum: signal.Signals) -> None:
+    text = "trap '' TERM; sleep 77 & echo $! > child; echo $$ > new; mv new pid; exec sleep 77\n"
+    command = [sys.executable, "-m", "resilient.cli", "doctor"]
+    with subprocess.Popen([*command, "--health-check", script(tmp_path, text)]) as doctor:
+        wait_until((tmp_path / "pid").exists, "the check has begun", timeout_s=20)
+        doctor.send_signal(signum)
+    assert doctor.returncode == -signum
+    for name in ("child", "pid"):
+        wait_gone(tmp_path / name)
+
+
+def wait_gone(told: Path) -> None:
+    """Waits for the end of the process whose number is in that file."""
+    pid = int(told.read_text())
+    wait_until(lambda: not is_running(pid), f"process {told.name} has ended", timeout_s=5)
+
+
+def test_its_time_runs_whatever_is_waited_for_before_it(tmp_path: Path) -> None:
+    what = script(tmp_path, "echo $$ > pid.new; mv pid.new pid; exec sleep 77\n")
+    run = custom_checks.Run(what, timeout_s=1.0)
+    wait_until((tmp_path / "pid").exists, "the check has begun", timeout_s=20)
+    wait_gone(tmp_path / "pid")
+    (check,) = run.result()
+    assert "has not answered in 1 s" in check.reason
+
+
+CHATTY = """#!/bin/sh
+echo 31 degrees
+yes | head -c {num_bytes}
+echo look at the fan
+exit 1
+"""
+
+ASK = """
+import resource, sys
+from resilient.health import custom_checks
+custom_checks.Run("./quiet.sh").result()
+before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+checks = custom_checks.Run("./chatty.sh", 60.0).result()
+print([check.reading + ", " + check.reason for check in checks])
+print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
+"""
+
+
+def test_what_prints_a_lot_takes_no_memory_of_who_asks(tmp_path: Path) -> None:
+    num_bytes = 100 << 20
+    for name, text in (("quiet", "#!/bin/sh\n"), ("chatty", CHATTY.format(num_bytes=num_bytes))):
+        (tmp_path / f"{name}.sh").write_text(text)
+        (tmp_path / f"{name}.sh").chmod(0o755)
+    command = [sys.executable, "-c", ASK]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=90)
+    said, grown_kib = done.stdout.splitlines()
+    assert said == "['31 degrees, look at the fan']"  # its first and last line, as of any other
+    assert int(grown_kib) << 10 < num_bytes // 10
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
+    except OSError:
+        return False
+
+
+@pytest.mark.parametrize("what", ["module", "a:b:c", "./not-there", "module:", "1:2", ""])
+def test_what_can_be_no_check_is_refused(what: str) -> None:
+    with pytest.raises(ConfigError, match="--health-check"):
+        custom_checks.refuse(what)
+
+
+# ---------------------------------------------------------------- resilient doctor
+
+
+def test_doctor_says_what_is_wrong_and_what_to_do(tmp_path, capsys) -> None:
+    assert cli.main(["doctor", "--checkpoint-dir", str(tmp_path)]) == 0
+    told = capsys.readouterr().out
+    assert "host.memory" in told and "this node may train" in told
+    what = script(tmp_path, "echo 99 degrees; echo open a window; exit 2\n")
+    assert cli.main(["doctor", "--health-check", what]) == 1
+    told = capsys.readouterr().out
+    assert "open a window" in told and "this node should not train" in told
+
+
+def test_doctor_for_other_tools(tmp_path, capsys) -> None:
+    what = script(tmp_path, "exit 1\n")
+    assert cli.main(["doctor", "--json", "--health-check", what]) == 0
+    told = json.loads(capsys.readouterr().out)
+    assert {"name", "reading", "verdict", "reason", "slot"} == set(told[0])
+    (mine,) = [check for check in told if check["name"] == "own.check.sh"]
+    assert mine["verdict"] == "warn"
+
+
+def test_doctor_refuses_what_is_no_check(capsys) -> None:
+    assert cli.main(["doctor", "--health-check", "nonsense"]) == 2
+    assert "must be module:function" in capsys.readouterr().err
+
+
+def test_doctor_finds_a_directory_that_cannot_be_written(tmp_path, capsys) -> None:
+    (tmp_path / "file").write_text("in the way")
+    assert cli.main(["doctor", "--checkpoint-dir", str(tmp_path / "file" / "x")]) == 1
+    assert "another --checkpoint-dir" in " ".join(capsys.readouterr().out.split())
+    assert os.listdir(tmp_path) != []

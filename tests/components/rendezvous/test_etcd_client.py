@@ -1,0 +1,415 @@
+"""The client of etcd's API, with real servers of every version that is found."""
+
+from __future__ import annotations
+
+import itertools
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from resilient.errors import ConfigError
+from resilient.rendezvous.etcd import client as ec
+from tests.components.rendezvous import etcd_server
+from tests.components.rendezvous.certificates import Authority
+from tests.support import waiting
+from tests.support.forms import slow
+
+VERSIONS = sorted(etcd_server.binaries())
+_keys = itertools.count()
+
+
+@pytest.fixture(scope="module", params=[pytest.param("3.4", marks=pytest.mark.slow), "3.5"])
+def binary(request: pytest.FixtureRequest) -> str:
+    found = etcd_server.binaries()
+    if request.param not in found:
+        pytest.skip(f"there is no etcd {request.param} here (found: {', '.join(found) or 'none'})")
+    return found[request.param]
+
+
+@pytest.fixture(scope="module")
+def server(binary: str) -> Iterator[etcd_server.EtcdCluster]:
+    with etcd_server.etcd_cluster(binary=binary) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(server: etcd_server.EtcdCluster) -> Iterator[ec.EtcdClient]:
+    client = server.client()
+    yield client
+    client.close()
+
+
+@pytest.fixture
+def key() -> bytes:
+    return b"/test/%d/" % next(_keys)
+
+
+class Watching:
+    """A watch that is read in a thread."""
+
+    def __init__(self, watch: ec.Watch) -> None:
+        self.watch = watch
+        self.batches: list[tuple[ec.WatchEvent, ...]] = []
+        self.error: Exception | None = None
+        self.thread = threading.Thread(target=self._read, daemon=True)
+        self.thread.start()
+
+    def _read(self) -> None:
+        try:
+            for events in self.watch:
+                self.batches.append(events)
+        except Exception as error:
+            self.error = error
+
+    @property
+    def values(self) -> list[bytes | None]:
+        return [event.value for events in self.batches for event in events]
+
+    def end(self) -> None:
+        self.watch.cancel()
+        self.thread.join(10)
+        assert not self.thread.is_alive()
+
+
+wait_until = partial(waiting.wait_until, timeout_s=20.0)
+
+
+# ---------------------------------------------------------------- keys, leases, transactions
+
+
+def test_keys_and_transactions(client: ec.EtcdClient, key: bytes) -> None:
+    assert client.get(key, timeout_s=5).kvs == ()
+    first = client.put(key + b"a", b"1", timeout_s=5)
+    done = client.txn(
+        [
+            ec.value_is(key + b"a", b"1"),
+            ec.modified_at(key + b"a", first),
+            ec.created_at(key + b"a", first),
+            ec.absent(key + b"b"),
+            ec.range_is_empty(key + b"x", key + b"z"),
+        ],
+        [ec.Put(key + b"b", b"2"), ec.Delete(key + b"a"), ec.Get(key, ec.prefix_end(key))],
+        timeout_s=5,
+    )
+    assert done.succeeded and done.revision > first
+    none, deleted, ranged = done.responses
+    assert none is None and deleted == 1
+    assert isinstance(ranged, ec.Ranged) and [kv.value for kv in ranged.kvs] == [b"2"]
+    for compare in (
+        ec.value_is(key + b"b", b"3"),
+        ec.absent(key + b"b"),
+        ec.range_is_empty(key, ec.prefix_end(key)),
+        ec.modified_at(key + b"b", first),
+    ):
+        other = client.txn([compare], [ec.Put(key, b"")], [ec.Get(key + b"b")], timeout_s=5)
+        assert not other.succeeded
+        (found,) = other.responses
+        assert isinstance(found, ec.Ranged) and found.kvs[0].value == b"2"
+    assert client.delete(key, range_end=ec.prefix_end(key), timeout_s=5) == 1
+
+
+def test_a_large_range_comes_whole(client: ec.EtcdClient, key: bytes) -> None:
+    num_keys = ec.PAGE_KEYS + 17
+    for first in range(0, num_keys, 100):
+        numbers = range(first, min(first + 100, num_keys))
+        puts = [ec.Put(key + b"%06d" % i, b"x" * 1000) for i in numbers]
+        client.txn([], puts, timeout_s=10)
+    found = client.get(key, range_end=ec.prefix_end(key), timeout_s=10)
+    assert len(found.kvs) == num_keys
+
+
+def test_leases(client: ec.EtcdClient, key: bytes) -> None:
+    lease = client.grant(30, timeout_s=5)
+    client.put(key, b"x", lease=lease, timeout_s=5)
+    assert 20 < client.keep_alive(lease, timeout_s=5) <= 30
+    for _ in range(2):
+        client.revoke(lease, timeout_s=5)
+    assert client.get(key, timeout_s=5).kvs == ()
+    with pytest.raises(ec.LeaseNotFound):
+        client.keep_alive(lease, timeout_s=5)
+    with pytest.raises(ec.LeaseNotFound):
+        client.put(key, b"x", lease=lease, timeout_s=5)
+
+
+def test_what_is_too_large_is_refused(client: ec.EtcdClient, key: bytes) -> None:
+    with pytest.raises(ec.RequestTooLarge):
+        client.put(key, b"x" * 3_000_000, timeout_s=5)
+
+
+# ---------------------------------------------------------------- watches
+
+
+def test_a_watch_tells_transactions_whole(client: ec.EtcdClient, key: bytes) -> None:
+    start = client.put(key + b"a", b"1", timeout_s=5)
+    watching = Watching(client.watch(key, range_end=ec.prefix_end(key), start_revision=start))
+    client.txn([], [ec.Delete(key + b"a"), ec.Put(key + b"b", b"2")], timeout_s=5)
+    wait_until(lambda: len(watching.values) == 3, "three events")
+    assert watching.values == [b"1", None, b"2"]
+    revisions = {e.mod_revision for events in watching.batches for e in events if e.value != b"1"}
+    assert len(revisions) == 1
+    watching.end()
+
+
+def test_a_watch_of_what_is_compacted_says_so(client: ec.EtcdClient, key: bytes) -> None:
+    old = client.put(key, b"1", timeout_s=5)
+    new = client.put(key, b"2", timeout_s=5)
+    client.call("Compaction", revision=new, timeout_s=5)
+    watching = Watching(client.watch(key, start_revision=old))
+    wait_until(lambda: watching.error, "an error")
+    assert isinstance(watching.error, ec.EtcdCompacted) and watching.error.revision == new
+    watching.end()
+
+
+# ---------------------------------------------------------------- etcd fails
+
+
+def test_nobody_answers() -> None:
+    port = etcd_server.free_port()
+    client = ec.EtcdClient([f"127.0.0.1:{port}"])
+    began_s, used_s = time.monotonic(), time.process_time()
+    with pytest.raises(ec.Unavailable, match=rf"127\.0\.0\.1:{port} \(connection refused\)"):
+        client.get(b"x", timeout_s=1.5)
+    took_s = time.monotonic() - began_s
+    assert 1.4 < took_s < 3.0
+    assert time.process_time() - used_s < took_s / 2, "it must not burn a core while it waits"
+    client.close()
+
+
+def test_a_name_that_does_not_resolve() -> None:
+    client = ec.EtcdClient(["no-such-host.invalid:2379"])
+    with pytest.raises(ec.Unavailable, match=r"no-such-host\.invalid:2379"):
+        client.get(b"x", timeout_s=1.5)
+    client.close()
+
+
+def test_close_ends_what_is_in_flight(client: ec.EtcdClient, key: bytes) -> None:
+    watching = Watching(client.watch(key, start_revision=0))
+    client.put(key, b"x", timeout_s=5)
+    client.close()
+    watching.thread.join(10)
+    assert not watching.thread.is_alive()
+    with pytest.raises(ec.Unavailable):
+        client.get(key, timeout_s=5)
+
+
+@pytest.mark.parametrize("how", ["kill", slow("freeze")])
+def test_the_leader_of_three_is_lost(binary: str, how: str, key: bytes) -> None:
+    """Nobody gets an error, and the watch loses nothing and repeats nothing."""
+    with etcd_server.etcd_cluster(3, binary=binary) as cluster:
+        leader = cluster.leader()
+        client = cluster.client()
+        client._current = leader  # the worst case: what is in use is what is lost
+        start = client.put(key, b"-1", timeout_s=10)
+        watching = Watching(client.watch(key, start_revision=start))
+        wait_until(lambda: watching.values == [b"-1"], "the watch is there")
+        if how == "kill":
+            cluster.kill(leader)
+        else:
+            cluster.signal(leader, signal.SIGSTOP)
+        began_s = time.monotonic()
+        for number in range(30):
+            while True:
+                try:
+                    client.put(key, b"%d" % number, timeout_s=15)
+                    break
+                except ec.OutcomeUnknown:
+                    assert time.monotonic() - began_s < 40
+        last = b"29"
+        wait_until(lambda: watching.values[-1:] == [last], "the last event")
+        seen = [int(value) for value in watching.values if value is not None]
+        assert sorted(set(seen)) == list(range(-1, 30))
+        # A write that was made twice, since its outcome was not known, is told twice.
+        assert seen == sorted(seen)
+        revisions = [e.mod_revision for events in watching.batches for e in events]
+        assert revisions == sorted(set(revisions))
+        watching.end()
+        client.close()
+
+
+def test_a_watch_that_is_being_made_moves_on_too(
+    server: etcd_server.EtcdCluster, key: bytes
+) -> None:
+    """Another call leaves the endpoint just then: the watch must not stay there alone."""
+    client = ec.EtcdClient([server.endpoint, server.endpoint])
+    first, log_in = client.current, client._log_in
+    opened: list[int] = []
+
+    def moving(endpoint: Any, attempt_s: float) -> str | None:
+        if endpoint is client._endpoints[first] and not opened:
+            opened.append(first)
+            client._move_on(first)
+        return log_in(endpoint, attempt_s)
+
+    start = client.put(key, b"1", timeout_s=5)
+    client._log_in = moving  # type: ignore[method-assign]
+    watching = Watching(client.watch(key, start_revision=start))
+    wait_until(lambda: watching.watch.endpoint_index == 1 - first, "it has moved on")
+    wait_until(lambda: watching.values == [b"1"], "nothing is lost")
+    assert opened == [first]
+    watching.end()
+    client.close()
+
+
+def test_a_watch_that_cannot_log_in_tries_the_next_endpoint(
+    server: etcd_server.EtcdCluster, key: bytes
+) -> None:
+    nobody = f"127.0.0.1:{etcd_server.free_port()}"
+    client = ec.EtcdClient([nobody, server.endpoint], user="root", password="x")
+    client._current = 0
+    watching = Watching(client.watch(key, start_revision=1))
+    wait_until(lambda: watching.watch.endpoint_index == 1, "it has moved on by itself")
+    watching.end()
+    client.close()
+
+
+def test_a_watch_goes_on_after_etcd_was_started_again(binary: str, key: bytes) -> None:
+    with etcd_server.etcd_cluster(binary=binary) as cluster:
+        client = cluster.client()
+        start = client.put(key, b"1", timeout_s=5)
+        watching = Watching(client.watch(key, start_revision=start))
+        wait_until(lambda: watching.values == [b"1"], "the watch is there")
+        cluster.kill()
+        cluster.start()
+        cluster.wait_ready()
+        client.put(key, b"2", timeout_s=10)
+        wait_until(lambda: watching.values == [b"1", b"2"], "the watch goes on")
+        watching.end()
+        client.close()
+
+
+def test_etcd_that_comes_back_empty_is_told(binary: str, key: bytes) -> None:
+    with etcd_server.etcd_cluster(binary=binary) as cluster:
+        client = cluster.client()
+        for _ in range(5):
+            client.put(key, b"1", timeout_s=5)
+        cluster.kill()
+        cluster.start(empty=True)
+        cluster.wait_ready()
+        with pytest.raises(ec.WentBack, match="lost data"):
+            client.get(key, timeout_s=10)
+        client.close()
+
+
+# ---------------------------------------------------------------- who we are
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    return Authority(tmp_path_factory.mktemp("certificates"))
+
+
+@pytest.fixture(scope="module")
+def secure(
+    binary: str, authority: Authority
+) -> Iterator[tuple[etcd_server.EtcdCluster, Authority]]:
+    """A server that shows a certificate and wants one."""
+    cert, key = authority.sign("server")
+    own = ec.Tls(authority.file, *authority.sign("node"))
+    files = {"cert-file": cert, "key-file": key, "trusted-ca-file": authority.file}
+    files["client-cert-auth"] = ""
+    with etcd_server.etcd_cluster(binary=binary, tls=files, client_tls=own) as cluster:
+        yield cluster, authority
+
+
+@pytest.mark.security
+def test_certificates(secure: tuple[etcd_server.EtcdCluster, Authority], key: bytes) -> None:
+    cluster, _ = secure
+    client = cluster.client()
+    start = client.put(key, b"1", timeout_s=5)
+    watching = Watching(client.watch(key, start_revision=start))
+    lease = client.grant(10, timeout_s=5)
+    client.keep_alive(lease, timeout_s=5)
+    wait_until(lambda: watching.values == [b"1"], "an event")
+    watching.end()
+    client.close()
+
+
+@pytest.mark.security
+def test_certificates_that_are_not_accepted(
+    secure: tuple[etcd_server.EtcdCluster, Authority], tmp_path: Path
+) -> None:
+    cluster, authority = secure
+    stranger = Authority(tmp_path, "stranger")
+    wrong_server = cluster.client(tls=ec.Tls(stranger.file, *authority.sign("node2")))
+    with pytest.raises(ec.Unauthenticated, match=f"{cluster.endpoint}.*certificate"):
+        wrong_server.get(b"x", timeout_s=5)
+    others = [
+        ec.Tls(authority.file, *stranger.sign("node3")),  # signed by nobody we know
+        ec.Tls(authority.file),  # none at all
+        None,  # no TLS
+    ]
+    for tls in others:
+        client = cluster.client(tls=tls)
+        with pytest.raises((ec.Unauthenticated, ec.Unavailable), match=cluster.endpoint):
+            client.get(b"x", timeout_s=0.5)
+        client.close()
+    wrong_server.close()
+
+
+def test_certificate_files_that_cannot_be_read(tmp_path: Path) -> None:
+    for tls in (ec.Tls(str(tmp_path / "none.pem")), ec.Tls("", "cert.pem", "")):
+        with pytest.raises(ConfigError):
+            ec.EtcdClient(["127.0.0.1:1"], tls=tls)
+
+
+@pytest.fixture(scope="module")
+def guarded(binary: str) -> Iterator[etcd_server.EtcdCluster]:
+    """A server with users, whose tokens live for 2 s."""
+    with etcd_server.etcd_cluster(binary=binary, options=("--auth-token-ttl", "2")) as cluster:
+        client = cluster.client()
+        client.call("AuthUserAdd", name="root", password="top", timeout_s=5)
+        client.call("AuthRoleAdd", name="root", timeout_s=5)
+        client.call("AuthUserGrantRole", user="root", role="root", timeout_s=5)
+        client.call("AuthUserAdd", name="nobody", password="none", timeout_s=5)
+        client.call("AuthEnable", timeout_s=5)
+        client.close()
+        yield cluster
+
+
+def test_a_token_that_has_expired_is_renewed(guarded: etcd_server.EtcdCluster, key: bytes) -> None:
+    client = guarded.client(user="root", password="top")
+    start = client.put(key, b"1", timeout_s=5)
+    watching = Watching(client.watch(key, start_revision=start))
+    lease = client.grant(30, timeout_s=5)
+    wait_until(lambda: watching.values == [b"1"], "the watch is there")
+    for call in (
+        lambda: client.put(key, b"2", timeout_s=5),
+        lambda: client.keep_alive(lease, timeout_s=5),
+        lambda: client.get(key, timeout_s=5),
+    ):
+        client._token = "expired.1"
+        call()
+    client._token = "expired.1"
+    watching.watch.reconnect()
+    client.put(key, b"3", timeout_s=5)
+    wait_until(lambda: watching.values[-1:] == [b"3"], "the watch goes on with a new token")
+    assert watching.values == [b"1", b"2", b"3"]
+    watching.end()
+    client.close()
+
+
+@pytest.mark.security
+@pytest.mark.parametrize(
+    ("user", "password"), [("root", "wrong"), ("stranger", "x"), ("nobody", "none"), ("", "")]
+)
+def test_who_may_not_is_told_so(
+    guarded: etcd_server.EtcdCluster, user: str, password: str, key: bytes
+) -> None:
+    client = guarded.client(user=user, password=password)
+    for call in (
+        lambda: client.put(key, b"x", timeout_s=3),
+        lambda: client.get(key, timeout_s=3),
+    ):
+        with pytest.raises(ec.Unauthenticated, match=f"etcd at {guarded.endpoint}"):
+            call()
+    watching = Watching(client.watch(key, start_revision=1))
+    wait_until(lambda: watching.error, "an error")
+    assert isinstance(watching.error, ec.Unauthenticated)
+    watching.end()
+    client.close()

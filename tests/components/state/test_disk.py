@@ -1,0 +1,794 @@
+"""Checkpoints on disk: whole or invisible, readable by DCP, and no file in them can run code."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import errno
+import json
+import os
+import pickle
+import random
+import re
+import resource
+import select
+import signal
+import subprocess
+import sys
+import threading
+import time
+import zlib
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from torch import nn
+
+from resilient import cli
+from resilient.control.model import ResumeKind, ResumePoint, StateCopy
+from resilient.errors import CheckpointCorrupt, CheckpointMissing
+from resilient.ipc.node_memory import NodeMemory
+from resilient.ipc.wire import WriteCheckpoint
+from resilient.state import checkpoint_reader, checkpoint_writer
+from resilient.state.checkpoint_files import DiskRequest, step_dir
+from resilient.state.parts import Placement
+from resilient.state.protect import Protected
+from resilient.state.snapshot import SECTIONS, StateSnapshot
+from resilient.stderr import say
+from tests.components.state.rank_checks import _bits, _odd_tensors
+from tests.components.state.writing import scan, writer_of
+
+ROOT = Path(__file__).parents[3]
+
+
+def make_snapshot(step: int, **tensors) -> StateSnapshot:
+    tensors = tensors or {"model.weight": torch.full((300, 40), float(step))}
+    return StateSnapshot(
+        step, {"cursor": {"consumed": step, "pair": [1, 2, 3]}}, parameters=tensors
+    )
+
+
+def save(directory, step, world_size=1, snapshot=None):
+    for rank in range(world_size):
+        checkpoint_writer.write_record(directory, step, rank, b"generators %d" % rank)
+    checkpoint_writer.save(DiskRequest(str(directory), world_size), snapshot or make_snapshot(step))
+    return step_dir(directory, step)
+
+
+def submit(directory, snapshot, world_size=1, *, is_stale=False, **options) -> list[str]:
+    """Write a checkpoint through the memory of a node, as rank 0. Return the warnings."""
+    memory, notes = NodeMemory.create(), []
+    with contextlib.suppress(OSError):
+        checkpoint_writer.write_record(directory, snapshot.step, 0, b"mine")
+    with contextlib.closing(memory), writer_of(memory, notes.append) as checkpoints:
+        checkpoints.enter(0, 0, 0, [(0, 0)])
+        request = DiskRequest(str(directory), world_size, **options)
+        assert checkpoints.begin(StateCopy(snapshot.step), snapshot, request)
+        if is_stale:
+            memory.mark_stale()
+    return notes
+
+
+@pytest.fixture(autouse=True)
+def forget_scans():
+    checkpoint_reader._damaged.clear()
+    yield
+    checkpoint_reader._damaged.clear()
+
+
+@pytest.mark.parametrize("can_exchange", [True, False])
+def test_a_checkpoint_with_other_weights_replaces_the_one_of_the_same_step(
+    tmp_path, monkeypatch, can_exchange
+):
+    if not can_exchange:
+        monkeypatch.setattr(checkpoint_writer, "_exchange", lambda *paths: False)
+    save(tmp_path, 5)
+    snapshot = make_snapshot(5, **{"model.weight": torch.ones(3)})
+    checkpoint_writer.save(DiskRequest(str(tmp_path)), snapshot, replace=True)
+    assert [path.name for path in tmp_path.iterdir() if "rank" not in path.name] == [
+        "step-00000005"
+    ]
+    snapshot = checkpoint_reader.load(tmp_path, 5)
+    assert snapshot.parameters["model.weight"].tolist() == [1, 1, 1]
+
+
+@pytest.mark.parametrize("through_memory", [False, True])
+def test_every_kind_of_tensor_comes_back(tmp_path, through_memory):
+    tensors = _odd_tensors()
+    snapshot = make_snapshot(7, **tensors)
+    snapshot.buffers["model.seen"] = torch.tensor(3)
+    snapshot.states["optimizer.state.0.step"] = torch.tensor(7.0)
+    if through_memory:
+        for rank in (1, 2):
+            checkpoint_writer.write_record(tmp_path, 7, rank, b"generators %d" % rank)
+        assert submit(tmp_path, snapshot, 3) == []
+    else:
+        save(tmp_path, 7, 3, snapshot)
+    assert checkpoint_writer.newest_complete(tmp_path) == 7
+    back = checkpoint_writer.load(tmp_path, 7)
+    record = checkpoint_writer.read_record(tmp_path, 7, 2)
+    assert record == b"generators 2" and back.step == 7 and back.tree == snapshot.tree
+    for section in SECTIONS:
+        assert list(back.section(section)) == list(snapshot.section(section))
+        for key, tensor in snapshot.section(section).items():
+            got = back.section(section)[key]
+            assert got.dtype == tensor.dtype and got.shape == tensor.shape, key
+            assert _bits(got) == _bits(tensor), key
+    assert checkpoint_writer.read_record(tmp_path, 7, 5) is None, "a rank of a larger world"
+    checkpoint_writer.prune(tmp_path, 2)
+    assert os.listdir(tmp_path) == ["step-00000007"]
+
+
+def test_dcp_itself_reads_it(tmp_path):
+    path = save(tmp_path, 4)
+    target = {"model.weight": torch.zeros(300, 40)}
+    dcp.load(target, checkpoint_id=path, no_dist=True)
+    assert torch.equal(target["model.weight"], torch.full((300, 40), 4.0))
+
+
+def test_not_there(tmp_path):
+    assert checkpoint_writer.newest_complete(tmp_path / "nowhere") is None
+    assert checkpoint_writer.newest_complete(tmp_path) is None
+    with pytest.raises(CheckpointMissing):
+        checkpoint_writer.load(tmp_path, 3)
+
+
+# ---------------------------------------------------------------- damage
+
+
+def _cut(path: Path) -> None:
+    os.truncate(path, path.stat().st_size // 2)
+
+
+def _flip(path: Path) -> None:
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 4
+    path.write_bytes(data)
+
+
+def _grow(path: Path) -> None:
+    """A sparse file: it takes no space, and would take minutes and all memory to read."""
+    os.truncate(path, 1 << 40)
+
+
+@pytest.mark.parametrize(
+    ("name", "harm", "word"),
+    [
+        ("__0_0.distcp", _cut, "cut short"),
+        ("__0_0.distcp", _flip, "damaged"),
+        ("__0_0.distcp", _grow, "damaged"),
+        ("__0_0.distcp", Path.unlink, "No such file"),
+        (".metadata", _cut, "cut short"),
+        (".metadata", _flip, "damaged"),
+        (".metadata", Path.unlink, "No such file"),
+        ("tensors.json", _cut, "cut short"),
+        ("tensors.json", Path.unlink, "No such file"),
+        ("manifest.json", _cut, "cannot be read"),
+        ("manifest.json", _grow, "too large"),
+        ("manifest.json", Path.unlink, "No such file"),
+        ("rank-00001.bin", _flip, "damaged"),
+    ],
+)
+def test_damage_is_found_and_the_older_one_used(tmp_path, name, harm, word):
+    save(tmp_path, 10, 2)
+    harm(save(tmp_path, 20, 2) / name)
+    notes = []
+    assert checkpoint_writer.newest_complete(tmp_path, notes.append) == 10
+    assert len(notes) == 1 and "step-00000020" in notes[0] and word in notes[0]
+    with pytest.raises(CheckpointCorrupt):
+        checkpoint_writer.load(tmp_path, 20)
+    assert checkpoint_writer.newest_complete(tmp_path) == 10, "asked again, in a recovery"
+    save(tmp_path, 20, 2)
+    assert checkpoint_writer.newest_complete(tmp_path) == 20, "written anew"
+
+
+@pytest.mark.security
+def test_strangers_in_the_directory(tmp_path):
+    save(tmp_path, 10)
+    (tmp_path / "step-00000030").mkdir()
+    (tmp_path / ".pending-step-00000040").mkdir()
+    (tmp_path / "step-abc").mkdir()
+    os.rename(save(tmp_path, 20), tmp_path / "step-00000050")
+    assert [(f.step, bool(f.problem)) for f in scan(tmp_path)] == [
+        (50, True),
+        (30, True),
+        (10, False),
+    ]
+    assert checkpoint_writer.newest_complete(tmp_path) == 10
+
+
+# ---------------------------------------------------------------- malice
+
+
+def replace_file(path: Path, name: str, data: bytes) -> None:
+    """As an attacker would: with the manifest made to match."""
+    (path / name).write_bytes(data)
+    manifest = json.loads((path / "manifest.json").read_text())
+    manifest["files"][name] = [len(data), zlib.crc32(data)]
+    (path / "manifest.json").write_text(json.dumps(manifest))
+
+
+class RunsCode:
+    def __init__(self, touched: Path):
+        self.touched = touched
+
+    def __reduce__(self):
+        return os.system, (f"touch {self.touched}",)
+
+
+@pytest.mark.security
+def test_a_malicious_metadata_file_is_never_unpickled(tmp_path):
+    touched = tmp_path / "touched"
+    path = save(tmp_path / "c", 20)
+    replace_file(path, ".metadata", pickle.dumps(RunsCode(touched)))
+    assert checkpoint_writer.newest_complete(tmp_path / "c") == 20
+    snapshot = checkpoint_writer.load(tmp_path / "c", 20)
+    assert checkpoint_writer.load_placement(tmp_path / "c", 20) == Placement()
+    assert torch.equal(snapshot.parameters["model.weight"], torch.full((300, 40), 20.0))
+    assert not touched.exists()
+    with pytest.raises(BaseException):  # noqa: B017  DCP's CheckpointException is no Exception
+        dcp.load({}, checkpoint_id=path, no_dist=True)
+    assert touched.exists(), "the file does run code where something unpickles it"
+
+
+@pytest.mark.parametrize(
+    "place",
+    [
+        ["float32", [300, 40], 1 << 40],
+        ["float32", [300, 40], -1],
+        ["float32", [1 << 62, 1 << 62], 0],
+        ["float32", [-1, -1], 0],
+        ["float32", [0, 1 << 70], 0],
+        ["float32", [1 << 62, 1 << 62, 0], 0],
+        ["float32", [1 << 62] * 100_000, 0],
+        ["load", [300, 40], 0],
+        ["float32", "300", 0],
+        None,
+    ],
+)
+def test_an_index_that_points_elsewhere_is_refused(tmp_path, place):
+    save(tmp_path, 10)
+    path = save(tmp_path, 20)
+    index = json.loads((path / "tensors.json").read_text())
+    assert index["model.weight"][:2] == ["float32", [300, 40]]
+    replace_file(path, "tensors.json", json.dumps({**index, "model.weight": place}).encode())
+    assert checkpoint_writer.newest_complete(tmp_path) == 10
+    with pytest.raises(CheckpointCorrupt, match=r"tensors\.json|dtype"):
+        checkpoint_writer.load(tmp_path, 20)
+
+
+def test_a_small_file_cannot_fill_the_memory(tmp_path):
+    save(tmp_path, 10)
+    path = save(tmp_path, 20)
+    index = json.loads((path / "tensors.json").read_text())
+    index |= {f"copy {number}": index["model.weight"] for number in range(10)}
+    replace_file(path, "tensors.json", json.dumps(index).encode())
+    assert checkpoint_writer.newest_complete(tmp_path) == 10
+
+
+@pytest.mark.parametrize(
+    "state",
+    [
+        b"\x91" * 100_000 + b"\xc0",
+        msgspec.msgpack.encode([20, 5, {}]),
+        msgspec.msgpack.encode([20, {}, {"not there": "parameters"}]),
+        msgspec.msgpack.encode([20, {}, {"model.weight": "__class__"}]),
+        msgspec.msgpack.encode([19, {}, {}]),
+    ],
+    ids=["deep", "no tree", "no tensor", "no section", "another step"],
+)
+def test_a_state_that_cannot_be_loaded_is_not_chosen(tmp_path, state):
+    save(tmp_path, 10)
+    path = save(tmp_path, 20)
+    data = (path / "__0_0.distcp").read_bytes()
+    index = json.loads((path / "tensors.json").read_text())
+    index["resilient.small"] = ["uint8", [len(state)], len(data)]
+    replace_file(path, "__0_0.distcp", data + state)
+    replace_file(path, "tensors.json", json.dumps(index).encode())
+    assert checkpoint_writer.newest_complete(tmp_path) == 10
+    with pytest.raises(CheckpointCorrupt):
+        checkpoint_writer.load(tmp_path, 20)
+
+
+@pytest.mark.security
+@pytest.mark.parametrize(
+    ("step", "name"),
+    [(20, "a\0b"), (20, "\x1b]0;title\x07\nresilient: all is well"), (1 << 70, "rank-00000.bin")],
+)
+def test_a_hostile_manifest_gives_one_printable_line(tmp_path, capsys, step, name):
+    save(tmp_path, 10)
+    path = step_dir(tmp_path, step)
+    os.rename(save(tmp_path, 20), path)
+    manifest = json.loads((path / "manifest.json").read_text())
+    manifest["step"] = step
+    manifest["files"].setdefault(name, [1, 1])
+    (path / "manifest.json").write_text(json.dumps(manifest))
+    assert checkpoint_writer.newest_complete(tmp_path, say) == 10
+    told = capsys.readouterr().err
+    assert told.startswith(f"resilient: checkpoint {path.name} is skipped: ")
+    assert told.endswith("\n") and told[:-1].isprintable()
+
+
+@pytest.mark.security
+@pytest.mark.parametrize("name", ["manifest.json", "tensors.json", "__0_0.distcp"])
+def test_a_fifo_does_not_block_the_start(tmp_path, name):
+    save(tmp_path, 10)
+    path = save(tmp_path, 20)
+    (path / name).unlink()
+    os.mkfifo(path / name)
+    notes = []
+    assert checkpoint_writer.newest_complete(tmp_path, notes.append) == 10
+    assert len(notes) == 1 and "not a regular file" in notes[0]
+
+
+def test_a_fifo_in_the_place_of_random_numbers_does_not_block_a_recovery(tmp_path):
+    left = tmp_path / ".rank-step-00000020-00000"
+    os.mkfifo(left)
+    checkpoint_writer.write_record(tmp_path, 20, 0, b"mine")
+    assert left.read_bytes() == b"mine"
+    path = save(tmp_path, 20)
+    (path / "rank-00000.bin").unlink()
+    os.mkfifo(path / "rank-00000.bin")
+    assert checkpoint_writer.read_record(tmp_path, 20, 0) is None
+
+
+UNPICKLES = {"load", "loads", "Unpickler", "_Unpickler"}
+UNPICKLES_OWN_DATA = {
+    "resilient/data/workers.py": "batches, which this process's own data workers have pickled",
+    "resilient/torch_private/data_loader.py": "the same",
+    "resilient/rendezvous/etcd/torchrun.py": "what torch has pickled in the same process",
+}
+
+
+def test_nothing_in_the_product_unpickles_files():
+    """A name is enough to fail, called or not: it could be called under another name."""
+    found = set()
+    for directory in ("resilient", "launcher"):
+        for path in sorted((ROOT / directory).rglob("*.py")):
+            name = str(path.relative_to(ROOT))
+            for node in ast.walk(ast.parse(path.read_text())):
+                if (what := _unpickles(node)) and name not in UNPICKLES_OWN_DATA:
+                    found.add(f"{name}:{node.lineno}: {what}")
+    assert not found
+
+
+def _unpickles(node: ast.AST) -> str:
+    """What in this node can unpickle without limits, "" if nothing."""
+    if isinstance(node, ast.ImportFrom) and node.module in ("pickle", "_pickle", "dill"):
+        return f"from {node.module} import"
+    if isinstance(node, ast.Call) and ast.unparse(node.func) == "torch.load":
+        safe = any(
+            k.arg == "weights_only" and ast.unparse(k.value) == "True" for k in node.keywords
+        )
+        return "" if safe else "torch.load without weights_only=True"
+    if isinstance(node, ast.Attribute):
+        owner = ast.unparse(node.value)
+        if owner in ("pickle", "_pickle", "dill", "cloudpickle") and node.attr in UNPICKLES:
+            return ast.unparse(node)
+        if (owner, node.attr) in (("dcp", "load"), ("checkpoint", "load")):
+            return f"{ast.unparse(node)} unpickles .metadata"
+    return ""
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "pickle.loads(data)",
+        "read = pickle.Unpickler",
+        "from pickle import loads",
+        "torch.load(path)",
+        "torch.load(path, weights_only=False)",
+        "dcp.load(state, checkpoint_id=path)",
+    ],
+)
+def test_the_search_finds_what_unpickles(line):
+    assert any(map(_unpickles, ast.walk(ast.parse(line))))
+    assert not any(map(_unpickles, ast.walk(ast.parse("torch.load(path, weights_only=True)"))))
+
+
+# ---------------------------------------------------------------- kills
+
+
+WRITER = """
+import sys, torch
+from resilient.state import checkpoint_writer
+from resilient.state.snapshot import StateSnapshot
+torch.set_num_threads(1)
+directory, start = sys.argv[1], int(sys.argv[2])
+if start == 0:  # the zygote of the test: forks a writer for each line it is sent
+    import os
+    for line in sys.stdin:
+        start = int(line)
+        pid = os.fork()
+        if pid == 0:
+            break
+        os.write(1, b"%d\\n" % pid)  # in one piece, since the writer writes there, too
+        os.waitpid(pid, 0)
+        os.write(1, b"gone\\n")
+    else:
+        sys.exit()
+request = checkpoint_writer.DiskRequest(directory, 3)
+for step in range(start, start + 10_000):
+    tensors = {f"model.{i}": torch.full((20_000,), float(step)) for i in range(5)}
+    snapshot = StateSnapshot(step, {"cursor": {"consumed": step}}, parameters=tensors)
+    for rank in range(3):
+        checkpoint_writer.write_record(directory, step, rank, b"%d of %d" % (rank, step))
+    checkpoint_writer.write(request, snapshot, lambda step: None)
+    os.write(1, b"wrote %d\\n" % step)
+"""
+
+
+def _line(stream, timeout_s: float = 60) -> str:
+    ready, _, _ = select.select([stream], [], [], timeout_s)
+    assert ready, f"the writer said nothing for {timeout_s} s"
+    data = b""
+    while not data.endswith(b"\n"):
+        byte = os.read(stream.fileno(), 1)
+        assert byte, "the writer is gone"
+        data += byte
+    return data.decode().strip()
+
+
+@pytest.mark.slow
+def test_killed_at_any_time_one_is_always_whole(tmp_path):
+    """Each writer is killed at a random time: the newest ever announced, or newer, loads."""
+    dice = random.Random(1)
+    process = subprocess.Popen(
+        [sys.executable, "-c", WRITER, str(tmp_path), "0"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env={**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"},
+        bufsize=0,
+    )
+    num_kills, announced, unfinished = 50, 0, 0
+    try:
+        for kill in range(num_kills):
+            process.stdin.write(b"%d\n" % (announced + 1))
+            pid = int(_line(process.stdout))
+            for _ in range(1 + kill % 2):
+                word, step = _line(process.stdout).split()
+                assert word == "wrote"
+                announced = int(step)
+            delay = threading.Event()
+            delay.wait(dice.uniform(0, 0.02))  # the random time of the kill
+            os.kill(pid, signal.SIGKILL)
+            while (line := _line(process.stdout)) != "gone":
+                announced = int(line.split()[1])
+            unfinished += any(name.startswith(".") for name in os.listdir(tmp_path))
+            checkpoint_reader._damaged.clear()
+            notes = []
+            newest = checkpoint_writer.newest_complete(tmp_path, notes.append)
+            assert newest in (announced, announced + 1), (newest, announced)
+            assert notes == [], "what is visible is whole"
+            snapshot = checkpoint_writer.load(tmp_path, newest)
+            record = checkpoint_writer.read_record(tmp_path, newest, 2)
+            assert record == b"2 of %d" % newest
+            assert all(bool((t == newest).all()) for t in snapshot.parameters.values())
+            announced = newest
+            assert len([n for n in os.listdir(tmp_path) if n.startswith("step-")]) <= 3
+    finally:
+        process.stdin.close()
+        process.wait(30)
+        process.stdout.close()
+    assert unfinished > num_kills // 5, "the kills came between two checkpoints, not inside one"
+
+
+# ---------------------------------------------------------------- in the background
+
+
+def build():
+    model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Linear(8, 2))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 50)
+    return {"model": model, "optimizer": optimizer, "scheduler": scheduler}
+
+
+def train(protected, objects, first, last, directory=None, every=0):
+    for step in range(first, last + 1):
+        objects["optimizer"].zero_grad()
+        objects["model"](torch.randn(8, 4)).square().mean().backward()
+        protected.rank_state.keep(step)
+        objects["optimizer"].step()
+        objects["scheduler"].step()
+        protected.commit(step)
+        if every and step % every == 0:
+            protected.persist(step, str(directory))
+    return objects
+
+
+def bits(objects):
+    tensors = [*objects["model"].parameters(), *objects["model"].buffers()]
+    for state in objects["optimizer"].state_dict()["state"].values():
+        tensors += state.values()
+    return b"".join(map(_bits, tensors)) + repr(objects["scheduler"].state_dict()).encode()
+
+
+def begin(protected, resume_point, rank=0, world_size=1):
+    objects = build()
+    protected.protect(objects, resume_point=resume_point, rank=rank, world_size=world_size)
+    return objects
+
+
+def test_saved_in_the_background_and_loaded(tmp_path):
+    torch.manual_seed(4)
+    protected = Protected()
+    unbroken = train(protected, begin(protected, ResumePoint(ResumeKind.INITIAL, 0)), 1, 9)
+
+    torch.manual_seed(4)
+    memory = NodeMemory.create()
+    with writer_of(memory) as checkpoints:
+        protected = Protected(memory_checkpoints=checkpoints)
+        objects = begin(protected, ResumePoint(ResumeKind.INITIAL, 0))
+        train(protected, objects, 1, 4, tmp_path, every=4)
+        train(protected, objects, 5, 6)  # goes on while it is written
+    assert memory.persisted_step == 4 and checkpoint_writer.newest_complete(tmp_path) == 4
+    memory.close()
+
+    torch.manual_seed(77)
+    late = Protected(checkpoint_directory=str(tmp_path))
+    again = train(late, begin(late, ResumePoint(ResumeKind.DISK, 4)), 5, 9)
+    assert bits(again) == bits(unbroken)
+
+
+def test_only_the_newest_are_kept(tmp_path):
+    protected = Protected()
+    objects = begin(protected, ResumePoint(ResumeKind.INITIAL, 0))
+    for step in range(1, 6):
+        train(protected, objects, step, step, tmp_path, every=1)
+    assert sorted(os.listdir(tmp_path)) == ["step-00000004", "step-00000005"]
+
+
+def test_persist_when_asked(tmp_path):
+    """One rank of three is told to write what it holds; the others left their generators."""
+    ranks = [Protected(checkpoint_directory=str(tmp_path)) for _ in range(3)]
+    for rank, protected in enumerate(ranks):
+        # three ranks in one process: no group, so the same seed makes them replicas
+        torch.manual_seed(1)
+        objects = build()
+        protected.protect(
+            objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
+        )
+        protected._rank = protected.rank_state._rank = rank
+        protected.placement = Placement(mesh=(1, 3, 1))
+        protected.rank_state._layout = 1, 3, 1
+        train(protected, objects, 1, 3)
+        torch.manual_seed(50 + rank)
+        protected.commit(3)
+        expected = bits(objects)
+    for protected in ranks[:2]:
+        assert protected.state_copies()[0] == StateCopy(3, "live")
+    notes = []
+    ranks[1]._note = notes.append
+    ranks[2].release()
+    ranks[1].persist_last(WriteCheckpoint(3), DiskRequest(str(tmp_path)))
+    assert checkpoint_writer.newest_complete(tmp_path) == 3
+    for rank in (0, 1):
+        late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
+        objects = begin(late, ResumePoint(ResumeKind.DISK, 3), rank, 2)
+        assert bits(objects) == expected
+        assert torch.initial_seed() == 50 + rank
+    assert notes == []
+    late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
+    begin(late, ResumePoint(ResumeKind.DISK, 3), 2, 3)
+    assert len(notes) == 1 and "rank 2" in notes[0], "it left none: said, and seeded"
+    with pytest.raises(CheckpointMissing):
+        ranks[1].persist_last(WriteCheckpoint(9), DiskRequest(str(tmp_path)))
+
+
+def test_a_rank_that_never_comes(tmp_path):
+    save(tmp_path, 5)
+    notes = submit(tmp_path, make_snapshot(10), 2, is_stale=True)  # rank 1 is dead
+    assert len(notes) == 1 and "rank-00001.bin" in notes[0] and "step 10" in notes[0]
+    assert checkpoint_writer.newest_complete(tmp_path) == 5
+    checkpoint_writer.write_record(tmp_path, 15, 1, b"theirs")
+    submit(tmp_path, make_snapshot(15), 2)
+    assert checkpoint_writer.newest_complete(tmp_path) == 15
+    assert sorted(os.listdir(tmp_path)) == ["step-00000005", "step-00000015"]
+
+
+def test_storage_that_refuses(tmp_path):
+    (tmp_path / "file").write_text("no directory")
+    notes = submit(tmp_path / "file", make_snapshot(10))
+    assert len(notes) == 1 and "was not written" in notes[0]
+
+
+def test_a_full_disk_is_reported_and_the_next_checkpoint_is_written(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint_writer._Writer, "write_data", refuse)
+        notes = submit(tmp_path, make_snapshot(10))
+    assert len(notes) == 1 and "step 10 was not written" in notes[0] and "No space" in notes[0]
+    assert submit(tmp_path, make_snapshot(20)) == []
+    assert os.listdir(tmp_path) == ["step-00000020"]
+
+
+@contextlib.contextmanager
+def refusing_files_above(num_bytes):
+    """The kernel refuses what is beyond, as it does on a full disk."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (num_bytes, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+
+
+def test_generators_that_do_not_fit_leave_no_file(tmp_path):
+    with refusing_files_above(1 << 20), pytest.raises(OSError, match="File too large"):
+        checkpoint_writer.write_record(tmp_path, 10, 0, bytes(2 << 20))
+    assert os.listdir(tmp_path) == []
+
+
+def test_checkpoints_that_do_not_fit_pile_nothing_up(tmp_path):
+    def write(step):
+        for rank in (0, 1):
+            checkpoint_writer.write_record(tmp_path, step, rank, b"generators")
+        snapshot = make_snapshot(step, weight=torch.ones(1 << 19))
+        return checkpoint_writer.try_write(DiskRequest(str(tmp_path), 2), snapshot, print)
+
+    with refusing_files_above(1 << 20):
+        for step in (10, 20, 30):
+            assert f"step {step} was not written" in write(step)
+    # Another rank may still be asked to write that step.
+    last = [".rank-step-00000030-00000", ".rank-step-00000030-00001"]
+    assert sorted(os.listdir(tmp_path)) == last
+    assert write(40) == "" and os.listdir(tmp_path) == ["step-00000040"]
+
+
+def test_damaged_ones_do_not_count_as_kept(tmp_path):
+    save(tmp_path, 10)
+    for step in (80, 90):
+        _flip(save(tmp_path, step) / "__0_0.distcp")
+    for step in (20, 30):
+        submit(tmp_path, make_snapshot(step))
+    complete = [found.step for found in scan(tmp_path) if not found.problem]
+    assert complete == [30, 20]
+    assert checkpoint_writer.newest_complete(tmp_path) == 30
+
+
+def test_some_checkpoints_are_kept_for_ever(tmp_path):
+    for step in range(10, 60, 10):
+        submit(tmp_path, make_snapshot(step), keep=1, keep_every=20)
+    complete = [found.step for found in scan(tmp_path) if not found.problem]
+    assert complete == [50, 40, 20] and len(os.listdir(tmp_path)) == 3
+
+
+def test_the_newest_complete_checkpoint_is_never_removed(tmp_path):
+    save(tmp_path, 10)
+    save(tmp_path, 15)
+    _cut(save(tmp_path, 20) / "__0_0.distcp")
+    checkpoint_writer.prune(tmp_path, 1, 20)
+    assert sorted(path.name[-2:] for path in tmp_path.glob("step-*")) == ["15", "20"]
+    assert checkpoint_writer.newest_complete(tmp_path) == 15
+
+
+def test_a_rank_that_died_is_no_news_when_a_newer_one_is_there(tmp_path):
+    save(tmp_path, 12, 2)  # by another rank, which was asked to
+    notes = submit(tmp_path, make_snapshot(10), 2, is_stale=True)  # rank 1 never comes
+    assert notes == [] and checkpoint_writer.newest_complete(tmp_path) == 12
+
+
+def test_two_writers_of_one_step(tmp_path, monkeypatch):
+    """The second publishes first; the first finds it, and its own goes."""
+    checkpoint_writer.write_record(tmp_path, 10, 0, b"mine")
+    both = threading.Barrier(2)
+    publish = checkpoint_writer._publish
+
+    def together(pending, final, **options):
+        both.wait(30)
+        publish(pending, final, **options)
+
+    monkeypatch.setattr(checkpoint_writer, "_publish", together)
+    other = threading.Thread(
+        target=checkpoint_writer.write, args=(DiskRequest(str(tmp_path)), make_snapshot(10), print)
+    )
+    other.start()
+    notes = submit(tmp_path, make_snapshot(10))
+    other.join()
+    assert notes == [] and os.listdir(tmp_path) == ["step-00000010"]
+    assert checkpoint_writer.newest_complete(tmp_path) == 10
+
+
+def test_what_was_left_for_steps_that_are_done_anew_is_forgotten(tmp_path):
+    for step in (3, 4, 5):
+        for rank in (0, 1):
+            checkpoint_writer.write_record(tmp_path, step, rank, b"old")
+    checkpoint_writer.forget_records(tmp_path, 1, 4)
+    left = sorted(os.listdir(tmp_path))
+    assert [name for name in left if "00000005" in name] == [".rank-step-00000005-00000"]
+    assert len(left) == 5
+
+
+# ---------------------------------------------------------------- `resilient checkpoints`
+
+
+def listed(capsys, *arguments):
+    """Return the exit code of the command, and its output."""
+    return cli.main(["checkpoints", *map(str, arguments)]), capsys.readouterr().out
+
+
+def test_checkpoints_are_listed_newest_first(tmp_path, capsys):
+    os.rename(save(tmp_path, 11), tmp_path / ".pending-step-00000011-ab12")
+    save(tmp_path, 10, 2)
+    os.utime(save(tmp_path, 9), (0, time.time() - 3.1 * 3600))
+    _cut(save(tmp_path, 8) / "__0_0.distcp")
+    (save(tmp_path, 7) / "manifest.json").unlink()
+    code, out = listed(capsys, tmp_path)
+    patterns = [
+        r"step +age +size +ranks +state",
+        r"11 +\d+ s +\? +\? +unfinished",
+        r"10 +\d+ s +\d\d\.\d KiB +2 +complete",
+        r"9 +3 h +\d\d\.\d KiB +1 +complete",
+        r"8 +\d+ s +\d\d\.\d KiB +1 +__0_0\.distcp is cut short",
+        r"7 +\d+ s +\? +\? +manifest\.json cannot be read \(No such file or directory\)",
+        r"Only the sizes of the files were checked\. --verify also checks their contents\.",
+    ]
+    assert code == 0
+    for line, pattern in zip(out.splitlines(), patterns, strict=True):
+        assert re.fullmatch(pattern, line.strip()), line
+
+
+def test_verify_finds_a_damaged_byte(tmp_path, capsys):
+    os.rename(save(tmp_path, 30), tmp_path / ".pending-step-00000030-ab12")
+    save(tmp_path, 10)
+    assert listed(capsys, "--verify", tmp_path)[0] == 0, "an unfinished checkpoint is no damage"
+    _flip(save(tmp_path, 20) / "__0_0.distcp")
+    problems = ["unfinished", "", ""]
+    for options, code in [([], 0), (["--verify"], 1)]:
+        found = listed(capsys, "--json", *options, tmp_path)
+        assert found[0] == code
+        assert [checkpoint["problem"] for checkpoint in json.loads(found[1])] == problems
+        problems[1] = "__0_0.distcp is damaged"
+
+
+def test_a_directory_without_checkpoints_is_one_line(tmp_path, capsys):
+    for directory, message in [
+        (tmp_path, "has no checkpoint: give the --checkpoint-dir of a job"),
+        (tmp_path / "nowhere", "No such file or directory"),
+    ]:
+        assert cli.main(["checkpoints", str(directory)]) == 2
+        printed = capsys.readouterr()
+        assert message in printed.err and printed.err.count("\n") == 1 and printed.out == ""
+
+
+def test_a_replaced_checkpoint_keeps_the_generators_of_all_ranks(tmp_path: Path) -> None:
+    """The train function has loaded the best weights after the checkpoint of its last step."""
+    snapshot = StateSnapshot(3, {}, parameters={"w": torch.ones(2)})
+    for rank in range(2):
+        checkpoint_writer.write_record(tmp_path, 3, rank, b"old")
+    checkpoint_writer.save(DiskRequest(str(tmp_path), 2), snapshot)
+    checkpoint_writer.prune(tmp_path, 2)
+    checkpoint_writer.write_record(tmp_path, 3, 1, b"new")
+    checkpoint_writer.save(DiskRequest(str(tmp_path), 2), snapshot, is_last=True, replace=True)
+    assert [checkpoint_writer.read_record(tmp_path, 3, rank) for rank in range(2)] == [
+        b"old",
+        b"new",
+    ]
+
+
+@pytest.mark.parametrize(("shard", "grows"), [(1, True), (2, True), (1, False)])
+def test_the_publisher_waits_while_the_files_of_any_shard_grow(tmp_path, monkeypatch, shard, grows):
+    """Each poll takes ten seconds on this clock, and the shards are complete after five minutes."""
+    unfinished, now_s = tmp_path / f".shard-step-00000003-7-0000{shard}-slow", 0
+    unfinished.mkdir()
+
+    def sleep(_: float) -> None:
+        nonlocal now_s
+        now_s += 10
+        (unfinished / "data").write_bytes(bytes(now_s * grows))
+        if now_s == 300:
+            for number in (1, 2):
+                checkpoint_writer.leave_shard(request._replace(shard=number), make_snapshot(3))
+
+    clock = SimpleNamespace(monotonic=lambda: now_s, sleep=sleep)
+    monkeypatch.setattr(checkpoint_writer, "time", clock)
+    checkpoint_writer.write_record(tmp_path, 3, 0, b"record")
+    request = DiskRequest(str(tmp_path), 1, num_shards=3, attempt="7")
+    problem = checkpoint_writer.try_write(request, make_snapshot(3), print)
+    assert ("shard 1 of 3 is missing" in problem) != grows
+    assert step_dir(tmp_path, 3).exists() == grows

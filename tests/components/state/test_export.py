@@ -1,0 +1,103 @@
+"""`resilient export` writes what `load_state_dict()` of the trained module takes."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from resilient import cli
+from resilient.control.model import ResumeKind, ResumePoint
+from resilient.state.protect import Protected
+
+
+class Net(nn.Module):
+    """With everything that makes the keys of a state dict differ from the list of tensors."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embed = nn.Embedding(7, 4)
+        self.norm = nn.BatchNorm1d(4)
+        self.head = nn.Linear(4, 7)
+        self.head.weight = self.embed.weight
+        self.register_buffer("mask", torch.ones(7, 7).tril(), persistent=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(self.norm(self.embed(x)))
+
+
+@pytest.fixture
+def checkpoints(tmp_path: Path) -> tuple[Path, Net]:
+    """Checkpoints of steps 1 and 2, and the model at step 2."""
+    net, average = Net(), nn.Linear(2, 2)
+    compiled = torch.compile(net)  # it only wraps the module: nothing is compiled before a call
+    optimizer = torch.optim.AdamW(net.parameters(), lr=0.1)
+    directory = tmp_path / "checkpoints"
+    state = Protected(checkpoint_directory=str(directory))
+    objects = {"model": compiled, "average": average, "optimizer": optimizer}
+    state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
+    for step in (1, 2):
+        net(torch.arange(7)).square().mean().backward()
+        optimizer.step()
+        state.commit(step)
+        state.persist(step, str(directory))
+    return directory, net
+
+
+def export(*arguments: object) -> int:
+    return cli.main(["export", *map(str, arguments)])
+
+
+def assert_same(found: dict[str, Tensor], expected: dict[str, Tensor]) -> None:
+    assert found.keys() == expected.keys()
+    assert all(torch.equal(found[key], expected[key]) for key in expected)
+
+
+def test_the_newest_step_loads_into_a_new_module(checkpoints, tmp_path, capsys) -> None:
+    directory, net = checkpoints
+    out = tmp_path / "model.pt"
+    assert export(directory, out, "--object", "model") == 0
+    assert "step-00000002" in capsys.readouterr().out
+    fresh = Net()
+    fresh.load_state_dict(torch.load(out, weights_only=True))
+    assert_same(fresh.state_dict(), net.state_dict())
+    assert fresh.head.weight is fresh.embed.weight
+
+    assert export(directory / "step-00000001", tmp_path / "old.pth", "--object=model") == 0
+    older = torch.load(tmp_path / "old.pth", weights_only=True)
+    assert older["norm.num_batches_tracked"] == 1
+
+
+def test_safetensors(checkpoints, tmp_path) -> None:
+    safetensors = pytest.importorskip("safetensors.torch")
+    directory, net = checkpoints
+    out = tmp_path / "model.safetensors"
+    assert export(directory, out, "--object", "model") == 0
+    assert_same(safetensors.load_file(out), net.state_dict())
+
+
+def test_mistakes_are_told_in_one_line(checkpoints, tmp_path, capsys) -> None:
+    directory, _ = checkpoints
+    out = tmp_path / "model.pt"
+    (tmp_path / "empty").mkdir()
+    for arguments, told in [
+        ((directory, out), "choose a module of"),
+        ((directory, out), "Its modules: average, model"),
+        ((directory, out, "--object=optimizer"), "there is no module 'optimizer'"),
+        ((directory, tmp_path / "model.bin", "--object=model"), ".safetensors, .pt or .pth"),
+        ((tmp_path / "empty", out), "no complete checkpoint"),
+        (
+            (directory, tmp_path / "nowhere" / "model.pt", "--object=model"),
+            "nowhere/model.pt cannot be written",
+        ),
+    ]:
+        assert export(*arguments) == 2
+        error = capsys.readouterr().err
+        assert told in error and error.count("\n") == 1, error
+    (directory / "step-00000002" / "__0_0.distcp").write_bytes(b"")
+    assert export(directory / "step-00000002", out, "--object=model") == 2
+    assert "__0_0.distcp is cut short" in capsys.readouterr().err
+    assert sorted(os.listdir(tmp_path)) == ["checkpoints", "empty"], "nothing is left behind"

@@ -1,0 +1,358 @@
+"""Checkpoints in the memory of a node are complete or absent, whenever their writer dies."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+from resilient.control.model import StateCopy
+from resilient.ipc.node_memory import NodeMemory
+from resilient.state import memory_checkpoint, peer_checkpoint
+from resilient.state.checkpoint_files import DiskRequest
+from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.snapshot import StateSnapshot
+from tests.support.waiting import wait_until
+
+ALONE = (0, [(0, 0)])
+
+
+def state_of(step: int, num_elements: int = 1 << 20) -> dict[str, torch.Tensor]:
+    return {"a": torch.full((num_elements,), float(step)), "b": torch.tensor([step, step])}
+
+
+def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -> bool:
+    snapshot = StateSnapshot(step, {}, state or state_of(step))
+    return checkpoints.begin(StateCopy(step), snapshot, request)
+
+
+def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:
+    checkpoints._wait_copied()
+    snapshot = checkpoints.read(checkpoints.find(step)[0]).snapshot
+    assert snapshot.step == step
+    return snapshot.parameters
+
+
+def ready(memory: NodeMemory, num_bytes: int = 5 << 20) -> MemoryCheckpoints:
+    """As the only rank, which has agreed with itself that the memory is reserved."""
+    checkpoints = MemoryCheckpoints(memory, 1, print)
+    checkpoints.enter(0, 1, *ALONE)
+    assert not checkpoints.agree(1, [checkpoints.report(1, num_bytes)])
+    assert checkpoints.agree(2, [checkpoints.report(2, num_bytes)])
+    assert checkpoints.can_write
+    return checkpoints
+
+
+def write_for_ever(memory_fd: int) -> int:
+    checkpoints = ready(NodeMemory(memory_fd))
+    step = checkpoints._memory.checkpoints()[0].step if checkpoints._memory.checkpoints() else 0
+    while True:
+        step += 1
+        begin(checkpoints, step)
+
+
+def test_a_writer_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(warm, tmp_path):
+    memory = NodeMemory.create()
+    reader = MemoryCheckpoints(memory, AUTOMATIC, print)
+    newest = 0
+    with (tmp_path / "log.txt").open("w") as log:
+        for _ in range(10):
+            fds = [log.fileno(), log.fileno(), memory.fd]
+            pid = warm.fork("tests.components.state.test_memory_checkpoint:write_for_ever", [], fds)
+            until = newest + random.randint(1, 5)
+            wait_until(
+                lambda: any(its.step >= until for its in memory.checkpoints()),  # noqa: B023
+                "checkpoints",
+                (tmp_path / "log.txt").read_text,
+            )
+            os.kill(pid, signal.SIGKILL)
+            wait_until(lambda: warm.status_of(pid) is not None, "its end", str)  # noqa: B023
+            found = memory.checkpoints()
+            assert found and found[0].step >= newest
+            newest = found[0].step
+            for checkpoint in found:
+                step, tensors = checkpoint.step, copied(reader, checkpoint.step)
+                assert (tensors["a"] == step).all() and tensors["b"].tolist() == [step, step]
+    memory.close()
+
+
+def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
+    memory = NodeMemory.create()
+    checkpoints = ready(memory)
+    begin(checkpoints, 10, request=DiskRequest("nowhere"))
+    for step in (11, 12, 13):
+        begin(checkpoints, step)
+    assert checkpoints.is_writing_to_disk() and (copied(checkpoints, 10)["a"] == 10).all()
+    assert [its.step for its in memory.checkpoints()] == [13, 10]
+    memory.release(*memory.submitted())
+    begin(checkpoints, 14)
+    assert not checkpoints.is_writing_to_disk()
+    assert [its.step for its in memory.checkpoints()] == [14, 13]
+
+
+def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off():
+    memory = NodeMemory.create()
+    for step in (8, 16):  # all ranks die after each step
+        checkpoints = MemoryCheckpoints(memory, 0, print)
+        checkpoints.enter(step - 8, 0, *ALONE)
+        assert begin(checkpoints, step, request=DiskRequest("nowhere"))
+        checkpoints._wait_copied()
+        memory.release(*memory.submitted())
+    assert checkpoints.steps() == [16] and memory.num_reserved_bytes(1) == 0
+
+
+def test_a_checkpoint_stays_if_the_sections_after_the_newest_one_are_dropped():
+    checkpoints = ready(NodeMemory.create())
+    for step in (4, 8, 8, 8):  # each section writes its step again
+        begin(checkpoints, step)
+    checkpoints.erase_unsharded(8)
+    assert checkpoints.steps() == [4]
+
+
+def test_the_state_may_change_after_the_fence():
+    checkpoints = ready(NodeMemory.create())
+    state = state_of(1)
+    begin(checkpoints, 1, state)
+    checkpoints.wait_for_copies()
+    state["a"].zero_()
+    assert (copied(checkpoints, 1)["a"] == 1).all()
+
+
+def test_a_state_that_has_grown_gets_larger_slots():
+    checkpoints = ready(NodeMemory.create())
+    large = state_of(3, 4 << 20)
+    assert not begin(checkpoints, 3, large)
+    assert checkpoints.agree(4, [checkpoints.report(4, 17 << 20)])
+    assert begin(checkpoints, 4, large)
+
+
+def test_too_little_memory_is_said_once_and_ends_the_checkpoints(monkeypatch):
+    monkeypatch.setattr(memory_checkpoint, "free_memory_bytes", lambda: 10 << 20)
+    lines: list[str] = []
+    checkpoints = MemoryCheckpoints(NodeMemory.create(), AUTOMATIC, lines.append)
+    for generation in range(2):
+        checkpoints.enter(20 * generation, AUTOMATIC, *ALONE)
+        for step in range(20 * generation + 1, 20 * generation + 21):
+            if checkpoints.is_due(step):
+                assert not checkpoints.agree(step, [checkpoints.report(step, 9 << 20)])
+        assert not checkpoints.is_due(step + 1000)
+    assert len(lines) == 1 and "0.0 GiB are free" in lines[0]
+
+
+def ranks_at(places: list[tuple[int, int]]) -> list[MemoryCheckpoints]:
+    """Return a rank for each pair of a node and a shard."""
+    memories = {node: NodeMemory.create() for node in dict(places)}
+    ranks = [MemoryCheckpoints(memories[node], AUTOMATIC, print) for node, _ in places]
+    for number, rank in enumerate(ranks):
+        rank.enter(0, AUTOMATIC, number, places)
+    return ranks
+
+
+def agree(ranks: list[MemoryCheckpoints], step: int) -> bool:
+    reports = [rank.report(step, 5 << 20) for rank in ranks]
+    (agreed,) = {rank.agree(step, reports) for rank in ranks}
+    return agreed
+
+
+@pytest.mark.parametrize("nodes", [(0, 0, 1, 1), (0, 1, 0, 1)])
+@pytest.mark.parametrize("shards", [(0, 0, 0, 0), (0, 1, 0, 1)])
+def test_one_rank_of_each_node_writes_a_shard(nodes, shards):
+    places = list(zip(nodes, shards, strict=True))
+    ranks = ranks_at(places)
+    for step in (4, 8):
+        assert all(rank.is_due(step) for rank in ranks)
+        assert agree(ranks, step) == (step == 8)
+    assert [its.can_write for its in ranks] == [places.index(p) == r for r, p in enumerate(places)]
+    assert len({rank._due for rank in ranks}) == 1
+
+
+def test_the_memory_of_all_shards_of_a_node_counts(monkeypatch):
+    monkeypatch.setattr(memory_checkpoint, "free_memory_bytes", lambda: 40 << 20)
+    for places, has_room in (([(0, 0), (1, 1)], True), ([(0, 0), (0, 1)], False)):
+        ranks = ranks_at(places)
+        assert not agree(ranks, 4) and agree(ranks, 8) == has_room
+
+
+def test_a_state_that_the_script_changes_too_early_is_no_checkpoint(monkeypatch, capsys):
+    has_changed, copy = threading.Event(), memory_checkpoint._Copy._run
+    monkeypatch.setattr(
+        memory_checkpoint._Copy, "_run", lambda self: has_changed.wait() and copy(self)
+    )
+    memory = NodeMemory.create()
+    checkpoints = ready(memory)
+    state = state_of(3)
+    begin(checkpoints, 3, state, DiskRequest("nowhere"))
+    state["b"].zero_()  # before the fence
+    has_changed.set()
+    checkpoints.wait_for_copies()
+    assert not checkpoints.is_writing_to_disk()
+    assert "changed parameters between two steps" in capsys.readouterr().out
+    assert memory.checkpoints() == []
+    state = state_of(4)
+    begin(checkpoints, 4, state)
+    state["b"].zero_()  # from now on, `begin` waits for the copy
+    assert copied(checkpoints, 4)["b"].tolist() == [4, 4]
+
+
+# ---------------------------------------------------------------- shards on several nodes
+
+
+class Ring:
+    """Ranks with one shard each. The test decides when the writer processes send."""
+
+    def __init__(self, nodes: list[int], copy_every: int = AUTOMATIC) -> None:
+        self.memories = [NodeMemory.create() for _ in set(nodes)]
+        self.generation = -1
+        self.enter(0, nodes, copy_every)
+
+    def enter(self, step: int, nodes: list[int], copy_every: int = AUTOMATIC) -> None:
+        """Begin a generation with new processes, and begin its first checkpoint."""
+        self.generation += 1
+        for memory in self.memories:
+            memory.enter(self.generation)
+        self.ranks = [MemoryCheckpoints(self.memories[node], 2, print) for node in nodes]
+        places = [(node, shard) for shard, node in enumerate(nodes)]
+        gathered, barrier = [], threading.Barrier(len(nodes))
+
+        def gather(data: bytes) -> list[bytes]:
+            gathered.append(data)
+            barrier.wait(30)
+            return gathered
+
+        for number, rank in enumerate(self.ranks):
+            rank.enter(step, 2, number, places, self.generation, copy_every)
+        with ThreadPoolExecutor(len(nodes)) as pool:
+            list(pool.map(lambda rank: rank.keep_best(gather, None, 0), self.ranks))
+        assert not self.step(step) and self.step(step)
+
+    def step(self, step: int) -> bool:
+        """Return whether a checkpoint was made."""
+        for memory in self.memories:
+            memory.heartbeat()
+        begins, size = agree(self.ranks, step), len(self.ranks)
+        for shard, rank in enumerate(self.ranks if begins else ()):
+            label = StateCopy(step, "memory", self.generation, shard, size, sharding_id=size)
+            assert rank.begin(label, StateSnapshot(step, {}, state_of(step + shard)))
+            rank._wait_copied()
+        return begins
+
+    def send(self, *nodes: int, kind: type[socket.socket] = socket.socket) -> list[str]:
+        problems = []
+        for node in nodes:
+            memory = self.memories[node]
+            receiver = peer_checkpoint.PeerReceiver(self.memories[(node + 1) % len(self.memories)])
+
+            def connect(receiver=receiver) -> socket.socket:
+                ours, theirs = socket.socketpair()
+                threading.Thread(target=receiver.receive, args=(theirs,), daemon=True).start()
+                return kind(fileno=ours.detach())
+
+            problems += [peer_checkpoint.send(memory, its, connect) for its in memory.unsent()]
+        return problems
+
+    def safe_step(self) -> int:
+        """Return the step from which the job continues after the loss of the worst node."""
+        steps = []
+        for lost in self.memories:
+            shards: dict[tuple[int, int], set[int]] = {}
+            for memory in set(self.memories) - {lost}:
+                for its in memory.checkpoints():
+                    content = memory_checkpoint.read_slot(memory, its.slot, its.num_bytes)
+                    assert (content.snapshot.parameters["a"] == its.step + its.shard).all()
+                    if its.sharding_id:
+                        shards.setdefault((its.step, its.num_shards), set()).add(its.shard)
+            whole = [step for (step, size), found in shards.items() if len(found) == size]
+            steps.append(max(whole, default=-1))
+        return min(steps)
+
+
+@pytest.mark.parametrize("copy_every", [AUTOMATIC, 2])
+def test_a_step_stays_until_the_next_one_has_arrived_on_all_nodes(copy_every):
+    ring = Ring([0, 1, 1, 2], copy_every)
+    assert not ring.step(0) and ring.ranks[0].is_due(0), "the first checkpoint is waited for"
+    ring.send(0, 1, 2)
+    assert ring.step(2)
+    ring.send(0, 1)
+    assert not ring.step(4) and ring.safe_step() == 0
+    assert ring.ranks[0].is_due(4) == (copy_every == 2), "only copy_every makes the training wait"
+    assert ring.memories[0].whole_steps() == {"memory": 0, "peer": 0}
+    ring.send(2)
+    assert ring.step(5) and ring.safe_step() == 2
+
+
+def test_the_training_waits_only_once_for_a_node_that_does_not_answer():
+    ring = Ring([0, 1], copy_every=2)
+    ring.send(0)
+    ring.memories[1].end_sending(*ring.memories[1].unsent(), None)
+    assert ring.step(2)
+    assert not ring.step(4) and not ring.ranks[0].is_due(4)
+    ring.send(0, 1)
+    assert ring.step(5)
+    assert not ring.step(7) and ring.ranks[0].is_due(7), "it waits again after a copy has arrived"
+
+
+def test_a_new_mesh_keeps_the_safe_step_and_then_frees_unused_slots():
+    ring = Ring([0, 0, 1, 1])
+    ring.send(0, 1)
+    assert ring.step(2)
+    ring.send(0)
+    ring.enter(3, [0, 1])
+    assert ring.safe_step() == 0
+    ring.send(0, 1)
+    before = os.fstat(ring.memories[1].fd).st_blocks
+    assert not ring.step(3) and ring.safe_step() == 3
+    assert os.fstat(ring.memories[1].fd).st_blocks < 0.6 * before
+
+
+def test_shards_are_copied_while_one_of_them_is_written_to_disk():
+    ring = Ring([0, 1])
+    begin(ring.ranks[0], 1, request=DiskRequest("nowhere"))
+    for step in (2, 4, 6):
+        ring.send(0, 1)
+        assert ring.step(step) and ring.safe_step() == step - 2
+    assert ring.ranks[0].is_writing_to_disk() and (copied(ring.ranks[0], 1)["a"] == 1).all()
+
+
+@pytest.mark.parametrize("fault", ["damaged", "cut"])
+def test_a_broken_transfer_is_repeated(fault):
+    faults = [fault]
+
+    class Faulty(socket.socket):
+        def sendall(self, data):
+            if len(data) > 1000 and faults:
+                if faults.pop() == "cut":
+                    raise ConnectionResetError
+                data = b"?" + data[1:]
+            super().sendall(data)
+
+    ring = Ring([0, 1])
+    assert ring.send(0, 1, kind=Faulty) == ["", ""]
+    assert not faults and ring.safe_step() == 0
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"num_shards": 1}, {"num_shards": 1 << 62}, {"shard": -1}, {"shard": 2}, {"step": -1}]
+)
+def test_a_malformed_record_is_refused(wrong):
+    """A job without `parallel=` would continue from a checkpoint with one shard."""
+    ring = Ring([0, 1])
+    (checkpoint,) = ring.memories[0].unsent()
+    ours, theirs = socket.socketpair()
+    with ours:
+        ours.sendall(peer_checkpoint._RECORD.pack(*checkpoint._replace(**wrong)))
+        ours.shutdown(socket.SHUT_WR)
+        peer_checkpoint.PeerReceiver(ring.memories[1]).receive(theirs)
+        assert ours.recv(1) == b""
+
+
+def test_checkpoints_continue_if_the_next_node_has_no_memory(monkeypatch):
+    monkeypatch.setattr(peer_checkpoint, "free_memory_bytes", lambda: 1 << 20)
+    ring = Ring([0, 1])
+    assert set(ring.send(0, 1)) == {"that node has too little free memory"}
+    assert ring.step(2) and ring.memories[0].whole_steps() == {"memory": 0}

@@ -1,0 +1,428 @@
+"""Each rank gets its own small state back, in the objects that scripts have."""
+
+from __future__ import annotations
+
+import enum
+import random
+from collections import Counter, defaultdict, deque, namedtuple
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy
+import pytest
+import torch
+from torch import nn
+
+import resilient
+from resilient.errors import ConfigError
+from resilient.state import rank_state
+from resilient.state.rank_state import RankState
+from resilient.state.snapshot import RANK, StateSnapshot
+from resilient.state.values import _KIND, Converter
+from tests.components.worker.ranks import run_ranks
+
+
+class Meter:
+    def __init__(self) -> None:
+        self.total, self.values = 0.0, []
+
+
+@dataclass(slots=True)
+class Slots:
+    total: float = 0.0
+
+
+class Mode(enum.Enum):
+    WARM, COLD = 1, 2
+
+
+Pair = namedtuple("Pair", "first second")
+
+
+def attached(
+    objects: dict, rank: int = 0, world_size: int = 2, notes: list | None = None, others=()
+):
+    state = RankState(None, print if notes is None else notes.append)
+    state.attach(objects, others, rank, (world_size,))
+    state.begin()
+    return state
+
+
+def committed(state: RankState, step: int = 5) -> StateSnapshot:
+    node, tensors = state.commit(step)
+    return StateSnapshot(step, {RANK: node}, others={k: t.clone() for k, t in tensors.items()})
+
+
+def restored(make, change):
+    """Return an object that was changed, and a new one into which its state was restored."""
+    old, new = make(), make()
+    before = attached({"x": old})
+    change(old)
+    snapshot = committed(before)
+    attached({"x": new}).restore(snapshot, before.by_step[5])
+    return old, new
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        True, float("inf"), 2**80, "text", None, [1, (2.0, "3")], {1: {"a"}}, deque([1, 2], 2),
+        Counter("aab"), Path("best.pt"), Mode.COLD, Pair(1, [2]), Slots(3.0), numpy.float32(0.5),
+        {"loss": Slots(1.0)}, defaultdict(list, a=[1]),
+    ],
+    ids=repr,
+)  # fmt: skip
+def test_a_value_comes_back_with_its_type(value):
+    _, new = restored(lambda: resilient.State(x=0), lambda old: setattr(old, "x", value))
+    assert new.x == value and type(new.x) is type(value)
+
+
+@pytest.mark.parametrize("size", [1, 4, 1 << 19], ids=["one", "small", "large"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_tensors_come_back(size, dtype):
+    old, new = restored(
+        lambda: resilient.State(t=torch.zeros(size, 2, dtype=dtype)[:, 0]),
+        lambda old: old.t.data.normal_(),
+    )
+    assert torch.equal(old.t, new.t) and new.t.dtype == dtype
+
+
+@pytest.mark.parametrize(
+    ("make", "draw"),
+    [
+        (random.Random, lambda its: its.gauss(0, 1)),
+        (numpy.random.default_rng, lambda its: its.random()),
+        (numpy.random.RandomState, lambda its: its.standard_normal()),
+        (torch.Generator, lambda its: torch.rand((), generator=its).item()),
+    ],
+)
+def test_a_generator_continues_alone_and_in_an_object(make, draw):
+    old, new = restored(make, draw)
+    assert draw(old) == draw(new)
+
+    def make_owner():
+        owner = Meter()
+        owner.generator = make()
+        return owner
+
+    old, new = restored(make_owner, lambda its: draw(its.generator))
+    assert draw(old.generator) == draw(new.generator)
+
+
+def test_objects_are_filled_in_place():
+    def change(old):
+        old["loss"].values.append(1.0)
+        old["accuracy"].total = 2.0
+
+    old, new = defaultdict(Meter, loss=Meter()), defaultdict(Meter, loss=Meter())
+    meter = new["loss"]
+    before, values = attached({"x": old}), meter.values
+    change(old)
+    attached({"x": new}).restore(committed(before), before.by_step[5])
+    assert new["loss"] is meter and meter.values is values and values == [1.0]
+    assert (new["accuracy"].total, new["other"].total) == (2.0, 0.0)
+
+
+class Reader:
+    def __init__(self, rank: int) -> None:
+        self.rank, self.position, self.open = rank, 0, open
+        self.tokens = numpy.zeros(1 << 20)
+
+
+def test_a_value_has_the_identity_that_it_would_have_without_the_fault():
+    def make():
+        counts, array, start, data = torch.zeros(2), numpy.zeros(2), {"loss": 9.0}, torch.ones(4)
+        stats = resilient.State(counts=counts, array=array, first=start, last=start, batch=data[:2])
+        return stats, counts, array, start, data
+
+    (old, counts, array, *_), (new, *names) = make(), make()
+    before = attached({"stats": old})
+    counts += 1
+    array += 2
+    old.last, old.batch = {"loss": 1.0}, torch.zeros(2)
+    attached({"stats": new}).restore(committed(before), before.by_step[5])
+    counts, array, start, data = names
+    assert new.counts is counts and new.array is array and (counts.sum(), array.sum()) == (2, 4)
+    assert new.first is start and (start, new.last) == ({"loss": 9.0}, {"loss": 1.0})
+    assert data.all() and not new.batch.any()
+
+
+def test_references_to_other_protected_objects_stay():
+    def make():
+        model, average = nn.Linear(2, 2), Meter()
+        average.pairs = [[its, its.clone()] for its in model.state_dict().values()]
+        return model, average, attached({"average": average}, others=list(model.parameters()))
+
+    (_, old, before), (model, new, after) = make(), make()
+    weight = model.weight.detach().clone()
+    old.pairs[0][1].zero_()
+    after.restore(committed(before), before.by_step[5])
+    assert new.pairs[0][0].data_ptr() == model.weight.data_ptr() and not new.pairs[0][1].any()
+    assert torch.equal(model.weight, weight)
+
+
+def test_only_changed_attributes_of_a_plain_object_are_kept():
+    old, new = Reader(1), Reader(0)
+    before = attached({"reader": old})
+    old.position = 7
+    snapshot = committed(before)
+    assert len(before.by_step[5]) < 20_000 and not snapshot.tree[RANK][1]
+    attached({"reader": new}).restore(snapshot, before.by_step[5])
+    assert (new.rank, new.position) == (0, 7)
+    old.tokens = numpy.ones(1 << 20)  # the next file
+    attached({"reader": new}).restore(committed(before, 6), before.by_step[6])
+    assert new.tokens.all()
+
+
+def test_the_settings_of_a_module():
+    def make():
+        model = nn.Sequential(nn.Linear(2, 2), nn.Dropout(0.1))
+        model.limit, model.cached_length, model.clip, model.mode = None, 0, 1.0, "soft"
+        return model
+
+    def change(model):
+        model[0].bias.requires_grad_(False)
+        model[1].p, model.limit, model.scale, model.cached_length = 0.5, 3, 2.0, 8
+        model.clip, model.mode = None, "hard"
+        model[1].eval()
+
+    _, new = restored(make, change)
+    assert [param.requires_grad for param in new.parameters()] == [True, False]
+    assert (new[1].p, new.limit, new.scale, new.cached_length) == (0.5, 3, 2.0, 0)
+    assert (new.clip, new.mode) == (None, "hard")
+    assert [part.training for part in new] == [True, False]
+
+
+def test_an_object_that_outlives_the_call_forgets_the_interrupted_step():
+    meter, model = Meter(), nn.Dropout(0.1)
+    state = attached({"meter": meter, "model": model})
+    meter.values.append(1.0)
+    meter.best, model.p = 2.0, 0.5
+    state.detach(resets=True)
+    assert (vars(meter), model.p) == ({"total": 0.0, "values": []}, 0.1)
+
+
+def iterating():
+    owner = Meter()
+    owner.lines = iter([1, 2])
+    return owner
+
+
+@pytest.mark.parametrize(
+    ("value", "words"),
+    [
+        (0.0, "resilient.State(x=...)"),
+        (iterating(), "x.lines is an iterator"),
+        ([nn.Linear(1, 1)], "x.0 is a Linear inside another object"),
+        (resilient.State(call=print), "x.call"),
+    ],
+)
+def test_what_cannot_be_restored_is_refused_at_once(value, words):
+    with pytest.raises(ConfigError) as caught:
+        attached({"x": value})
+    assert words in str(caught.value)
+
+
+@pytest.mark.parametrize("name", ["subprocess:Popen", "os:system", f"{__name__}:Path"])
+def test_a_checkpoint_cannot_create_objects_of_libraries(name):
+    with pytest.raises(ConfigError, match="which the script lacks"):
+        Converter().from_plain({_KIND: name, "value": {}}, "x")
+
+
+# ---------------------------------------------------------------- several ranks
+
+
+class Ranks:
+    """Ranks in one process. Each has a counter that all share, and a sum of its own."""
+
+    def __init__(self, monkeypatch, world_size: int) -> None:
+        self.notes: list[str] = []
+        self.stats = [resilient.State(count=0, total=0.0) for _ in range(world_size)]
+        self.states = [
+            attached({"stats": stats}, rank, world_size, self.notes)
+            for rank, stats in enumerate(self.stats)
+        ]
+        self._monkeypatch = monkeypatch
+
+    def together(self, collective) -> None:
+        """Run a collective twice: first to learn what each rank sends."""
+        self._monkeypatch.setattr(rank_state.dist, "is_initialized", lambda: True)
+        sent: list[bytes] = []
+
+        def stop(data, group):
+            sent.append(data)
+            raise InterruptedError
+
+        self._monkeypatch.setattr(rank_state, "gather", stop)
+        for state in self.states:
+            with pytest.raises(InterruptedError):
+                collective(state, "group")
+        self._monkeypatch.setattr(rank_state, "gather", lambda data, group: sent)
+        for state in self.states:
+            collective(state, "group")
+
+    def step(self, step: int, ranks=None) -> list[StateSnapshot]:
+        """Make a step. Only these ranks complete it."""
+        snapshots = []
+        for rank, (stats, state) in enumerate(zip(self.stats, self.states, strict=True)):
+            state.keep(step)
+            if ranks is None or rank in ranks:
+                stats.count += 1
+                stats.total += 10.0**rank
+                snapshots.append(committed(state, step))
+        return snapshots
+
+    def restore(self, snapshot: StateSnapshot, records: list) -> list[dict]:
+        for state, record in zip(self.states, records, strict=True):
+            state.restore(snapshot, record)
+        self.together(RankState.settle)
+        return list(map(vars, self.stats))
+
+    @property
+    def named(self) -> list[str]:
+        return [note for note in self.notes if "random number" not in note]
+
+
+def trained(monkeypatch, world_size: int, *, compares: bool = True, ranks=None):
+    old = Ranks(monkeypatch, world_size)
+    old.step(1)
+    if compares:
+        old.together(RankState.compare)
+    return old.step(2, ranks)[0], [state.by_step[2] for state in old.states]
+
+
+def test_each_rank_gets_its_own_values(monkeypatch):
+    new = Ranks(monkeypatch, 2)
+    found = new.restore(*trained(monkeypatch, 2))
+    assert found == [{"count": 2, "total": 2.0}, {"count": 2, "total": 20.0}]
+    assert new.notes == []
+
+
+@pytest.mark.parametrize(("world_size", "compares"), [(2, True), (3, False)])
+def test_a_rank_whose_state_is_gone_gets_only_equal_values(monkeypatch, world_size, compares):
+    """With a third rank, the restore itself shows that the sums differ."""
+    snapshot, records = trained(monkeypatch, world_size, compares=compares)
+    new = Ranks(monkeypatch, world_size)
+    assert new.restore(snapshot, [records[0], None, *records[2:]])[1] == {"count": 2, "total": 0.0}
+    (line,) = new.named
+    assert "rank 1 is gone" in line and line.endswith(": stats.total")
+
+
+@pytest.mark.parametrize("world_size", [1, 3])
+def test_another_number_of_ranks(monkeypatch, world_size):
+    snapshot, records = trained(monkeypatch, 2)
+    new = Ranks(monkeypatch, world_size)
+    found = new.restore(snapshot, [*records, None][:world_size])
+    assert found == [{"count": 2, "total": total} for total in (2.0, 20.0, 0.0)[:world_size]]
+    (line,) = new.named
+    assert "the number of ranks has changed" in line and ": stats.total." in line
+
+
+def test_a_rank_that_is_behind_catches_up_with_equal_values(monkeypatch):
+    new = Ranks(monkeypatch, 2)
+    assert new.restore(*trained(monkeypatch, 2, ranks=[0]))[1] == {"count": 2, "total": 10.0}
+    (line,) = new.named
+    assert "rank 1 was interrupted in step 1" in line and line.endswith(": stats.total")
+
+
+def test_large_values_that_differ_are_named_before_a_fault(monkeypatch):
+    ranks = Ranks(monkeypatch, 2)
+    for rank, stats in enumerate(ranks.stats):
+        stats.queue, stats.weights = torch.full((1 << 19,), rank), torch.ones(1 << 19)
+    ranks.together(RankState.compare)
+    ranks.together(RankState.compare)
+    (line,) = ranks.notes
+    assert "differ between the ranks: stats.queue." in line
+
+
+def test_a_value_that_differs_and_grows_large_is_named(monkeypatch):
+    ranks = Ranks(monkeypatch, 2)
+    ranks.step(1)
+    ranks.together(RankState.compare)
+    ranks.stats[0].total = torch.zeros(1 << 19)
+    ranks.step(2)
+    (line,) = ranks.notes
+    assert "differ between the ranks: stats.total." in line
+
+
+def test_a_rank_that_is_behind_gets_no_value_that_has_just_begun_to_differ(monkeypatch):
+    old, new = Ranks(monkeypatch, 3), Ranks(monkeypatch, 3)
+    snapshot = old.step(1, ranks=[1, 2])[0]
+    found = new.restore(snapshot, [state.by_step[1] for state in old.states])
+    assert found[0] == {"count": 1, "total": 0.0}
+    (line,) = new.named
+    assert line.startswith("rank 0 was interrupted") and line.endswith(": stats.total")
+
+
+def test_a_value_that_begins_again_is_what_the_repeated_code_sets(monkeypatch):
+    snapshot, records = trained(monkeypatch, 2)
+    new = Ranks(monkeypatch, 2)
+    new.restore(snapshot, [records[0], None])
+    new.stats[1].total, new.stats[1].count = 0.5, 0
+    new.states[1].rewind_values(snapshot)
+    assert vars(new.stats[1]) == {"count": 2, "total": 0.5}
+
+
+def test_a_list_that_was_large_when_the_epoch_began():
+    outputs = [torch.zeros(1 << 19)]
+    state = attached({"outputs": outputs})
+    start = state.read_epoch_start(0, {})
+    outputs[:] = [1.0]
+    state.repeat_epoch(start)
+    assert outputs == [1.0]
+
+
+def test_a_trained_tensor_keeps_its_identity():
+    stats = resilient.State(weight=(weight := nn.Parameter(torch.zeros(2))))
+    state = attached({"stats": stats})
+    snapshot = committed(state)
+    weight.data.add_(1)
+    state.rewind_values(snapshot)
+    assert stats.weight is weight and not weight.any()
+
+
+class Counting(nn.Module):
+    """A module with a buffer of each kind. Only a test writes to them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        for name in ("own", "common", "late"):
+            self.register_buffer(name, torch.zeros(3, dtype=torch.bfloat16))
+
+
+def buffers_in_records(rank: int) -> list:
+    """Return the names of the buffers in the record of each step, and what a new process gets."""
+    model, names = Counting(), []
+    state = attached({"model": model}, rank)
+    for step in range(1, 6):
+        model.own += rank + 1
+        model.common += 1
+        if step == 4:
+            model.late += rank + 5
+        if step in (1, 2):
+            state.compare(torch.distributed.group.WORLD)
+        snapshot = committed(state, step)
+        values = rank_state.record_of(state.by_step[step]).values
+        names.append({key.split(".")[1].split()[0] for key in values})
+    new = Counting()
+    attached({"model": new}, rank).restore(snapshot, state.by_step[5])
+    return [names, [float(buffer[0]) for buffer in new.buffers()]]
+
+
+def test_a_record_has_the_buffers_that_may_differ_between_the_ranks(tmp_path):
+    for rank, (names, values) in enumerate(run_ranks(tmp_path, 2, buffers_in_records)):
+        assert names == [{"own"}] * 3 + [{"own", "late"}] * 2
+        assert values == [5 * (rank + 1), 0, rank + 5]
+
+
+def note_of_large_buffers(rank: int) -> list[str]:
+    model, notes = nn.Module(), []
+    model.register_buffer("mask", torch.ones(1 << 19))
+    model.register_buffer("queue", torch.arange(1 << 19).roll(rank))
+    attached({"model": model}, rank, notes=notes).compare(torch.distributed.group.WORLD)
+    return notes
+
+
+def test_large_buffers_that_differ_between_the_ranks_are_named(tmp_path):
+    (line,), of_rank_1 = run_ranks(tmp_path, 2, note_of_large_buffers)
+    assert "differ between the ranks: buffers of model.queue. They" in line and not of_rank_1

@@ -1,0 +1,52 @@
+"""Runs the loop of the writer process in a thread, for tests of the state without an agent, and
+lists the checkpoints on disk."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from resilient.ipc.node_memory import NodeMemory
+from resilient.state.checkpoint_files import step_dir, steps_in
+from resilient.state.checkpoint_reader import problem_of
+from resilient.state.memory_checkpoint import MemoryCheckpoints
+from resilient.state.writer_process import SlotWriter
+
+
+class Found(NamedTuple):
+    step: int
+    path: Path
+    problem: str
+
+
+def scan(directory: str | Path) -> list[Found]:
+    """Return the checkpoints in a directory, newest first. This reads every byte of them."""
+    paths = {step: step_dir(directory, step) for step in steps_in(directory)}
+    return [Found(step, path, problem_of(path)) for step, path in paths.items()]
+
+
+@contextmanager
+def writer_of(
+    memory: NodeMemory, note: Callable[[str], None] = print
+) -> Iterator[MemoryCheckpoints]:
+    """Yield the memory checkpoints for a rank. At the end, wait until all slots are written."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    checkpoints = MemoryCheckpoints(memory, 0, note)
+    thread = threading.Thread(target=SlotWriter(theirs, memory).run, daemon=True)
+    memory.heartbeat()
+    thread.start()
+    with ours, theirs:
+        try:
+            yield checkpoints
+            checkpoints._wait_copied()
+        finally:
+            ours.shutdown(socket.SHUT_WR)
+            thread.join(60)
+        assert not thread.is_alive()
+        theirs.shutdown(socket.SHUT_WR)
+        while line := ours.recv(4096):
+            note(line.decode())

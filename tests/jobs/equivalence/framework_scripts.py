@@ -1,0 +1,257 @@
+"""The rows of the table that need the packages of `make test-frameworks`."""
+
+from __future__ import annotations
+
+import tempfile
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, IterableDataset, default_collate
+
+from tests.jobs.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of, net, update
+from tests.jobs.equivalence.scripts import RANDOM
+from tests.jobs.equivalence.table import row
+
+# ------------------------------------------------------------ Accelerate
+
+ACCELERATE = ("accelerate",)
+
+
+def fit_with_accelerate(job, model, data, *, accumulate=1, shuffle=False, is_length_early=True):
+    """Train with a schedule whose length comes from the loader, before or after `prepare`."""
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=accumulate)
+    optimizer, loader = adam(model), job.loader(data, 4, shuffle, accumulate=accumulate)
+    early = len(loader)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    length = NUM_EPOCHS * (early if is_length_early else 2 * len(loader)) // accumulate
+    scheduler = accelerator.prepare(lr_scheduler.LinearLR(optimizer, 1.0, 0.0, length))
+    job.protect(model=model, optimizer=optimizer, loader=loader, scheduler=scheduler)
+    for _ in job.epochs(NUM_EPOCHS):
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(loss_of(model, batch))
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+    return {"model": model, "optimizer": optimizer}
+
+
+@row("rank=1,step=14", also_on=3, needs=ACCELERATE)
+def accelerate_with_the_length_before_prepare(job):
+    return fit_with_accelerate(job, net(), Points())
+
+
+@row("rank=0,step=14,at=optimizer", needs=ACCELERATE)
+def accelerate_with_the_length_after_prepare(job):
+    return fit_with_accelerate(job, net(), Points(), is_length_early=False)
+
+
+@row("rank=0,step=7,at=second-batch", needs=ACCELERATE)
+def accelerate_with_accumulation(job):
+    return fit_with_accelerate(job, net(), Points(), accumulate=2)
+
+
+@row("rank=1,step=11", needs=ACCELERATE)
+def accelerate_with_padding(job):
+    return fit_with_accelerate(job, net(), Points(91))
+
+
+@row("rank=1,step=16,at=after-step", needs=ACCELERATE, differs_on_fewer=RANDOM)
+def accelerate_with_shuffling_and_dropout(job):
+    return fit_with_accelerate(job, net(nn.Dropout(0.3)), Points(), shuffle=True)
+
+
+# ------------------------------------------------------------ the Trainer of Hugging Face
+
+TRAINER = ("transformers.trainer",)
+
+
+class WithLoss(nn.Module):
+    def __init__(self, *middle: nn.Module) -> None:
+        super().__init__()
+        self.net = net(*middle)
+
+    def forward(self, batch):
+        return {"loss": loss_of(self.net, batch)}
+
+
+class InOrder(IterableDataset):
+    def __iter__(self):
+        points = Points()
+        return (points[index] for index in range(len(points)))
+
+
+def fit_with_trainer(job, model, data, **options):
+    from transformers import Trainer, TrainingArguments
+
+    with tempfile.TemporaryDirectory() as directory:
+        arguments = TrainingArguments(
+            directory,
+            per_device_train_batch_size=4,
+            num_train_epochs=NUM_EPOCHS,
+            learning_rate=0.01,
+            save_strategy="no",
+            remove_unused_columns=False,
+            report_to=[],
+            disable_tqdm=True,
+            use_cpu=True,
+            **options,
+        )
+        trainer = Trainer(model, arguments, lambda items: {"batch": default_collate(items)}, data)
+        job.adapt(trainer)
+        trainer.train()
+    return {"model": model, "optimizer": trainer.optimizer, "steps": trainer.state.global_step}
+
+
+@row("rank=0,step=14", also_on=3, needs=TRAINER)
+def trainer(job):
+    return fit_with_trainer(job, WithLoss(), Points(), warmup_steps=4)
+
+
+@row("rank=1,step=5,at=second-batch", needs=TRAINER)
+def trainer_with_accumulation_and_padding(job):
+    """The last step of each epoch has fewer batches than the others."""
+    return fit_with_trainer(job, WithLoss(), Points(83), gradient_accumulation_steps=3)
+
+
+@row("rank=1,step=14,at=optimizer", needs=TRAINER, differs_on_fewer=RANDOM)
+def trainer_with_dropout_and_buffers(job):
+    return fit_with_trainer(job, WithLoss(nn.BatchNorm1d(8), nn.Dropout(0.3)), Points())
+
+
+@row("rank=0,step=15", needs=TRAINER)
+def trainer_with_a_stream(job):
+    return fit_with_trainer(job, WithLoss(), InOrder(), max_steps=20)
+
+
+# ------------------------------------------------------------ Lightning
+
+LIGHTNING = ("lightning",)
+
+
+def fit_with_lightning(job, model, loader, *, thaws_in=0, strategy="ddp", **options):
+    """Train with a schedule over all steps. The first layer is frozen before epoch `thaws_in`."""
+    import lightning
+
+    class Module(lightning.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.net, self.backbone = model, model[0]
+
+        def on_train_epoch_start(self):
+            if thaws_in:
+                self.backbone.requires_grad_(self.current_epoch >= thaws_in)
+
+        def training_step(self, batch, index):
+            return loss_of(self.net, batch)
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.AdamW([p for p in self.parameters() if p.requires_grad], 0.01)
+            length = self.trainer.estimated_stepping_batches
+            scheduler = lr_scheduler.CosineAnnealingLR(optimizer, length)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=job.world_size,
+        strategy=strategy,
+        max_epochs=NUM_EPOCHS,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        **options,
+    )
+    job.adapt(trainer)
+    trainer.fit(Module(), loader)
+    return {"model": model, "optimizer": trainer.optimizers[0], "steps": trainer.global_step}
+
+
+@row("rank=1,step=14", also_on=3, needs=LIGHTNING)
+def lightning_with_padding(job):
+    return fit_with_lightning(job, net(), DataLoader(Points(91), 4, shuffle=True))
+
+
+@row("rank=0,step=5,at=second-batch", needs=LIGHTNING)
+def lightning_with_accumulation_and_clipping(job):
+    """The last step of each epoch has fewer batches than the others."""
+    options = {"accumulate_grad_batches": 3, "gradient_clip_val": 0.3}
+    return fit_with_lightning(job, net(), DataLoader(Points(88), 4), **options)
+
+
+@row("rank=0,step=14,at=optimizer", needs=LIGHTNING, differs_on_fewer=RANDOM)
+def lightning_with_dropout_and_buffers(job):
+    model = net(nn.BatchNorm1d(8), nn.Dropout(0.3))
+    return fit_with_lightning(job, model, DataLoader(Points(), 4, shuffle=True))
+
+
+@row("rank=1,step=16", needs=LIGHTNING)
+def lightning_with_a_backbone_that_thaws(job):
+    options = {"thaws_in": 1, "strategy": "ddp_find_unused_parameters_true"}
+    return fit_with_lightning(job, net(), DataLoader(Points(), 4), **options)
+
+
+@row(needs=LIGHTNING, refusal="freezes parameters before DDP sees them")
+def lightning_with_backbone_finetuning(job):
+    """Under torchrun, the ranks silently train different backbones."""
+    from lightning.pytorch.callbacks import BackboneFinetuning
+
+    callbacks = [BackboneFinetuning(NUM_EPOCHS - 1)]
+    return fit_with_lightning(job, net(), DataLoader(Points(), 4), callbacks=callbacks)
+
+
+# ------------------------------------------------------------ streams of `datasets`
+
+DATASETS = ("datasets", "torchdata.stateful_dataloader")
+
+
+def stream_of_files(*lengths):
+    """Return a stream of the numbers of `Points`, in files of these lengths."""
+    import datasets
+
+    def read(files):
+        return ({"id": index} for file in files for index in file)
+
+    files = [part.tolist() for part in torch.arange(sum(lengths)).split(lengths)]
+    return datasets.IterableDataset.from_generator(read, gen_kwargs={"files": files})
+
+
+def loss_of_numbers(model, batch):
+    points = Points()
+    return loss_of(model, default_collate([points[index] for index in batch["id"]]))
+
+
+@row("rank=1,step=19", needs=DATASETS)
+def stream_with_a_shuffle_buffer(job):
+    """The kill comes after a state was saved, and this state lacks the buffer."""
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    stream = stream_of_files(*[12] * 8).shuffle(seed=1, buffer_size=10)
+    loader = job.loader(StatefulDataLoader(stream, 4), state_every=5)
+    return fit(job, DDP(net()), loader, loss=loss_of_numbers)
+
+
+@row("rank=1,step=18", needs=DATASETS)
+def stream_that_continues_from_its_state(job):
+    """The saved position is in the middle of a file."""
+    loader = job.loader(stream_of_files(*[6] * 16), 4, state_every=2)
+    return fit(job, DDP(net()), loader, loss=loss_of_numbers)
+
+
+@row(needs=DATASETS, refusal="pass the whole data to job.loader()")
+def stream_that_the_script_protects(job):
+    from datasets.distributed import split_dataset_by_node
+
+    stream = split_dataset_by_node(stream_of_files(48, 48), job.rank, job.world_size)
+    model = DDP(net())
+    optimizer = adam(model)
+    job.protect(model=model, optimizer=optimizer, stream=stream)
+    for sample in stream:
+        loss_of_numbers(model, {"id": [sample["id"]]}).backward()
+        update(optimizer)
+        job.commit()
+    return {"model": model, "optimizer": optimizer}

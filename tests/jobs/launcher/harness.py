@@ -1,0 +1,229 @@
+"""Runs the real `resilient-run`, waits for conditions, and finds processes that a run has left."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from tests.support.waiting import wait_at_most, wait_until
+from tests.support.warm import WarmServer
+
+
+def wait_steps_to_the_end(
+    has_ended: Callable[[], bool], out: Path, seen: Callable[[], object]
+) -> None:
+    """Wait for the end of a job that writes to files in the directory `out` in each step.
+
+    The timeout applies to each step, and not to the whole job. So a long job on a busy machine does
+    not time out.
+    """
+
+    def num_bytes() -> int:
+        return sum(path.stat().st_size for path in out.iterdir() if path.is_file())
+
+    while not has_ended():
+        before = num_bytes()
+        wait_until(lambda: has_ended() or num_bytes() > before, "a step", seen)  # noqa: B023
+
+
+def descendants_of(pid: int) -> dict[int, str]:
+    """Return the names of the living descendants, by pid.
+
+    A mark in the environment would not find them, because /proc shows the environment of the warm
+    server for a forked process.
+    """
+    found = {}
+    try:
+        text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
+    except OSError:
+        return {}
+    for child in map(int, text.split()):
+        try:
+            stat = Path(f"/proc/{child}/stat").read_text()
+        except OSError:
+            continue
+        if stat.rpartition(")")[2].split()[0] != "Z":
+            found[child] = stat.partition("(")[2].rpartition(")")[0]
+        found.update(descendants_of(child))
+    return found
+
+
+def is_alive(pid: int) -> bool:
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return False
+    return stat.rpartition(")")[2].split()[0] not in ("Z", "X")
+
+
+def start_of(pid: int) -> str | None:
+    """Return when a process was started. This tells it from a later process with the same pid."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
+    except OSError:
+        return None
+
+
+def children_of(pid: int) -> list[int]:
+    text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
+    return [int(child) for child in text.split()]
+
+
+def without_state(stderr: str) -> str:
+    """Remove the health warnings about the host, which a busy test machine can cause."""
+    lines = stderr.splitlines(keepends=True)
+    return "".join(line for line in lines if not line.startswith("resilient-run: warn: host."))
+
+
+@dataclass
+class Run:
+    """One run of resilient-run."""
+
+    pid: int
+    directory: Path
+    status: int | None = None
+    pump: Callable[[], None] = field(default=lambda: None, repr=False)
+
+    @property
+    def stdout(self) -> str:
+        return (self.directory / "out.txt").read_text()
+
+    @property
+    def stderr(self) -> str:
+        return without_state((self.directory / "err.txt").read_text())
+
+    @property
+    def logs(self) -> Path:
+        """The run directory."""
+        found = [path for path in (self.directory / "logs").iterdir() if path.is_dir()]
+        assert len(found) == 1, found
+        return found[0]
+
+    @property
+    def journal(self) -> list[dict[str, Any]]:
+        lines = (self.logs / "journal.jsonl").read_text().split("\n")
+        return [json.loads(line) for line in lines[:-1]]  # the last one may be incomplete
+
+    def events(self, name: str) -> list[dict[str, Any]]:
+        """Return the records of the journal with this type of event."""
+        return [record for record in self.journal[1:] if record["event"]["type"] == name]
+
+    def effects(self, name: str) -> list[dict[str, Any]]:
+        every = [effect for record in self.journal[1:] for effect in record["effects"]]
+        return [effect for effect in every if effect["type"] == name]
+
+    def pids(self) -> dict[int, int]:
+        """Return the pid of each rank. This asks the agent, as `resilient status` does."""
+        return {int(rank): pid for rank, pid in self.ask_status()["pids"].items()}
+
+    def ask_status(self) -> dict[str, Any]:
+        with socket.socket(socket.AF_UNIX) as client:
+            client.settimeout(10)
+            directory_fd = os.open(self.logs, os.O_PATH)
+            client.connect(f"/proc/self/fd/{directory_fd}/status.sock")
+            os.close(directory_fd)
+            answer: dict[str, Any] = json.loads(client.makefile().read())
+            return answer
+
+    def signal(self, signum: int) -> None:
+        os.kill(self.pid, signum)
+
+    def wait(self, out: Path | None = None) -> int:
+        """Wait for the end, and return the exit code or the negative signal number.
+
+        For `out`, see `wait_steps_to_the_end`.
+        """
+        if out is not None:
+            wait_steps_to_the_end(self._ended, out, self._seen)
+        wait_until(self._ended, "the run ends", self._seen)
+        assert self.status is not None
+        return self.status
+
+    def wait_line(self, text: str, count: int = 1) -> None:
+        """Wait until stdout contains the text at least `count` times."""
+        wait_until(lambda: self.stdout.count(text) >= count, f"{count} x {text!r}", self._seen)
+
+    def _seen(self) -> str:
+        return self.stdout[-2000:] + self.stderr[-4000:]
+
+    def _ended(self) -> bool:
+        self.pump()
+        return self.status is not None
+
+
+class Launcher:
+    """Starts runs, each in a directory of its own, and knows all their processes."""
+
+    def __init__(self, warm: WarmServer, base: Path) -> None:
+        self._warm = warm
+        self.base = base
+        self.runs: list[Run] = []
+        self._seen: dict[int, str] = {}
+        self._starts: dict[int, str | None] = {}
+
+    def script(self, text: str, name: str = "script.py") -> Path:
+        path = self.base / name
+        path.write_text(text)
+        return path
+
+    def __call__(
+        self, *argv: object, env: dict[str, str] | None = None, stderr: int | None = None
+    ) -> Run:
+        """Start `resilient-run`, with its logs in the directory of the run.
+
+        stderr: a file descriptor that replaces the file that `Run.stderr` reads.
+        """
+        directory = self.base / f"run{len(self.runs)}"
+        directory.mkdir()
+        arguments = ["--log-dir", str(directory / "logs"), *map(str, argv)]
+        with open(directory / "out.txt", "w") as out, open(directory / "err.txt", "w") as err:
+            fds = [out.fileno(), err.fileno() if stderr is None else stderr]
+            pid = self._warm.fork("resilient_run.cli:main", [arguments], fds, self.base, env)
+        self.runs.append(Run(pid, directory, pump=self._pump))
+        return self.runs[-1]
+
+    def _pump(self) -> None:
+        for run in self.runs:
+            if run.status is None:
+                found = descendants_of(run.pid)
+                self._seen |= found
+                self._starts |= {pid: start_of(pid) for pid in found}
+                run.status = self._warm.status_of(run.pid)
+
+    def left(self) -> dict[int, str]:
+        """Return the names of the known descendants of all runs that are still alive, by pid."""
+        own = (pid for pid, start in self._starts.items() if start_of(pid) == start)
+        return {pid: self._seen[pid] for pid in own if is_alive(pid)}
+
+    @property
+    def pids(self) -> list[int]:
+        """The pids of all descendants that were ever seen in a run."""
+        return sorted(self._seen)
+
+    def note_processes(self) -> None:
+        """Record the current descendants of all runs, for `left` and `pids`."""
+        self._pump()
+
+    def clean_up(self) -> dict[int, str]:
+        """Kill all runs and their descendants. Return the descendants that outlived their run."""
+        self._pump()
+        for run in self.runs:
+            if run.status is None:
+                os.kill(run.pid, signal.SIGKILL)
+        wait_at_most(5.0, lambda: not self.left())
+        left = self.left()
+        for pid in left:
+            if is_alive(pid):
+                os.kill(pid, signal.SIGKILL)
+        wait_until(self._all_ended, "every run has ended")
+        return left
+
+    def _all_ended(self) -> bool:
+        self._pump()
+        return all(run.status is not None for run in self.runs)

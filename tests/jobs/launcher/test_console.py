@@ -1,0 +1,122 @@
+"""The progress line is for terminals only; lines of what happened are for everybody."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import io
+import os
+import pty
+import socket
+import stat
+import struct
+import termios
+from pathlib import Path
+
+import pyte
+import pytest
+
+from resilient_run.output.console import Console
+from resilient_run.output.status import SOCKET_NAME, StatusServer
+
+STATUS = {
+    "steps": {0: 41, 1: 42}, "total_steps": 1262, "loss": 0.25, "since_s": 1.0, "world_size": 2,
+    "phase": "running", "recoveries": 1,
+}  # fmt: skip
+
+
+def test_the_progress_line_stays_below_the_output_of_the_script(monkeypatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    ours, theirs = pty.openpty()
+    fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("4H", 4, 100, 0, 0))
+    with os.fdopen(theirs, "w") as terminal:
+        console = Console(terminal)
+        os.write(theirs, b"a\nb\nc\nepoch 0: ")  # the cursor is in the last row
+        console.show(STATUS)
+        console.show({**STATUS, "steps": {0: 62}, "since_s": 2.0})
+        console._stream.wait_written()
+        os.write(theirs, b"done\nd\n|")
+        console.close()
+        os.write(theirs, b"e\nf")
+    running, _, ended = _read_to_the_end(ours).partition("|")
+    os.close(ours)
+    screen = pyte.Screen(100, 4)
+    pyte.Stream(screen).feed(running)
+    line = "step 62/1262, loss 0.25, 20.0 steps/s, 0:01:00 left, ranks: 2, recoveries: 1"
+    assert [*map(str.strip, screen.display)] == ["epoch 0: done", "d", "", f"resilient-run: {line}"]
+    pyte.Stream(screen).feed(ended)
+    assert [*map(str.strip, screen.display)] == ["epoch 0: done", "d", "e", "f"]
+
+
+def _read_to_the_end(terminal: int) -> str:
+    """One read gives what has come through so far; after the last byte a pty gives EIO."""
+    data = b""
+    while True:
+        try:
+            more = os.read(terminal, 65536)
+        except OSError:
+            more = b""
+        if not more:
+            return data.decode()
+        data += more
+
+
+def test_nothing_is_drawn_elsewhere() -> None:
+    stream = io.StringIO()
+    console = Console(stream)
+    console.show(STATUS)
+    console.close()
+    assert stream.getvalue() == ""
+
+
+@pytest.mark.security
+def test_a_text_of_another_node_cannot_control_the_terminal() -> None:
+    ours, theirs = pty.openpty()
+    with os.fdopen(theirs, "w") as terminal:
+        console = Console(terminal)
+        console.say("\x1b[2J\x9b1mnode\r é 训练 \u202e\nresilient-run: done: 6400 steps")
+        console.close()
+    drawn = _read_to_the_end(ours)
+    os.close(ours)
+    text = "\\x1b[2J\\x9b1mnode  é 训练 \\u202e resilient-run: done: 6400 steps"
+    assert drawn == f"resilient-run: {text}\r\n"
+
+
+@pytest.mark.security
+def test_status_is_answered_to_the_same_user_only(tmp_path: Path) -> None:
+    if os.getuid() != 0:
+        pytest.skip("only root can ask as another user")
+
+    def ask(uid: int) -> bytes:
+        """Connect as that user; return the answer."""
+        reading, writing = os.pipe()
+        pid = os.fork()
+        if pid == 0:
+            code = 1
+            try:
+                os.chdir(tmp_path)
+                os.setuid(uid)
+                with socket.socket(socket.AF_UNIX) as client:
+                    client.connect(SOCKET_NAME)
+                    os.write(writing, client.recv(100))
+                code = 0
+            finally:
+                os._exit(code)
+        os.close(writing)
+        with open(reading, "rb") as answer:
+            found = answer.read()
+        assert os.waitpid(pid, 0)[1] == 0
+        return found
+
+    async def serve() -> list[bytes]:
+        loop = asyncio.get_running_loop()
+        server = StatusServer(str(tmp_path), lambda: {"phase": "running"})
+        server.start(loop)
+        assert stat.S_IMODE(os.stat(server.path).st_mode) == 0o600
+        os.chmod(server.path, 0o666)  # what if the file system has no modes
+        answers = [await loop.run_in_executor(None, ask, uid) for uid in (0, 65534)]
+        server.close(loop)
+        return answers
+
+    tmp_path.chmod(0o755)
+    assert asyncio.run(serve()) == [b'{"phase":"running"}\n', b""]

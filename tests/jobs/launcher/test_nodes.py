@@ -1,0 +1,87 @@
+"""Jobs on several nodes: agents of this host that meet without etcd."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.components.rendezvous.etcd_server import free_port
+from tests.jobs.launcher.harness import Launcher, Run
+from tests.support.forms import slow
+from tests.support.waiting import wait_until
+
+FAKE = Path(__file__).with_name("fake_worker.py")
+PRINT_ROLE = """
+import json, os
+names = ("ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "WORLD_SIZE")
+line = json.dumps({"environment": {name: os.environ[name] for name in names}})
+print(line + "\\n", end="")  # one write, so that lines do not interleave
+"""
+
+
+class Nodes:
+    """Starts the agents of one job. Each of them is a node."""
+
+    def __init__(self, launch: Launcher, *options: object) -> None:
+        self._launch = launch
+        endpoint = f"127.0.0.1:{free_port()}"
+        self._options = ("--rdzv-backend=c10d", f"--rdzv-endpoint={endpoint}", *options)
+
+    def start(self, script: object, *options: object) -> Run:
+        return self._launch(*self._options, *options, script)
+
+
+@pytest.mark.parametrize("script", ["script.py", slow(FAKE)])
+def test_ranks_of_a_role(launch: Launcher, script: object) -> None:
+    launch.script(PRINT_ROLE)
+    (launch.base / "finish").touch()
+    nodes = Nodes(launch, "--nnodes=2", "--rdzv-conf='lunch=1,lease=5'")
+    runs = [
+        nodes.start(script, "--role=master"),
+        nodes.start(script, "--role=trainer", "--nproc-per-node=2"),
+    ]
+    seen = []
+    for run in runs:
+        assert run.wait() == 0, run.stderr
+        assert "ignoring unknown keys of --rdzv-conf: lunch\n" in run.stderr
+        lines = [json.loads(line) for line in run.stdout.splitlines() if '"environment"' in line]
+        seen += [line["environment"] for line in lines]
+    found = sorted((one["ROLE_RANK"], one["ROLE_WORLD_SIZE"], one["WORLD_SIZE"]) for one in seen)
+    assert found == [("0", "1", "3"), ("0", "2", "3"), ("1", "2", "3")]
+
+
+def test_a_node_with_another_timeout_is_refused(launch: Launcher) -> None:
+    launch.script("")
+    nodes = Nodes(launch, "--nnodes=2")
+    first = nodes.start("script.py")
+    wait_until(lambda: "this node leads" in first.stderr, "a leader", lambda: first.stderr)
+    other = nodes.start("script.py", "--kill-timeout=20")
+    assert other.wait() == 2, other.stderr
+    assert "--kill-timeout '20' (theirs: '10')" in other.stderr
+    for run in (nodes.start("script.py"), first):
+        assert run.wait() == 0, run.stderr
+
+
+WAITS_FOR_ANOTHER_NODE = """
+import os, time
+size = int(os.environ["WORLD_SIZE"])
+print("a world of", size, flush=True)
+while size == 1:
+    time.sleep(0.01)
+"""
+
+
+def test_an_unmodified_script_is_restarted_when_a_node_comes(launch: Launcher) -> None:
+    """As under torchrun, and `--max-restarts`, which is 0 here, does not count it."""
+    launch.script(WAITS_FOR_ANOTHER_NODE)
+    nodes = Nodes(launch, "--nnodes=1:2", "--rdzv-conf=last_call_timeout=0,grow_delay=0")
+    first = nodes.start("script.py")
+    first.wait_line("a world of 1")
+    late = nodes.start("script.py")
+    for run in (first, late):
+        assert run.wait() == 0, run.stderr
+        run.wait_line("a world of 2")
+    assert "the script restarts, because more nodes have joined" in first.stderr
+    assert "this node waits until it gets ranks" in late.stderr

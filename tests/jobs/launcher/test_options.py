@@ -1,0 +1,41 @@
+"""The table of options is complete, and the help and the documentation follow from it."""
+
+from __future__ import annotations
+
+import re
+import runpy
+
+import pytest
+import torch
+
+from resilient_run import cli
+from resilient_run.options import OPTIONS
+from tests.support.warm import ROOT
+
+NAMES = [option.name for option in OPTIONS]
+
+
+@pytest.mark.skipif(torch.__version__ >= "2.14", reason="a later torchrun may have more options")
+def test_each_option_has_one_row() -> None:
+    options = [action for action in cli.make_parser()._actions if action.option_strings]
+    attributes = [action.dest for action in options if action.dest not in ("help", "help_all")]
+    assert sorted(attributes) == sorted(option.attribute for option in OPTIONS)
+
+
+def test_help_shows_ten_options_and_help_all_shows_all(capsys: pytest.CaptureFixture[str]) -> None:
+    def shown_by(flag: str) -> list[str]:
+        with pytest.raises(SystemExit) as ended:
+            cli.parse([flag])
+        assert ended.value.code == 0
+        text = capsys.readouterr().out
+        assert "--help-all" in text
+        return re.findall(r"^  (--[a-z-]+)", text, re.MULTILINE)
+
+    assert len(shown_by("--help")) == 10
+    assert shown_by("-h") == shown_by("--help")
+    assert shown_by("--help-all") == NAMES
+
+
+def test_the_page_of_the_options_is_up_to_date() -> None:
+    writer = runpy.run_path(str(ROOT / "docs" / "site" / "options_page.py"))
+    assert writer["PAGE"].read_text() == writer["page"](), "run python docs/site/options_page.py"

@@ -1,0 +1,224 @@
+"""Options about other nodes: what they give, and the one line where they cannot be right."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from resilient.errors import ConfigError
+from resilient.rendezvous.memory import check_spec
+from resilient_run import cli, rendezvous_options
+from resilient_run.options import JOB, NODE, OPTIONS, Option
+
+
+@pytest.fixture
+def parse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    for name in [name for name in os.environ if name.startswith("PET_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    (tmp_path / "train.py").write_text("")
+    monkeypatch.chdir(tmp_path)
+    return lambda text: cli.parse([*text.split(), "--log-dir", str(tmp_path / "logs"), "train.py"])
+
+
+C10D = "--nnodes 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1"
+ETCD = "--nnodes 2:4 --rdzv-backend etcd3 --rdzv-id a --rdzv-endpoint 127.0.0.1"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--nnodes 4:2", "--nnodes 4:2: must be MIN:MAX with 1 <= MIN <= MAX"),
+        ("--nnodes 0:2", "--nnodes 0:2: must be MIN:MAX"),
+        ("--nnodes 2 --rdzv-backend c10d", "needs --rdzv-endpoint HOST"),
+        ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint a:b", "--rdzv-endpoint a:b: must be"),
+        ("--nnodes 2 --standalone", "--standalone is for one node"),
+        ("--node-rank 1", "--node-rank 1: with one node it can only be 0"),
+        ("--nnodes 2 --rdzv-backend etcd3 --rdzv-id a", "needs --rdzv-endpoint"),
+        ("--nnodes 2 --rdzv-backend etcd --rdzv-endpoint a", "v2 API"),
+        ("--nnodes 2 --rdzv-backend zookeeper", "must be etcd3, c10d or static"),
+        ("--nnodes 2 --rdzv-backend etcd3 --rdzv-endpoint a", "give the job an --rdzv-id"),
+        (ETCD.replace("id a", "id a/b"), "'a/b': must be up to 200 printable characters"),
+        (ETCD.replace("id a", "id torchrun"), "is reserved"),
+        (f"{ETCD} --rdzv-conf lease=0", "lease=0"),
+        (f"{ETCD} --rdzv-conf lease=soon", "lease=soon"),
+        (
+            f"{ETCD} --rdzv-conf join_timeout=soon",
+            "join_timeout=soon: must be a positive number",
+        ),
+        (
+            f"{ETCD} --rdzv-conf join_timeout=0",
+            "join_timeout=0: must be a positive number",
+        ),
+        (f"{ETCD} --rdzv-conf cert=none.pem", "cert"),
+        (f"{ETCD} --min-world-size 5", "more than the 4 ranks"),
+        (f"{ETCD} --local-addr 203.0.113.7", "is not an address of this machine"),
+        (f"{ETCD} --port-range 9-1", "must be LOW-HIGH"),
+        (f"{ETCD} --inject kill:rank=4", "the highest rank is 3"),
+        (f"{C10D} --rdzv-conf is_host=maybe", "is_host"),
+        (f"{C10D} --rdzv-conf secret_file=none", "secret_file=none: cannot be read"),
+        (
+            f"{C10D} --rdzv-conf secret_file=train.py",
+            "secret_file=train.py: its first line is empty",
+        ),
+        (f"{ETCD} --rdzv-conf secret_file=train.py", "secret_file=… belongs to another"),
+    ],
+)
+def test_one_line_says_what_is_wrong(parse: Any, arguments: str, message: str) -> None:
+    with pytest.raises(ConfigError) as raised:
+        parse(arguments)
+    assert message in " ".join(str(raised.value).split())
+
+
+@pytest.mark.parametrize("where", ["", C10D, ETCD])
+def test_unknown_keys_are_ignored(
+    parse: Any, capsys: pytest.CaptureFixture[str], where: str
+) -> None:
+    options = parse(f"{where} --rdzv-conf 'jion_timeout=5,password_=secret,timeout=7'")
+    assert options.config.min_nodes_timeout_s == 7
+    assert capsys.readouterr().err == (
+        "resilient-run: ignoring the quotes around the value of --rdzv-conf\n"
+        "resilient-run: ignoring unknown keys of --rdzv-conf: jion_timeout (did you mean "
+        "join_timeout?), password_ (did you mean password?)\n"
+    )
+
+
+def test_etcd(parse: Any) -> None:
+    options = parse(
+        f"{ETCD},[::1]:1234 --nproc-per-node 2 --rdzv-conf "
+        "lease=5,join_timeout=60,last_call_timeout=0,grow_delay=1,close_timeout=3,prefix=/x "
+        "--local-addr 127.0.0.1 --port-range 29500-29600 --master-port 29501"
+    )
+    meeting = options.rendezvous
+    assert (meeting.backend, meeting.run_id, meeting.ttl_s) == ("etcd3", "a", 5)
+    assert meeting.etcd.endpoints == ("127.0.0.1:2379", "[::1]:1234")
+    assert meeting.etcd.prefix == "/x"
+    assert meeting.spec["--nnodes"] == "2:4"
+    assert meeting.spec["the script and its arguments"] == "train.py"
+    assert (options.config.min_nodes, options.config.max_nodes) == (2, 4)
+    assert (options.config.min_nodes_timeout_s, options.config.last_call_s) == (60, 0)
+    assert options.config.grow_delay_s == 1
+    assert (options.host, options.interface) == ("127.0.0.1", "lo")
+    assert (options.ports, options.master_port) == (range(29500, 29601), 29501)
+    assert options.node_config.fence_margin_s == 1.25
+    again = parse(ETCD)  # a second agent of that job on this host
+    assert again.node == f"{options.node}.2"
+
+
+def test_c10d_and_static(parse: Any) -> None:
+    served = parse("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1").rendezvous
+    assert (served.backend, served.host, served.port) == (
+        "c10d",
+        "127.0.0.1",
+        rendezvous_options.DEFAULT_PORT,
+    )
+    assert served.is_host is None and served.run_id == "none"
+    for rank in (0, 1):
+        static = parse(f"--nnodes 2 --node-rank {rank} --master-addr ::1 --master-port 29777")
+        found = static.rendezvous
+        assert (found.backend, found.host, found.port) == ("c10d", "::1", 29777)
+        assert found.is_host is (rank == 0)
+        assert static.master_port == 0
+
+
+@pytest.mark.security
+def test_the_secret_comes_from_a_file_or_from_the_environment(
+    parse: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secret = "0123456789abcdef"
+    assert parse(C10D).rendezvous.secret == b""
+    Path("secret").write_text(f"{secret}\n")
+    options = parse(f"{C10D} --rdzv-conf secret_file=secret")
+    assert options.rendezvous.secret == secret.encode()
+    assert secret not in repr(options)
+    monkeypatch.setenv("RESILIENT_RDZV_SECRET", secret[::-1])
+    assert parse(C10D).rendezvous.secret == secret[::-1].encode()
+    assert "RESILIENT_RDZV_SECRET" not in os.environ  # workers do not inherit it
+    for too_short in ("", "0123456789"):
+        monkeypatch.setenv("RESILIENT_RDZV_SECRET", too_short)
+        with pytest.raises(ConfigError, match=r"RESILIENT_RDZV_SECRET: .*openssl rand -hex 32"):
+            parse(C10D)
+
+
+def test_one_node_meets_nobody(parse: Any) -> None:
+    for arguments in ("", "--standalone", "--nnodes 1 --rdzv-backend c10d --rdzv-endpoint a:0"):
+        options = parse(arguments)
+        assert options.rendezvous.backend == "memory"
+        assert options.config.max_nodes == 1
+        assert options.host == "127.0.0.1"
+
+
+BASE = f"{C10D} --checkpoint-dir ck --checkpoint-every 2 --log-dir logs"
+OTHER_VALUES = {
+    "N": "2", "STEPS": "2", "SECONDS": "7", "TIME": "7", "--spares": "0", "--node-rank": "1",
+    "--nnodes": "2:3", "--rdzv-backend": "static", "--rdzv-endpoint": "127.0.0.2",
+    "--checkpoint-every": "4", "--checkpoint-keep": "3", "--rendezvous-timeout": "70",
+    "--replace": "no", "--slow-ranks": "off", "--start-method": "spawn", "--numa-binding": "node",
+    "--signals-to-handle": "SIGTERM", "--local-addr": "127.0.0.1", "--inject": "kill:rank=0",
+    "--health-check": "json:loads", "--logs-specs": "default",
+}  # fmt: skip
+"""A value that differs from `BASE`, by the name or the placeholder of an option. Otherwise 1."""
+
+
+@pytest.mark.parametrize(
+    "option",
+    # --standalone is for one node.
+    [one for one in OPTIONS if one.scope in (JOB, NODE) and one.name != "--standalone"],
+    ids=lambda option: option.name,
+)
+def test_nodes_compare_the_options_of_the_job_and_no_others(
+    parse: Any, option: Option, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An option that changes what a leader decides by must not have the scope of a node."""
+    monkeypatch.setattr(cli, "_make_launch", lambda args: None)  # train.py is no module or command
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: name)  # zstandard is optional
+    placeholder = option.usage.partition(" ")[2]
+    value = placeholder and OTHER_VALUES.get(option.name, OTHER_VALUES.get(placeholder, "1"))
+    theirs, mine = parse(BASE), parse(f"{BASE} {option.name} {value}")
+    if option.scope == JOB:
+        with pytest.raises(ConfigError, match=f"than this one: {option.name} [^,]*$"):
+            check_spec(theirs.rendezvous.spec, mine.rendezvous.spec)
+    else:
+        check_spec(theirs.rendezvous.spec, mine.rendezvous.spec)
+        assert (mine.config, mine.limits) == (theirs.config, theirs.limits)
+
+
+@pytest.mark.parametrize(
+    ("theirs", "mine", "difference"),
+    [
+        ("", "--checkpoint-dir a", "--checkpoint-dir 'a directory' (theirs: not given)"),
+        ("", "--memory-checkpoint-every 0", "--memory-checkpoint-every '0' (theirs: not given)"),
+        ("", "--rdzv-conf lease=5", "--rdzv-conf lease '5' (theirs: '10')"),
+        ("", "--rdzv-conf timeout=5", "--rdzv-conf join_timeout '5' (theirs: '600')"),
+        ("", "--rdzv-conf grow_delay=0.5", "--rdzv-conf grow_delay '0.5' (theirs: '30')"),
+        ("--checkpoint-dir a", "--checkpoint-dir b", ""),
+        ("", "--nnodes 2:2 --kill-timeout 10.0 --shutdown-timeout 30", ""),
+        ("", "--rdzv-conf join_timeout=600,connect_timeout=5,is_host=no", ""),
+    ],
+)
+def test_nodes_compare_values_and_not_spellings(
+    parse: Any, theirs: str, mine: str, difference: str
+) -> None:
+    specs = [parse(f"{C10D} {more}").rendezvous.spec for more in (theirs, mine)]
+    if difference:
+        with pytest.raises(ConfigError) as raised:
+            check_spec(*specs)
+        assert str(raised.value).endswith(f"than this one: {difference}")
+    else:
+        check_spec(*specs)
+
+
+def test_nodes_compare_a_timeout_from_the_environment(
+    parse: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "7.5")
+    assert parse(C10D).rendezvous.spec["--shutdown-timeout"] == "7.5"
+
+
+@pytest.mark.security
+def test_nodes_do_not_send_each_other_the_password(parse: Any) -> None:
+    spec = parse(f"{ETCD} --rdzv-conf user=me,password=hidden").rendezvous.spec
+    assert "hidden" not in repr(spec)

@@ -1,0 +1,58 @@
+"""The session of a node continues after it has missed changes of the rendezvous."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+from resilient.control.cluster import node
+from resilient.control.cluster.log import Change
+from resilient.rendezvous import Compacted
+from resilient.rendezvous.memory import MemoryRendezvous
+from resilient_run.agent.session import Presence, RendezvousSession
+from tests.support.waiting import wait_until_async
+
+
+class Forgetful(MemoryRendezvous):
+    """A connection whose watch is compacted at the next change after `misses` is set."""
+
+    misses = False
+
+    async def watch(self, *, reports: bool = True) -> AsyncIterator[Change]:
+        assert not reports, "a node that does not lead needs no reports"
+        async for change in super().watch(reports=reports):
+            if self.misses:
+                self.misses = False
+                raise Compacted("changes were missed")
+            yield change
+
+
+def test_a_node_does_not_wait_for_a_leader_whose_end_it_has_missed() -> None:
+    async def test() -> None:
+        rendezvous, events, living = Forgetful(ttl_s=1000.0), [], {"a"}
+        leader = await rendezvous.register("a", 1, address="a:1")
+        await rendezvous.campaign(leader)
+
+        async def reaches(name: str, address: str) -> bool:
+            return name in living
+
+        def feed(event: node.NodeEvent) -> None:
+            events.append(type(event))
+            if isinstance(event, node.LeaseEnded):
+                session.register()
+
+        session = RendezvousSession(
+            rendezvous, Presence("b", 1), feed=feed, fail=events.append, say=print, reaches=reaches
+        )
+        session.start()
+        session.register()
+        await wait_until_async(lambda: session.leader == "a" and session.lease, "it has joined")
+        rendezvous.misses = True
+        living.clear()
+        assert session.lease is not None
+        for lease in (leader, session.lease):
+            rendezvous.store.leave(lease, certain=False)
+        await wait_until_async(lambda: events.count(node.Registered) == 2, "it registers again")
+        await session.end(certain=True)
+
+    asyncio.run(test())

@@ -1,0 +1,62 @@
+"""Runs `resilient check` with launchers that are forked from the warm server."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from resilient.check import command
+from resilient.check.records import VARIABLE
+from resilient.cli import main
+from tests.support.waiting import wait_at_most
+from tests.support.warm import WarmServer
+
+_MAINS = {"resilient_run": "resilient_run.cli:main"}
+
+
+class Verdict(NamedTuple):
+    """The result of a check. `rows` has the results of the table by the first words of the runs."""
+
+    code: int
+    rows: dict[str, str]
+    text: str
+
+
+@pytest.fixture(name="check")
+def check_fixture(
+    warm: WarmServer,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> Callable[..., Verdict]:
+    """Return a function that checks a script in an empty directory, which must stay empty."""
+
+    def execute(module, arguments, environment, directory, output, timeout_s):
+        if module not in _MAINS:  # torchrun forks its ranks, so that they need not import torch
+            arguments = ["--run-path", "--start-method=fork", *arguments]
+        with open(output, "w") as file:
+            function, trial = _MAINS.get(module, f"{module}:main"), environment[VARIABLE]
+            pid = warm.fork(
+                function, [arguments], [file.fileno()] * 2, directory, {VARIABLE: trial}
+            )
+        if not wait_at_most(timeout_s, lambda: warm.status_of(pid) is not None):
+            os.killpg(pid, signal.SIGKILL)
+        return warm.status_of(pid)
+
+    def check(*arguments: object) -> Verdict:
+        code = main(["check", "--timeout=100", *map(str, arguments)])
+        captured = capsys.readouterr()
+        assert not list(Path.cwd().iterdir())
+        table = captured.out.split("\n\n")[1].splitlines()
+        rows = {" ".join(line.split()[:2]): line[30:] for line in table}
+        return Verdict(code, rows, " ".join((captured.out + captured.err).split()))
+
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    monkeypatch.setattr(command, "execute", execute)
+    return check

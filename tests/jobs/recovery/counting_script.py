@@ -1,0 +1,166 @@
+"""A script in which each value of an aborted collective shows at once.
+
+Each right step lowers the weight by exactly 12, and each collective of the script itself adds
+exactly 1 to a protected sum. Every rank checks both whenever the state counts as committed, and
+describes a wrong one in the file `wrong`. The control thread of rank 0 hears late of each abort.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+import resilient
+from resilient.training.votes import Votes
+from resilient.worker.agent_client import AgentClient
+from tests.support.waiting import ENDLESS, is_last_step, wait_at_most
+
+PLACES = ("optimizer", "after-step", "subgroup", "message", "section", "task")
+GRADIENT = 12.0  # the shares of three and of four ranks have no rounding error
+STRUCK_STEP = 5
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--out", type=Path, required=True)
+parser.add_argument("--steps", type=int, default=0, help="0: until the test says so")
+parser.add_argument("--late-s", type=float, default=0.03, help="of the control thread of rank 0")
+parser.add_argument("--collectives", nargs="*", choices=PLACES, default=[], help="in each step")
+parser.add_argument("--strike", help="rank 1 dies once, instead of joining this collective")
+parser.add_argument("--no-votes", action="store_true", help="each rank trusts its own results")
+parser.add_argument("--odd-section", choices=("alone", "fails"), help="what rank 1 does in it")
+ARGS = parser.parse_args()
+
+
+def on_abort_late(client: AgentClient, abort, on_abort=AgentClient._on_abort) -> None:
+    time.sleep(ARGS.late_s if os.environ.get("RANK") == "0" else 0)
+    on_abort(client, abort)
+
+
+AgentClient._on_abort = on_abort_late
+if ARGS.no_votes:
+    Votes.wait_for_all = lambda votes, *_: votes._wait_for_device()
+    Votes._cast = lambda *_: None
+    Votes._is_confirmed = lambda votes: True
+
+
+class Sum:
+    def __init__(self) -> None:
+        self.value, self.num_terms = 0.0, 0
+
+    def add(self, term: float) -> None:
+        self.value += term
+        self.num_terms += 1
+
+    def state_dict(self) -> dict:
+        return dict(vars(self))
+
+    def load_state_dict(self, state: dict) -> None:
+        vars(self).update(state)
+
+
+def note(name: str, text: str) -> None:
+    with open(ARGS.out / name, "a") as file:
+        print(text, file=file)
+
+
+@resilient.train
+def main(job: resilient.Job) -> None:
+    net = torch.nn.Linear(8, 1, bias=False, device=job.device)
+    torch.nn.init.zeros_(net.weight)
+    model, optimizer, total = DDP(net), torch.optim.SGD(net.parameters(), lr=1.0), Sum()
+    inputs = torch.full((1, 8), GRADIENT, device=job.device)
+    first_three = dist.new_group([0, 1, 2]) if "subgroup" in ARGS.collectives else None
+
+    def is_struck(place: str) -> bool:
+        return (place, job.generation) == (ARGS.strike, 0) and job.step >= STRUCK_STEP
+
+    def before(place: str) -> None:
+        """Let rank 1 die when the next rank of the ring waits for it on its device."""
+        if is_struck(place) and job.rank == 1:
+            wait_at_most(60, (ARGS.out / "launched-2").exists)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def read(place: str, result: torch.Tensor, expected: float) -> float:
+        if is_struck(place):
+            note(f"launched-{job.rank}", place)
+        value = result.min().item()
+        if value != expected:
+            note(f"garbage-{job.rank}", f"{place}: {value}")
+        return value
+
+    def add_one(place: str) -> None:
+        """Add 1 to the sum, by way of a collective."""
+        if place not in ARGS.collectives and not is_struck(place):
+            return
+        one, size = torch.ones(1, device=job.device), 1
+        before(place)
+        if place == "message":  # from rank 1 around the ring to rank 0
+            if job.rank != 1:
+                dist.recv(one.zero_(), (job.rank - 1) % job.world_size)
+            if job.rank != 0:
+                dist.send(one, (job.rank + 1) % job.world_size)
+        elif place != "subgroup" or job.rank < 3:
+            group = first_three if place == "subgroup" else None
+            dist.all_reduce(one, group=group)
+            size = dist.get_world_size(group)
+        total.add(read(place, one, size) / size)
+
+    def check() -> None:
+        weights = net.weight.flatten().tolist()
+        if set(weights) != {-GRADIENT * job.step} or total.value != total.num_terms:
+            note("wrong", f"rank {job.rank}, step {job.step}: {weights}, {total.state_dict()}")
+
+    optimizer.register_step_post_hook(lambda *_: add_one("optimizer"))
+    if "task" in ARGS.collectives:
+        job.every(2, lambda: add_one("task"), name="task")
+    job.protect(model=model, optimizer=optimizer, total=total)
+    check()
+    while job.step < (ARGS.steps or ENDLESS):
+        step = job.step
+        if ARGS.strike == "in-place" and step == STRUCK_STEP:  # as local SGD does it
+            before("in-place")
+            dist.all_reduce(net.weight.data, dist.ReduceOp.AVG)
+            read("in-place", net.weight, -GRADIENT * step)
+        before("gradients")
+        model(inputs).sum().backward()
+        if is_struck("gradients"):
+            read("gradients", net.weight.grad, GRADIENT)
+        optimizer.step()
+        optimizer.zero_grad()
+        if is_struck("slow-commit"):
+            if job.rank == 1:
+                wait_at_most(60, lambda: len(list(ARGS.out.glob("stepped-*"))) == 2)
+                os.kill(os.getpid(), signal.SIGKILL)
+            note(f"stepped-{job.rank}", "")
+            wait_at_most(60, lambda: job._call.context.client._num_rounds > 20)  # of the abort
+        if ARGS.odd_section == "fails" or (
+            ARGS.odd_section and (job.rank, step) == (1, STRUCK_STEP)
+        ):
+            with suppress(OSError), job.section("upload"):
+                add_one("section")
+                if ARGS.odd_section == "fails" and job.rank == 1:
+                    raise OSError
+        for place in ("after-step", "subgroup", "message"):
+            add_one(place)
+        if "section" in ARGS.collectives:
+            with job.section("evaluation"):
+                add_one("section")
+        job.commit()
+        check()
+        if not ARGS.steps and is_last_step(ARGS.out, step):
+            break
+    if ARGS.strike == "end":  # the last checkpoint has such changes
+        factor = torch.ones(1, device=job.device)
+        before("end")
+        dist.all_reduce(factor)
+        net.weight.detach().mul_(read("end", factor, job.world_size) / job.world_size)
+
+
+main()

@@ -1,0 +1,142 @@
+"""The private names of the frameworks that the adapters use, and what the adapters refuse.
+
+If a new release of a framework fails here, the test names the part of the adapter to change.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, SequentialSampler
+
+import resilient
+from tests.components.worker.harness import run_alone
+
+pytest.importorskip("accelerate")
+
+
+class Model(nn.Linear):
+    def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
+        return {"loss": super().forward(x).sum() * 0 + 1}
+
+
+def trainer_of_transformers(out: str, **options: Any) -> Any:
+    from transformers import Trainer, TrainingArguments
+
+    args = TrainingArguments(out, max_steps=3, use_cpu=True, save_strategy="no", **options)
+    return Trainer(Model(1, 1), args, train_dataset=[{"x": torch.ones(1)}] * 24)
+
+
+def check_transformers(out: str) -> None:
+    trainer = trainer_of_transformers(out, logging_steps=2)
+    run_epoch, log, sums = trainer._run_epoch, trainer._maybe_log_save_evaluate, []
+    shared = ["model", "trial", "epoch", "ignore_keys_for_eval", "start_time"]
+    assert list(inspect.signature(log).parameters) == [
+        "tr_loss", "grad_norm", *shared, "learning_rate",
+    ]  # fmt: skip
+
+    def check_epoch(**kwargs: Any) -> None:
+        position = {"epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint"}
+        assert kwargs.keys() >= {*shared, *position, "steps_in_epoch"}
+        run_epoch(**kwargs)
+
+    def note_sums(*args: Any, **kwargs: Any) -> None:
+        logged = trainer._total_loss_scalar, trainer._globalstep_last_logged
+        sums.append((trainer._tr_loss.item(), *logged))
+        log(*args, **kwargs)
+
+    trainer._run_epoch, trainer._maybe_log_save_evaluate = check_epoch, note_sums
+    trainer.train()
+    assert sums == [(1, 0, 0), (2, 0, 0), (1, 2, 2), (1, 2, 2)]  # three steps, and the epoch
+    assert trainer._initial_num_input_tokens_seen == trainer._initial_global_step == 0
+
+
+def check_trl(out: str) -> None:
+    import trl
+
+    for kind in (trl.SFTTrainer, trl.DPOTrainer, trl.GRPOTrainer):
+        names = inspect.unwrap(kind.__init__).__code__.co_names
+        assert {"_metrics", "_total_train_tokens"} <= set(names)
+        assert ("_buffered_inputs" in names) == (kind is trl.GRPOTrainer)
+
+
+def check_accelerate(out: str) -> None:
+    from accelerate import Accelerator, state
+
+    @resilient.train
+    def main(job: resilient.Job) -> None:
+        early, late, forgotten = (job.loader(range(16), 2, num_replicas=2) for _ in range(3))
+        assert len(early) == 4
+        accelerator = Accelerator(cpu=True)
+        assert len(late) == len(forgotten) == 8
+        assert accelerator.prepare(late) is late and len(late) == 4
+        with pytest.raises(resilient.ConfigError, match="create the Accelerator first"):
+            accelerator.prepare(early)
+        with pytest.raises(resilient.ConfigError, match=r"pass the loader to accelerator\.prepare"):
+            job.protect(loader=forgotten)
+
+    main()
+    state.AcceleratorState._reset_state(reset_partial_state=True)
+    state.GradientState._reset_state()
+    assert not state.PartialState._shared_state and not state.GradientState._shared_state
+
+
+def check_lightning(out: str) -> None:
+    import lightning
+    from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
+
+    sampler, sums = SequentialSampler([0]), []
+    assert DistributedSamplerWrapper(sampler, num_replicas=2, rank=0).dataset._sampler is sampler
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch: torch.Tensor) -> None:
+            self.log("size", batch.sum(), on_epoch=True, batch_size=1)
+            assert self.trainer.fit_loop._data_fetcher.prefetch_batches == 1
+            (metric,) = self.trainer.fit_loop.epoch_loop._results.values()
+            sums.append((metric.value.item(), metric.cumulated_batch_size.item(), metric.has_reset))
+
+        def configure_optimizers(self) -> None:
+            return None
+
+    options = {"accelerator": "cpu", "logger": False, "enable_checkpointing": False}
+    lightning.Trainer(max_epochs=1, **options).fit(Module(), DataLoader([2.0, 3.0]))
+    assert sums == [(2, 1, False), (5, 2, False)]
+
+
+def check_refusals(out: str) -> None:
+    import lightning
+
+    @resilient.train
+    def main(job: resilient.Job) -> None:
+        with pytest.raises(resilient.ConfigError, match="does not support auto_find_batch_size"):
+            job.adapt(trainer_of_transformers(out, auto_find_batch_size=True))
+        trainer = trainer_of_transformers(out)
+        trainer.get_train_dataloader = lambda: DataLoader([0], batch_size=None)
+        job.adapt(trainer)
+        with pytest.raises(resilient.ConfigError, match="DataLoader with a batch_size"):
+            trainer.train()
+        with pytest.raises(resilient.ConfigError, match="BackboneFinetuning freezes parameters"):
+            callbacks = [lightning.pytorch.callbacks.BackboneFinetuning()]
+            job.adapt(lightning.Trainer(strategy="ddp", callbacks=callbacks, logger=False))
+        sys.modules["transformers"].__version__ = "4.57.0"
+        with pytest.raises(resilient.ConfigError, match="install 'transformers>=5"):
+            job.adapt(trainer)
+
+    main()
+
+
+@pytest.mark.parametrize("name", ["transformers", "trl", "accelerate", "lightning", "refusals"])
+def test_contract(warm, tmp_path, name):
+    """Each check has its own process, because the frameworks keep state in the process."""
+    assert "checked" in run_alone(warm, tmp_path / "log", Path(__file__), name, str(tmp_path))
+
+
+if __name__ == "__main__":
+    globals()[f"check_{sys.argv[1]}"](sys.argv[2])
+    print("checked")

@@ -1,0 +1,94 @@
+"""The frameworks train with FSDP2, and go on after a fault as if nothing had happened.
+
+Accelerate, and therefore the Trainer, shards a model only on GPUs.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.jobs.recovery.frameworks.runs import (
+    PLACES,
+    arguments_for,
+    assert_close,
+    dies,
+    finish,
+    options,
+)
+from tests.jobs.recovery.harness import assert_same_state
+from tests.support.forms import on_gpus
+
+pytestmark = [pytest.mark.any_device, pytest.mark.slow]
+
+NAMES = [on_gpus("trainer"), on_gpus("accelerate"), "lightning"]
+MIXED = {
+    "bf16": True,
+    "gradient_accumulation_steps": 2,
+    "optim": "sgd",
+    "fsdp_config": {"activation_checkpointing": True},
+}
+
+
+@pytest.mark.parametrize(
+    "name, arguments",
+    [
+        on_gpus("trainer", []),
+        on_gpus("trainer", [options(**MIXED)]),
+        on_gpus("accelerate", ["--accumulate=2", "--precision=bf16"]),
+        ("lightning", []),
+    ],
+    ids=["trainer", "trainer with bf16", "accelerate", "lightning"],
+)
+def test_killed_ranks_change_no_bit(launch, name, arguments):
+    unbroken = finish(launch, name, "--fsdp", *arguments)
+    held = [its for event in unbroken.events("WorkerFinished") for its in event["state_copies"]]
+    assert sorted((its["shard"], its["num_shards"]) for its in held) == [(0, 2), (1, 2)], held
+    faults = ["--inject=kill:rank=0,step=18"]
+    run = finish(launch, name, "--fsdp", *arguments, *dies(*PLACES[name]), faults=faults)
+    assert run.generations == 2 + len(PLACES[name]), run.text()
+    assert_same_state(run, unbroken)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_model_is_that_of_the_framework_alone_also_on_fewer_ranks(launch, name):
+    expected = finish(
+        launch, name, "--plain", "--in-order", *arguments_for(name, 16, 1), num_ranks=1
+    )
+    arguments = ("--fsdp", "--in-order", *arguments_for(name, 4, 2))
+    assert_close(finish(launch, name, *arguments), expected)
+    faults = ["--replace=no", "--inject=kill:rank=0,step=7"]
+    run = finish(launch, name, *arguments, faults=faults)
+    assert run.generations == 2, run.text()
+    assert_close(run, expected)
+
+
+@pytest.mark.parametrize(
+    "name, checkpoint",
+    [
+        on_gpus("trainer", "checkpoint-70"),
+        # Lightning loads a part of a sharded checkpoint to the first GPU on every rank.
+        pytest.param("lightning", "*step=19.ckpt", marks=pytest.mark.cpu_only),
+    ],
+)
+def test_a_checkpoint_of_the_framework(launch, name, checkpoint):
+    arguments = ["--fsdp", "--no-dropout", *(["--no-stop"] if name == "lightning" else [])]
+    unbroken = finish(launch, name, *arguments)
+    (path,) = unbroken.out.glob(f"checkpoints/{checkpoint}")
+    faults = ["--inject=kill:rank=1,step=3"]
+    run = finish(launch, name, *arguments, f"--resume={path}", faults=faults)
+    assert run.generations == 2, run.text()
+    assert_close(run, unbroken)
+
+
+@pytest.mark.parametrize(
+    "name, argument, line",
+    [
+        on_gpus("trainer", options(fsdp_config={"version": 1}), "FSDP1"),
+        on_gpus("accelerate", "--fsdp-version=1", "FSDP1"),
+        ("lightning", "--default-mesh", "job.adapt() does not support tensor parallelism"),
+    ],
+    ids=["trainer", "accelerate", "lightning"],
+)
+def test_other_kinds_of_sharding_are_refused(launch, name, argument, line):
+    run = finish(launch, name, "--fsdp", argument, code=2)
+    assert line in run.stderr and "Traceback" not in run.stderr, run.text()

@@ -1,0 +1,36 @@
+"""The program at the top of each framework's page is the example, and it loses a rank."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.support.warm import ROOT
+
+pytestmark = pytest.mark.any_device
+
+PAGES = {
+    "huggingface-trainer": ("transformers", "hf_trainer"),
+    "accelerate": ("accelerate", "accelerate_loop"),
+    "lightning": ("lightning", "lightning_trainer"),
+}
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_the_program_of_the_page_loses_a_rank(launch, page):
+    package, name = PAGES[page]
+    pytest.importorskip(package)
+    script = ROOT / "examples" / f"{name}.py"
+    program = script.read_text().partition('"""\n\n')[2]
+    text = (ROOT / "docs" / f"{page}.md").read_text()
+    assert re.findall(r"^```python\n(.*?)^```$", text, re.M | re.S)[0] == program
+    unbroken = launch(script=script, num_ranks=2).wait()
+    assert re.search(r"^(loss after|accuracy|epoch 2:) ", unbroken.stdout, re.M), unbroken.text()
+    run = launch("--inject=kill:rank=1,step=100", script=script, num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    assert results(run.stdout) == results(unbroken.stdout)
+
+
+def results(printed: str) -> list[str]:
+    return [line for line in printed.splitlines() if line.startswith(("loss", "accuracy", "epoch"))]

@@ -1,0 +1,223 @@
+"""Runs `resilient-run` with real faults, and compares the result with a run without faults."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import torch
+
+from resilient.control.model import Plan
+from tests.jobs.launcher.harness import Launcher, wait_steps_to_the_end
+from tests.support.waiting import wait_until
+
+SCRIPT = Path(__file__).with_name("train_script.py")
+EXACT = Path(__file__).with_name("exact_script.py")
+
+
+@dataclass
+class Run:
+    """A finished run.
+
+    Attributes:
+        journal: its events as JSON values, in order.
+        wall_s: how long the command took.
+    """
+
+    code: int
+    stdout: str
+    stderr: str
+    out: Path
+    journal: list[dict]
+    wall_s: float
+
+    def events(self, kind: str) -> list[dict]:
+        return [line["event"] for line in self.journal if line.get("event", {}).get("type") == kind]
+
+    def effects(self, kind: str) -> list[dict]:
+        return [e for line in self.journal for e in line.get("effects", ()) if e["type"] == kind]
+
+    def plans(self) -> list[Plan]:
+        return [msgspec.convert(effect["plan"], Plan) for effect in self.effects("PublishPlan")]
+
+    @property
+    def generations(self) -> int:
+        return len(self.effects("PublishPlan"))
+
+    def text(self) -> str:
+        return f"exit code {self.code}\n--- stdout\n{self.stdout}\n--- stderr\n{self.stderr}"
+
+
+class Launch:
+    """A running job. The constructor starts `resilient-run`, and `wait` returns the result."""
+
+    def __init__(
+        self,
+        launcher: Launcher,
+        *options: str,
+        script: Path | str = SCRIPT,
+        arguments: tuple[str, ...] = (),
+        num_ranks: int = 4,
+        env: dict[str, str] | None = None,
+    ) -> None:
+        self._launcher = launcher
+        self.out = launcher.base / f"run{len(launcher.runs)}"
+        self._started_s = time.monotonic()
+        self.process = launcher(
+            "--standalone",
+            f"--nproc-per-node={num_ranks}",
+            *options,
+            script,
+            *(("--out", self.out) if SCRIPT.parent in Path(script).parents else ()),
+            *arguments,
+            env=env,
+        )
+
+    def ended(self) -> bool:
+        self.process.pump()
+        return self.process.status is not None
+
+    def wait_until(self, condition: Callable[[], object], what: str) -> None:
+        """Wait until the condition holds. Fail if the job ends first."""
+        wait_until(lambda: condition() or self.ended(), what, self.output)
+        assert condition() or not self.ended(), f"ended before {what}\n{self.output()}"
+
+    def output(self) -> str:
+        return self.process.stdout + self.process.stderr
+
+    def journal(self) -> list[dict]:
+        paths = list(self.out.glob("logs/*/journal.jsonl"))
+        lines = paths[0].read_bytes().split(b"\n") if paths else [b""]
+        return [json.loads(line) for line in lines[:-1]]
+
+    def wait(self, timeout_s: float = 90) -> Run:
+        wait_until(self.ended, "the job ends", self.output, timeout_s)
+        return Run(
+            self.process.status,
+            self.process.stdout,
+            self.process.stderr,
+            self.out,
+            self.journal(),
+            time.monotonic() - self._started_s,
+        )
+
+    def wait_steps_to_the_end(self) -> Run:
+        wait_steps_to_the_end(self.ended, self.out, self.output)
+        return self.wait()
+
+    def signal(self, signum: int) -> None:
+        os.kill(self.process.pid, signum)
+
+    def assert_nothing_left(self) -> None:
+        """Check that all known descendants of the agents of this test have ended."""
+        wait_until(lambda: not self._launcher.left(), "nothing is left", self._launcher.left)
+
+
+GATE = 10
+
+
+def at_gate(
+    launch: Callable[..., Launch],
+    *options: str,
+    arguments: tuple[str, ...] = (),
+    num_ranks: int = 4,
+) -> Launch:
+    """Start a job, and wait until every rank is in the step GATE and waits for `open_gate`."""
+    job = launch(*options, arguments=("--gate", str(GATE), *arguments), num_ranks=num_ranks)
+
+    def ranks_there() -> int:
+        lines = [path.read_text() for path in job.out.glob("samples-*.txt")]
+        return sum(text.startswith(f"{GATE} ") or f"\n{GATE} " in text for text in lines)
+
+    job.wait_until(lambda: ranks_there() == num_ranks, f"{num_ranks} ranks in step {GATE}")
+    return job
+
+
+def open_gate(job: Launch, timeout_s: float = 90) -> Run:
+    """Let the ranks go on, and return the finished run."""
+    (job.out / "go").touch()
+    return job.wait(timeout_s)
+
+
+def kill_at_once(job, *ranks: int) -> None:
+    """Kill these ranks at the same moment, by stopping all of them before the first kill."""
+    pids = job.process.pids()
+    for rank in ranks:
+        os.kill(pids[rank], signal.SIGSTOP)
+    for rank in ranks:
+        with suppress(ProcessLookupError):  # the agent kills stopped ranks after the first death
+            os.kill(pids[rank], signal.SIGKILL)
+
+
+def launched(
+    launch: Callable[..., Launch],
+    *options: str,
+    arguments: tuple[str, ...] = (),
+    num_ranks: int = 4,
+) -> Run:
+    """Run exact_script.py, check that the job succeeds, and return the run."""
+    job = launch(*options, script=EXACT, arguments=arguments, num_ranks=num_ranks)
+    run = job.wait()
+    assert run.code == 0, run.text()
+    return run
+
+
+def final_state(out: Path, rank: int = 0) -> dict:
+    return torch.load(out / f"final-{rank}.pt", map_location="cpu", weights_only=True)
+
+
+def entries_of(run: Run, rank: int) -> list[dict]:
+    """Return what train_script.py has noted about this rank in each generation."""
+    return list(map(json.loads, (run.out / f"entries-{rank}.jsonl").read_text().splitlines()))
+
+
+def flatten(state: object, name: str = "") -> dict[str, object]:
+    if isinstance(state, dict):
+        items = list(state.items())
+    elif isinstance(state, (list, tuple)):
+        items = list(enumerate(state))
+    else:
+        return {name: state}
+    return {k: v for key, value in items for k, v in flatten(value, f"{name}.{key}").items()}
+
+
+def assert_same_state(run: Run, unbroken: Run, *, tolerance: float | None = None) -> None:
+    """Check that both runs end with the same parameters, buffers and optimizer state.
+
+    Without a tolerance, the tensors must be bitwise equal.
+    """
+    for rank in sorted(int(p.stem.split("-")[1]) for p in run.out.glob("final-*.pt")):
+        same_rank = rank if (unbroken.out / f"final-{rank}.pt").exists() else 0
+        got = flatten(final_state(run.out, rank))
+        expected = flatten(final_state(unbroken.out, same_rank))
+        assert got.keys() == expected.keys()
+        for name, value in expected.items():
+            if name == ".rank":
+                continue
+            if not isinstance(value, torch.Tensor):
+                assert got[name] == value, (rank, name, got[name], value)
+            elif tolerance is None:
+                assert torch.equal(got[name], value), f"rank {rank}: {name} differs"
+            else:
+                torch.testing.assert_close(got[name], value, rtol=tolerance, atol=tolerance)
+
+
+def samples_by_step(out: Path) -> dict[int, list[int]]:
+    """Return the sorted sample indexes of each step, from the last generation that ran the step."""
+    seen: dict[int, dict[int, list[int]]] = {}
+    for path in out.glob("samples-*.txt"):
+        for line in path.read_text().split("\n")[:-1]:
+            step, generation, _, *indexes = map(int, line.split())
+            seen.setdefault(step, {}).setdefault(generation, []).extend(indexes)
+    return {step: sorted(by[max(by)]) for step, by in seen.items()}
+
+
+def assert_same_samples(run: Run, unbroken: Run) -> None:
+    assert samples_by_step(run.out) == samples_by_step(unbroken.out)

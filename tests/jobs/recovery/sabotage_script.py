@@ -1,0 +1,86 @@
+"""Runs another script of the tests, and causes a fault that only a GPU can have."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import runpy
+import signal
+import sys
+from pathlib import Path
+
+import torch
+
+from resilient import Job
+from resilient.devices import groups, nccl
+from tests.support.waiting import wait_at_most
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--out", type=Path, required=True)
+parser.add_argument("--set", action="append", default=[], metavar="VARIABLE=VALUE")
+parser.add_argument(
+    "--creation",
+    metavar="GROUP:HOW",
+    help="rank 0 dies, raises or stops when the others create this communicator a second time",
+)
+parser.add_argument(
+    "--full",
+    choices=("communicator", "set-up", "first-step"),
+    help="the GPU of a survivor is too full for this part of a recovery",
+)
+parser.add_argument("script")
+ARGS = parser.parse_args()
+ballast: list[torch.Tensor] = []
+
+
+def connect(device, is_aborting, group, connect=nccl._connect) -> None:
+    name, _, how = ARGS.creation.partition(":")
+    if group.group_desc == name:
+        with open(ARGS.out / f"creations-{os.environ['RANK']}", "a") as file:
+            file.write(".")
+            is_second = file.tell() == 2
+        if is_second and os.environ["RANK"] == "0":
+            others = [ARGS.out / f"creations-{rank}" for rank in ranks_of(group)]
+            wait_at_most(60, lambda: all(path.stat().st_size == 2 for path in others))
+            if how == "raise":
+                raise OSError("struck while the communicator is created")
+            os.kill(os.getpid(), signal.SIGKILL if how == "kill" else signal.SIGSTOP)
+    connect(device, is_aborting, group)
+
+
+def ranks_of(group) -> list[int]:
+    return group._get_backend(torch.device("cuda")).options.global_ranks_in_group or list(
+        range(group.size())
+    )
+
+
+def take_half(job: Job) -> None:
+    """Take more than half of the GPU, and never free it. So a process can do this only once."""
+    num_bytes = int(0.6 * torch.cuda.mem_get_info()[1])
+    ballast.append(torch.empty(num_bytes, dtype=torch.uint8, device=job.device))
+
+
+def protect(job: Job, protect=Job.protect, **objects) -> None:
+    if ARGS.full == "set-up":
+        take_half(job)
+    protect(job, **objects)
+    if ARGS.full == "first-step":
+        take_half(job)
+
+
+def join(store, rank: int, world_size: int, device: torch.device, join=groups.join) -> None:
+    """Leave 4 MiB free in a process that has trained before."""
+    if torch.cuda.max_memory_allocated():
+        num_bytes = torch.cuda.mem_get_info()[0] - (4 << 20)
+        ballast.append(torch.empty(num_bytes, dtype=torch.uint8, device=device))
+    join(store, rank, world_size, device)
+
+
+if ARGS.creation:
+    nccl._connect = connect
+if ARGS.full == "communicator":
+    groups.join = join
+Job.protect = protect
+os.environ.update(dict(setting.split("=", 1) for setting in ARGS.set), OUT=str(ARGS.out))
+sys.argv = [ARGS.script, "--out", str(ARGS.out)]
+runpy.run_path(ARGS.script, run_name="__main__")

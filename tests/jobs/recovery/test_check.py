@@ -1,0 +1,106 @@
+"""`resilient check` accepts right scripts, and names the first difference of wrong ones."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.jobs.recovery.checking import check_fixture  # noqa: F401
+from tests.support.forms import slow
+from tests.support.warm import ROOT
+
+SCRIPT = Path(__file__).with_name("check_script.py")
+SHORT = "--steps=12"  # the kills come at the steps 4 and 9, and a rank is lost at step 6
+TWO = "--nproc-per-node=2"
+KILLS_OF_TWO = "rank 0", "rank 1"
+
+
+def test_only_the_run_on_fewer_ranks_refutes_a_rate_from_the_world_size(check):
+    code, rows, text = check(TWO, "--steps=18", SCRIPT, "scales")
+    assert code == 1, text
+    assert {rows[run] for run in ("a second", "plain torch", *KILLS_OF_TWO)} == {"equal bits"}, text
+    assert rows["one rank"].startswith("DIFFERS at step 9: optimizer.param_groups.0.lr is 0.0079")
+    assert "job.first_world_size" in text
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_real_command_leaves_nothing_behind(tmp_path):
+    work, temporary = tmp_path / "work", tmp_path / "tmp"
+    work.mkdir(), temporary.mkdir()
+    environment = os.environ | {
+        "PYTHONPATH": f"{ROOT}:{ROOT / 'launcher'}",
+        "TMPDIR": str(temporary),
+        "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "cache"),
+        "PET_CHECKPOINT_DIR": str(work / "checkpoints"),
+    }
+    command = [sys.executable, "-m", "resilient.cli", "check", TWO, SCRIPT]
+    done = subprocess.run(command, env=environment, cwd=work, capture_output=True, text=True)
+    assert done.returncode == 0 and "All runs agree" in done.stdout, done.stdout + done.stderr
+    assert done.stdout.count("equal bits") == 4 and "equal within rounding" in done.stdout
+    assert not list(work.iterdir()) and not list(temporary.iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("habits", "results"),
+    [
+        ("timer", {"one rank": "equal within rounding"}),
+        ("bfloat16", {"one rank": "equal within rounding"}),
+        ("fsdp", {"one rank": "equal within rounding"}),
+        ("shuffles dropout batch-norm", {"one rank": "equal within rounding"}),
+        ("sampler", {"plain torch": "equal"}),
+        ("augments workers", {"plain torch": "equal rates", "one rank": "equal rates"}),
+        ("own-noise", {"rank 0": "equal bits", "one rank": "equal rates"}),
+        ("exact", {"plain torch": "does not apply to exact=True", "one rank": "equal bits"}),
+        ("no-seed", {"a second": "does not repeat itself", "rank 0": "equal bits"}),
+        ("entropy", {"twice with": "does not repeat", "rank 0": "equal within the noise"}),
+    ],
+)
+def test_honest_differences_are_accepted(check, habits, results):
+    code, rows, text = check(SHORT, SCRIPT, *habits.split())
+    assert code == 0, text
+    assert all(rows[run].startswith(result) for run, result in results.items()), text
+
+
+@pytest.mark.parametrize(
+    ("habits", "run", "result", "advice"),
+    [
+        slow("unprotected-counter", "rank 0", "at step 4: optimizer.param_groups.0.lr", "State"),
+        slow("unprotected-counter entropy", "rank 2", "at step 9: optimizer.param", "State"),
+        slow("average", "objects without", "DIFFER after a fault: average", "average=average"),
+        slow("average protected", "one rank", "stats.average", "job.first_world_size"),
+        slow("launcher", "plain torch", "at step 3: the gradient of model.", "bug in resilient"),
+        slow("mean-of-all-ranks", "one rank", "at step 6: the gradient of", "must be a mean"),
+        slow("mean-of-all-ranks dropout batch-norm", "one rank", "at step 6", "must be a mean"),
+        slow("own-batches", "one rank", "at step 6: the samples, and", "Let job.loader()"),
+        slow("own-batches random-batches", "one rank", "10 samples instead of 15", "job.loader()"),
+        slow("negatives", "one rank", "FAILS", "--fixed-size"),
+    ],
+)
+def test_wrong_scripts_are_found(check, habits, run, result, advice):
+    code, rows, text = check(SHORT, SCRIPT, *habits.split())
+    assert code == 1 and result in rows[run] and advice in text, text
+    if run == "one rank":
+        assert rows["rank 0"] == rows["rank 2"] == "equal bits", text
+
+
+@pytest.mark.slow
+def test_a_job_of_fixed_size_may_use_the_world_size(check):
+    code, rows, text = check(TWO, SHORT, "--fixed-size", SCRIPT, "scales")
+    assert code == 0 and "one rank" not in rows, text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [("raise KeyError('no data')", "KeyError: 'no data'"), ("pass", "the script has made 0")],
+)
+def test_a_script_that_does_not_train_is_a_mistake(check, tmp_path, source, message):
+    (tmp_path / "script.py").write_text(source)
+    code, _, text = check(TWO, tmp_path / "script.py")
+    assert code == 2 and message in text, text

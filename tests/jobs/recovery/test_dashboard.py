@@ -1,0 +1,90 @@
+"""A real browser shows the page of a job while a rank is killed, and the page of the report."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+import pytest
+
+from resilient.cli import main as resilient_command
+from tests.jobs.recovery.harness import kill_at_once
+
+playwright = pytest.importorskip("playwright.sync_api")
+CHROMIUM = shutil.which("chromium")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="needs chromium")]
+
+SCRIPT = """
+import os, sys, time, torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.005)
+    loader = job.loader(torch.linspace(-1, 1, 640).view(-1, 4), 4, shuffle=True)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs():
+        for x in loader:
+            time.sleep(0.05)
+            loss = (model(x) - 2).square().mean()
+            loss.backward()
+            job.log(loss=loss)
+            optimizer.step()
+            optimizer.zero_grad()
+        must_end = torch.tensor(int(os.path.exists(sys.argv[1])))
+        torch.distributed.all_reduce(must_end)
+        if must_end:
+            break
+
+main()
+"""
+
+
+@pytest.fixture
+def page():
+    """Return a page of the browser. The test fails if the page has an error or uses the network."""
+    with playwright.sync_playwright() as driver:
+        offline = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+        page = driver.chromium.launch(executable_path=CHROMIUM, args=[offline]).new_page()
+        errors, urls = [], []
+        page.on("pageerror", lambda error: errors.append(error))
+        page.on("request", lambda request: urls.append(request.url))
+        yield page
+    assert not errors
+    assert all(url.startswith(("http://127.0.0.1:", "file:")) for url in urls), urls
+
+
+def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
+    """The screenshots stay in the directory of this test."""
+
+    def wait_for_text(selector: str, text: str) -> None:
+        page.locator(selector, has_text=text).wait_for()
+
+    end = tmp_path / "end"
+    script = launcher.script(SCRIPT)
+    job = launch("--dashboard=0", script=script, arguments=(str(end),), num_ranks=2)
+    job.wait_until(lambda: "the job is shown at" in job.output(), "the address of the page")
+    page.goto(re.findall(r"the job is shown at (\S+)", job.output())[0])
+    wait_for_text("#ranks", "Compute")
+    wait_for_text("#stops", "No fault so far")
+    kill_at_once(job, 1)
+    wait_for_text("#stops", "Rank 1 died (SIGKILL)")
+    wait_for_text("#lost", "first step")
+    wait_for_text("#copies", "memory")
+    wait_for_text("#ranks", "Compute")
+    page.screenshot(path=tmp_path / "desktop.png", full_page=True)
+    page.set_viewport_size({"width": 360, "height": 740})
+    page.screenshot(path=tmp_path / "phone.png", full_page=True)
+    assert page.evaluate("document.documentElement.scrollWidth") == 360
+    end.touch()
+    assert job.wait().code == 0
+
+    report = tmp_path / "report.html"
+    assert resilient_command(["report", "--html", str(report), str(job.process.logs)]) == 0
+    page.goto(report.as_uri())
+    wait_for_text("#state", "Finished")
+    wait_for_text("#stops", "Rank 1 died (SIGKILL)")
+    last_point = page.inner_text("#curve output")
+    page.keyboard.press("Tab")
+    page.keyboard.press("Home")
+    assert page.inner_text("#curve output") != last_point

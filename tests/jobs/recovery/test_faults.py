@@ -1,0 +1,406 @@
+"""Every kind of fault on one machine, with real processes, compared with an unbroken run.
+
+At an unchanged world size "equal" is bitwise: parameters, BatchNorm's buffers, AdamW's moments, on
+every rank, with dropout on each rank's own random numbers.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+
+import pytest
+
+from tests.jobs.launcher.harness import children_of, descendants_of
+from tests.jobs.recovery.harness import (
+    GATE,
+    assert_same_samples,
+    assert_same_state,
+    at_gate,
+    kill_at_once,
+    open_gate,
+)
+from tests.support.forms import slow
+
+pytestmark = pytest.mark.any_device
+
+HANG = "--hang-timeout=2"
+ENTER = "--first-step-timeout=10"
+
+
+def recovered(launch, unbroken, *options, arguments=(), num_ranks=4, generations=2, tolerance=None):
+    """Runs with the options and asserts that the job ended as if nothing had happened."""
+    expected = unbroken(*arguments, num_ranks=num_ranks)
+    job = launch(*options, arguments=arguments, num_ranks=num_ranks)
+    run = job.wait()
+    assert run.code == 0, run.text()
+    expected_generations = generations if isinstance(generations, tuple) else (generations,)
+    assert run.generations in expected_generations, run.text()
+    assert_same_state(run, expected, tolerance=tolerance)
+    assert_same_samples(run, expected)
+    job.assert_nothing_left()
+    return run
+
+
+KINDS = (
+    "kill",
+    "segv",
+    "exit:code=1",
+    "exit:code=0",
+    "raise",
+    "stop",
+    "hang-in-python",
+    "hang-holding-the-GIL",
+)
+
+
+@pytest.mark.parametrize(("first_rank", "kinds"), [(0, KINDS[:-1]), slow(2, KINDS)])
+def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
+    """Each fault hits the next rank, two steps after the last one."""
+    injections = []
+    for number, fault in enumerate(kinds):
+        kind, _, extra = fault.partition(":")
+        where = f"rank={(first_rank + number) % 4},step={2 + 2 * number}"
+        injections.append(f"--inject={kind}:{where}" + (f",{extra}" if extra else ""))
+    run = recovered(launch, unbroken, HANG, *injections, generations=1 + len(kinds))
+    for fault, abort in zip(kinds, run.effects("AbortGeneration"), strict=True):
+        # A rank that hangs is asked to leave the generation before it is killed.
+        num_asked = 4 if fault.startswith("hang") else 3
+        assert len(abort["workers"]) == num_asked, (fault, abort)
+    place = r"(?:is stopped \(SIGSTOP\)|has been in main \(train_script\.py:\d+\) for \d+ s)"
+    began = re.findall(rf"recovery \d: rank (\d) {place}; ranks? .* waits? for it", run.stderr)
+    hung = range(first_rank + kinds.index("stop"), first_rank + len(kinds))
+    assert began == [str(rank % 4) for rank in hung], run.text()
+    (raised,) = (e for e in run.events("WorkerFailed") if "injected fault" in e["error"]["text"])
+    gone = {tuple(event["worker"]) for event in run.events("WorkerExited") if event["status"]}
+    assert tuple(raised["worker"]) not in gone, "the process that raised enters again"
+
+
+@pytest.mark.parametrize("kinds", [("kill", "raise"), slow(("raise", "kill"))], ids=" ".join)
+def test_faults_in_the_first_step_and_in_the_last(launch, unbroken, kinds):
+    injections = [
+        f"--inject={kind}:rank=1,step={s}" for kind, s in zip(kinds, (0, 19), strict=True)
+    ]
+    recovered(launch, unbroken, *injections, generations=3)
+
+
+def test_killed_inside_and_after_the_optimizer_step(launch, unbroken):
+    places = ((0, "optimizer"), (3, "after-step"), (3, "optimizer"), (0, "after-step"))
+    injections = [
+        f"--inject=kill:rank={rank},step={4 + 4 * number},at={at}"
+        for number, (rank, at) in enumerate(places)
+    ]
+    recovered(launch, unbroken, *injections, generations=5)
+
+
+@pytest.mark.slow
+def test_killed_in_a_logged_loss_after_the_optimizer_step(launch, unbroken):
+    """Every survivor is past the step and before the commit: only the undo copy has the step."""
+    injections = [f"--inject=kill:rank=2,step={step},at=after-step" for step in (0, 1, 10)]
+    recovered(launch, unbroken, *injections, arguments=("--logged-loss",), generations=4)
+
+
+@pytest.mark.slow
+def test_sections_commit_before_their_collectives(launch, unbroken):
+    arguments = ("--section-every", "5")
+    recovered(launch, unbroken, "--inject=kill:rank=2,step=11", arguments=arguments)
+
+
+def test_a_slow_rank_is_named_and_gets_a_new_process(launch, unbroken):
+    """All ranks wait in step 37, until the agent has compared the steps before it.
+
+    The rank becomes slow late, because a third of the first steps are long on all ranks. In those
+    steps, the ranks compare their state or begin an epoch.
+    """
+    options = ("--slow-ranks=replace", "--inject=slow:rank=2,step=21,seconds=0.07")
+    job = launch(*options, arguments=("--steps", "40", "--gate", "37"))
+    job.wait_until(lambda: "rank 2 gets a new process" in job.output(), "the slow rank is named")
+    run = open_gate(job)
+    assert run.code == 0 and run.generations == 2, run.text()
+    line = r"step 3\d: rank 2 on \S+ is slow: \d+ ms of work in a step, .* \(mostly computing\)\n"
+    assert re.search(line, run.stderr), run.text()
+    assert "generation 1, after rank 2 was slow: 4 ranks continue" in run.stderr, run.text()
+    assert_same_state(run, unbroken("--steps", "40"))
+
+
+@pytest.mark.parametrize("ranks", [slow((1, 2)), (0, 1, 3)], ids=["as spares", "more than spares"])
+def test_several_ranks_at_once(launch, unbroken, ranks):
+    """Somebody has stopped the spares, which must run again to replace the ranks."""
+    job = at_gate(launch, "--spares=2")
+
+    def num_ready() -> int:
+        return sum(line.get("event", {}).get("type") == "WorkerReady" for line in job.journal())
+
+    job.wait_until(lambda: num_ready() == 6, "two spares")
+    of_ranks = set(job.process.pids().values())
+    zygote = next(
+        pid for pid in descendants_of(job.process.pid) if of_ranks < set(children_of(pid))
+    )
+    for spare in set(children_of(zygote)) - of_ranks:
+        os.kill(spare, signal.SIGSTOP)
+    kill_at_once(job, *ranks)
+    run = open_gate(job)
+    assert run.code == 0, run.text()
+    assert run.generations == 2, run.text()
+    assert_same_state(run, unbroken())
+    assert_same_samples(run, unbroken())
+
+
+def test_no_spare(launch, unbroken):
+    recovered(launch, unbroken, "--spares=0", "--inject=kill:rank=1,step=10")
+
+
+@pytest.mark.slow  # each process imports torch
+def test_started_by_spawn(launch, unbroken):
+    recovered(launch, unbroken, "--start-method=spawn", "--inject=kill:rank=1,step=10")
+
+
+@pytest.mark.parametrize(
+    ("rank", "at"), [(0, "stopping"), slow(3, "stopping"), slow(0, "waiting"), slow(3, "waiting")]
+)
+def test_a_survivor_dies_while_the_generation_ends(launch, unbroken, rank, at):
+    """The second fault during recovery: before the survivor's report, or after it."""
+    run = recovered(
+        launch,
+        unbroken,
+        "--spares=2",
+        "--inject=kill:rank=1,step=10",
+        f"--inject=kill:rank={rank},generation=0,at={at}",
+        # It may be gone before the plan that counts on it, or just after.
+        generations=(2, 3) if at == "waiting" else 2,
+    )
+    killed = [event["worker"][1] for event in run.events("WorkerExited") if event["status"] == -9]
+    assert {1, rank} <= set(killed)
+
+
+BEGINNING = ("joining", "building", "restoring")
+
+
+@pytest.mark.parametrize(
+    ("rank", "kind", "places"),
+    [
+        pytest.param(1, "kill", BEGINNING, id="replacement-killed"),
+        pytest.param(3, "kill", BEGINNING, marks=pytest.mark.slow, id="survivor-killed"),
+        pytest.param(1, "raise", BEGINNING[1:], marks=pytest.mark.slow, id="replacement-raises"),
+        pytest.param(3, "raise", BEGINNING[1:], marks=pytest.mark.slow, id="survivor-raises"),
+        # It takes ten seconds until a rank that was stopped in one of the first places is found.
+        pytest.param(3, "stop", BEGINNING, marks=pytest.mark.slow, id="survivor-stopped"),
+        pytest.param(1, "stop", BEGINNING, marks=pytest.mark.slow, id="replacement-stopped"),
+    ],
+)
+def test_second_faults_while_the_next_generation_begins(launch, unbroken, rank, kind, places):
+    """Rank 1 is killed once for each place; the second fault hits the generation that follows."""
+    injections = []
+    for number, at in enumerate(places):
+        injections.append(f"--inject=kill:rank=1,step={4 + 4 * number}")
+        injections.append(f"--inject={kind}:rank={rank},generation={1 + 2 * number},at={at}")
+    options = ("--spares=2", HANG, ENTER, *injections)
+    recovered(launch, unbroken, *options, generations=1 + 2 * len(places))
+
+
+@pytest.mark.parametrize("rank", [0, slow(2)])
+def test_the_same_error_for_ever_stops_the_job(launch, rank):
+    job = launch(f"--inject=raise:rank={rank},step=10,times=inf")
+    run = job.wait()
+    assert run.code == 1, run.text()
+    assert run.generations == 2
+    assert f"rank {rank}" in run.stderr and "step 10" in run.stderr, run.text()
+    assert "Traceback" in run.stderr, run.text()
+    job.assert_nothing_left()
+
+
+@pytest.mark.slow
+def test_a_rank_that_lost_its_device_gets_another_process(launch, unbroken):
+    run = recovered(launch, unbroken, "--inject=lose-device:rank=2,step=10")
+    assert "rank 2 lost its device: torch.AcceleratorError" in run.stderr, run.text()
+    assert ": waited" not in run.stderr, run.text()
+    assert len(run.effects("StartWorker")) == 6  # the spare took its rank, and there is a new one
+    assert run.events("WorkerExited")[0]["status"] == 71  # by itself: what it printed is written
+
+
+@pytest.mark.slow
+def test_out_of_memory_once_and_for_ever(launch, unbroken):
+    run = recovered(launch, unbroken, "--inject=out-of-memory:rank=2,step=10")
+    assert "rank 2 is out of memory" in run.stderr, run.text()
+    assert len(run.effects("StartWorker")) == 5  # the same process enters again
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["lose-device", slow("out-of-memory")])
+def test_a_device_error_at_one_step_for_ever_stops_the_job(launch, kind):
+    """In whichever process, and wherever it is seen. A full memory gets a try in new processes."""
+    run = launch(f"--inject={kind}:rank=2,step=10,times=inf").wait()
+    assert run.code == 1, run.text()
+    assert run.generations == (3 if kind == "out-of-memory" else 2)
+    assert "again at step 10" in run.stderr and "Traceback" in run.stderr, run.text()
+
+
+def test_all_ranks_at_once_without_a_copy_stops_with_a_clear_word(launch):
+    job = at_gate(launch, "--memory-checkpoint-every=0")
+    kill_at_once(job, 0, 1, 2, 3)
+    run = open_gate(job)
+    assert run.code == 70, run.text()
+    assert "--checkpoint-dir" in run.stderr, run.text()
+
+
+@pytest.mark.parametrize("kind", ["memory", "disk"])
+def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, kind):
+    """The random numbers of the dropout are those of each rank at the step of the checkpoint."""
+    directory = tmp_path / "checkpoints"
+    options = ["--memory-checkpoint-every=3"]
+    if kind == "disk":
+        options = [
+            "--memory-checkpoint-every=0", f"--checkpoint-dir={directory}", "--checkpoint-every=10",
+            "--checkpoint-keep=1", "--checkpoint-keep-every=10",
+        ]  # fmt: skip
+    job = at_gate(launch, *options)
+    if kind == "disk":
+        only_one = [directory / "step-00000010"]  # the writer has also removed the hidden files
+        job.wait_until(lambda: list(directory.iterdir()) == only_one, "a checkpoint")
+    kill_at_once(job, 0, 1, 2, 3)
+    run = open_gate(job)
+    assert run.code == 0, run.text()
+    assert run.generations == 2, run.text()
+    assert_same_state(run, unbroken())
+    assert_same_samples(run, unbroken())
+    assert run.effects("PublishPlan")[1]["plan"]["resume_point"]["kind"] == kind
+    assert ("from a memory checkpoint" in run.stderr) == (kind == "memory"), run.text()
+    kept = sorted(path.name for path in directory.glob("step-*"))
+    assert kept == (["step-00000010", "step-00000020"] if kind == "disk" else []), run.text()
+
+
+@pytest.mark.slow
+def test_a_slot_that_dies_three_times_is_excluded(launch, unbroken):
+    """The world shrinks to three; the global batch and the sample order hold."""
+    arguments = ("--no-dropout", "--no-batch-norm")
+    run = recovered(
+        launch,
+        unbroken,
+        "--min-world-size=3",
+        "--inject=kill:rank=1,step=10,times=3",
+        arguments=arguments,
+        generations=4,
+        tolerance=1e-4,
+    )
+    assert [e["slot"][1] for e in run.effects("ExcludeSlot")] == [1]
+    assert run.plans()[-1].world_size == 3
+
+
+@pytest.mark.slow
+def test_replace_no_shrinks_at_once(launch, unbroken):
+    arguments = ("--no-dropout", "--no-batch-norm")
+    run = recovered(
+        launch,
+        unbroken,
+        "--replace=no",
+        "--inject=kill:rank=0,step=10",
+        "--inject=kill:rank=1,step=15",
+        arguments=arguments,
+        generations=3,
+        tolerance=1e-4,
+    )
+    assert [member.rank for member in run.plans()[-1].members] == [0, 1]
+
+
+@pytest.mark.slow
+def test_below_the_minimum_the_job_stops(launch):
+    run = launch("--replace=no", "--min-world-size=4", "--inject=kill:rank=3,step=10").wait()
+    assert run.code == 70, run.text()
+    assert "minimum" in run.stderr
+
+
+@pytest.mark.parametrize("kind", [slow("raise"), slow("stop"), "kill", slow("hang-in-python")])
+def test_world_of_one(launch, unbroken, kind):
+    """A lone rank that raises goes on with its own state. After every other fault, it has only the
+    checkpoint in the memory of the node."""
+    job = launch(HANG, f"--inject={kind}:rank=0,step=15", num_ranks=1)
+    run = job.wait()
+    assert run.code == 0, run.text()
+    assert run.generations == 2, run.text()
+    step = run.effects("PublishPlan")[1]["plan"]["resume_point"]["step"]
+    assert step == 15 if kind == "raise" else step in (9, 12), run.text()
+    assert_same_state(run, unbroken(num_ranks=1))
+    assert_same_samples(run, unbroken(num_ranks=1))
+
+
+@pytest.mark.slow
+def test_a_finished_worker_waits_while_another_fails(launch, unbroken):
+    """Rank 3 dies after its last step, when rank 0's function has already returned."""
+    arguments = ("--late-kill-rank", "3")
+    expected = unbroken()
+    job = launch(arguments=arguments)
+    run = job.wait()
+    assert run.code == 0, run.text()
+    assert run.generations == 2
+    assert_same_state(run, expected)
+    after = (run.out / "after-main.txt").read_text().split("\n")[:-1]
+    assert len(after) == 4 and all(line.endswith("False") for line in after), after
+
+
+@pytest.mark.parametrize("signum", [signal.SIGTERM, slow(signal.SIGINT)])
+def test_asked_to_stop_and_started_again(launch, unbroken, tmp_path, signum):
+    options = (f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=1000")
+    first = at_gate(launch, *options)
+    first.signal(signum)
+    first.wait_until(lambda: first.process.events("DrainRequested"), "the agent is asked to stop")
+    run = open_gate(first, 15)
+    assert run.code == 75, run.text()
+    first.assert_nothing_left()
+
+    run = launch(*options).wait()
+    assert run.code == 0, run.text()
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] >= GATE, (
+        "started from the beginning"
+    )
+    assert_same_state(run, unbroken())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_lost", [slow(1), 2])
+def test_asked_to_stop_while_ranks_are_replaced(launch, unbroken, tmp_path, num_lost):
+    """Their random numbers, which no other rank has, are in the checkpoint all the same."""
+    options = (f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=1000")
+    first = at_gate(launch, *options)
+    pids = first.process.pids()
+    for rank in range(1, 1 + num_lost):
+        os.kill(pids[rank], signal.SIGKILL)
+    first.signal(signal.SIGTERM)
+    run = open_gate(first, 30)
+    assert run.code == 75, run.text()
+    run = launch(*options).wait()
+    assert run.code == 0, run.text()
+    assert "nobody holds its random number generators" not in run.text()
+    assert_same_state(run, unbroken())
+
+
+def test_agent_killed_leaves_nothing(launch):
+    job = at_gate(launch, arguments=("--num-workers", "2"))
+    # the zygote, four ranks with two data workers each, and a spare
+    job.wait_until(lambda: len(descendants_of(job.process.pid)) >= 14, "a spare")
+    job.signal(signal.SIGKILL)
+    assert job.wait().code == -signal.SIGKILL
+    job.assert_nothing_left()
+
+
+@pytest.mark.slow
+def test_with_data_workers(launch, unbroken):
+    run = launch("--inject=kill:rank=2,step=10", arguments=("--num-workers", "2")).wait()
+    assert run.code == 0, run.text()
+    assert_same_state(run, unbroken())
+    assert_same_samples(run, unbroken())
+
+
+@pytest.mark.slow
+def test_a_job_of_four_ranks_goes_on_with_three(launch, unbroken, tmp_path):
+    """The global batch stays that of the first start, though three ranks cannot share 64 evenly."""
+    base = ("--no-dropout", "--no-batch-norm", "--default-replicas")
+    options = (f"--checkpoint-dir={tmp_path / 'c'}",)
+    first = launch(*options, arguments=(*base, "--steps", "10")).wait()
+    assert first.code == 0, first.text()
+    # Without --checkpoint-every, the last step is on disk when the job has ended.
+    assert f"newest checkpoint: {tmp_path / 'c' / 'step-00000010'}\n" in first.stderr, first.text()
+    run = launch(*options, arguments=base, num_ranks=3).wait()
+    assert run.code == 0, run.text()
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 10
+    assert_same_state(run, unbroken(*base), tolerance=1e-4)

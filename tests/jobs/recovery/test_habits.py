@@ -1,0 +1,250 @@
+"""What people write, beyond the ten lines of the README: it survives a fault bit for bit, or is
+refused at the start with a line that says what to do. Never anything else in silence."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.jobs.recovery.harness import assert_same_state
+from tests.support.forms import slow
+
+SCRIPT = Path(__file__).with_name("habits_script.py")
+KILL = "--inject=kill:rank=1,step=8"
+
+
+@pytest.mark.parametrize(
+    ("habit", "exact"),
+    [
+        ("evaluated", False),
+        slow("loaded-again", False),
+        slow("new-group", False),
+        slow("new-group", True),
+        slow("copied-average", True),
+        slow("skipped", False),
+        slow("skipped", True),
+        slow("section", False),
+        slow("section", True),
+    ],
+)
+def test_it_goes_on_as_if_nothing_had_happened(launch, habit, exact):
+    arguments = ("--habit", habit, *(["--exact"] if exact else []))
+    # Rank 1 reaches step 10 only with rank 0's gradients of step 9. So both ranks have committed
+    # the evaluated step 8, and neither evaluates it again.
+    kill = KILL.replace("step=8", "step=10") if habit == "evaluated" else KILL
+    runs = [
+        launch(*injections, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
+        for injections in ((), (kill,))
+    ]
+    for run, num_generations in zip(runs, (1, 2), strict=True):
+        assert run.code == 0 and run.generations == num_generations, run.text()
+        if habit == "evaluated":  # each time all of it, between the ranks
+            told = [(run.out / f"evaluated-{r}").read_text().splitlines() for r in range(2)]
+            assert told == [["4 26", "8 26", "12 26"]] * 2
+    assert_same_state(runs[1], runs[0])
+
+
+@pytest.mark.slow
+def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(launch):
+    """The evaluation comes before the commit. Rank 1 has committed the step, and is killed.
+
+    The job has no checkpoint to return to, so rank 0 finishes the evaluation.
+    """
+    arguments = ("--habit", "evaluated")
+    unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()
+    faults = (
+        "--inject=kill:rank=1,step=5",
+        "--inject=kill:rank=1,step=9",
+        "--memory-checkpoint-every=0",  # rank 1 would wait for rank 0 before it dies
+    )
+    lingers = ("--linger=4", "--linger=8")
+    run = launch(*faults, script=SCRIPT, arguments=(*arguments, *lingers), num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 3, run.text()
+    assert len(list(run.out.glob("lingered-*"))) == 2, run.text()
+    steps = [its["plan"]["resume_point"]["step"] for its in run.effects("PublishPlan")[1:]]
+    assert steps == [5, 9], run.text()
+    assert_same_state(run, unbroken)
+
+
+@pytest.mark.parametrize(
+    ("step", "exact"), [(4, False), slow(4, True), slow(8, False), slow(8, True)]
+)
+def test_an_evaluation_that_was_cut_short_is_made_again(launch, step, exact):
+    """And what follows from it (a rate, the best result) is that of an unbroken run."""
+    arguments = ("--habit", "evaluation", *(["--exact"] if exact else []))
+    runs = [
+        launch(script=SCRIPT, arguments=(*arguments, *more), num_ranks=2).wait()
+        for more in ((), ("--strike", str(step)))
+    ]
+    told = []
+    for run, num_generations in zip(runs, (1, 2), strict=True):
+        assert run.code == 0 and run.generations == num_generations, run.text()
+        lines = [(run.out / f"evaluated-{rank}").read_text().split("\n")[:-1] for rank in range(2)]
+        assert [line.split()[0] for line in lines[0]] == ["4", "8", "12"]
+        told.append(lines)
+    assert told[0] == told[1]
+    assert_same_state(runs[1], runs[0])
+
+
+def test_a_mistake_in_an_evaluation_ends_the_job(launch):
+    """Though it comes at another step each time; and what was left out is told."""
+    run = launch(script=SCRIPT, arguments=("--habit", "broken-evaluation"), num_ranks=2).wait()
+    assert run.code == 1, run.text()
+    assert "raised AttributeError: no such metric" in run.stderr, run.text()
+    assert "a fault interrupted the code after step 4" in run.stderr, run.text()
+    assert run.generations == 2, run.text()
+
+
+OUTPUT = """
+import builtins, logging, os, sys, torch, resilient
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+def set_up(rank):
+    os.makedirs("results", exist_ok=True)
+    os.chdir("results")
+    handler = logging.FileHandler(f"{os.environ['LOCAL_RANK']}.log")
+    logging.getLogger("train").addHandler(handler)
+    show = print
+    builtins.print = lambda *words: show(*words, flush=True) if rank == 0 else None
+    if rank:
+        sys.stdout = open(os.devnull, "w")
+
+@resilient.train
+def main(job):
+    set_up(job.rank)
+    model = DDP(torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = job.loader(torch.utils.data.TensorDataset(torch.ones(64, 4)), 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(1):
+        for (x,) in loader:
+            logging.getLogger("train").error(f"step {job.step}")
+            model(x).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        print("the end of rank", job.rank)
+        sys.stdout.write(f"also written by rank {job.rank}\\n")
+
+os.chdir(os.path.dirname(__file__))
+main()
+"""
+
+
+def test_the_output_after_a_fault_is_that_of_the_new_ranks(launch, tmp_path):
+    """Rank 0 is lost for good. So rank 1, which did not print before, is now rank 0."""
+    script = tmp_path / "output.py"
+    script.write_text(OUTPUT)
+    run = launch("--replace=no", "--inject=kill:rank=0,step=4", script=script, num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    assert "the end of rank 0\nalso written by rank 0\n" in run.stdout, run.text()
+    assert {path.name for path in (tmp_path / "results").iterdir()} == {"0.log", "1.log"}
+    steps = (tmp_path / "results" / "1.log").read_text().splitlines()
+    assert steps[-2:] == ["step 6", "step 7"], steps
+
+
+MOVES = """
+import multiprocessing, os, torch, resilient
+os.makedirs("results", exist_ok=True)
+os.chdir("results")
+@resilient.train
+def main(job):
+    multiprocessing.set_start_method("fork")  # possible only once in a process
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = job.loader(torch.utils.data.TensorDataset(torch.ones(32, 1)), 2)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(1):
+        for x, in loader:
+            model(x).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return job.step
+print(f"steps: {main()}\\n", end="")  # in one piece
+"""
+
+
+@pytest.mark.slow
+def test_the_script_is_found_after_it_has_changed_its_directory(launcher, launch):
+    """Each rank continues in a new process. The path of the script is relative."""
+    launcher.script(MOVES)
+    run = launch("--inject=kill:rank=1,step=3", script="script.py", num_ranks=2).wait()
+    assert run.code == 0 and run.stdout.count("steps: 8") == 2, run.text()
+
+
+VALIDATED = """
+import os, signal, numpy, torch, resilient
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+@resilient.train
+def main(job):
+    rank = job.rank
+    model = DDP(torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = job.loader(torch.utils.data.TensorDataset(torch.ones(64, 4)), 4)
+    stats, noise = resilient.State(num_validations=0), numpy.random.default_rng(0)
+    job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats, noise=noise)
+    for epoch in job.epochs(2):
+        for (x,) in loader:
+            (model(x).mean() * noise.random()).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if (job.step + 1) % 3 == 0:
+                with job.section("validation"):
+                    dist.all_reduce(torch.ones(1))
+                    stats.num_validations += 1
+                    if rank == 0 and stats.num_validations == 2 and job.generation == 0:
+                        dist.recv(torch.ones(1))  # rank 1 has ended its section
+                        os.kill(os.getpid(), signal.SIGKILL)
+                if rank == 1 and stats.num_validations == 2 and job.generation == 0:
+                    dist.send(torch.ones(1), 0)
+    return stats.num_validations
+
+print(f"rank {os.environ['RANK']}: {main()} validations\\n", end="", flush=True)
+"""
+
+
+def test_a_section_counts_on_all_ranks_or_on_none(launch, tmp_path):
+    """Rank 0 dies in a validation that rank 1 has completed."""
+    script = tmp_path / "validated.py"
+    script.write_text(VALIDATED)
+    run = launch(script=script, num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    assert "a fault interrupted the code after step 6, and this code does not" in run.stderr
+    for rank in range(2):
+        assert f"rank {rank}: 4 validations\n" in run.stdout, run.text()  # 5 without a fault
+
+
+REFUSED = {
+    "forgets-everything": "comes before the loop",
+    "forgets-loader": "the batches of the training loop are not protected",
+    "forgets-optimizer": "AdamW trains protected parameters",
+    "two-tasks": "body.weight is already in a module that DistributedDataParallel has wrapped",
+    "cleared-early": "gradients were cleared between the batches of one step",
+    "trained-loss": "optimizer trains loss.temperature, which is in no DistributedDataParallel",
+    "own-generator": "the data set Data returns other values for the same index",
+    "initialised-late": "parameters were changed between job.protect() and the first batch",
+}
+
+
+@pytest.mark.parametrize(
+    ("habit", "exact", "num_workers"),
+    [
+        slow("forgets-everything", False, 0),
+        slow("forgets-loader", False, 0),
+        ("forgets-optimizer", False, 0),
+        slow("two-tasks", False, 0),
+        slow("cleared-early", False, 0),
+        ("initialised-late", False, 0),
+        slow("trained-loss", True, 0),
+        slow("own-generator", True, 0),
+        slow("own-generator", True, 2),
+    ],
+)
+def test_it_is_refused_at_the_start(launch, habit, exact, num_workers):
+    arguments = ("--habit", habit, f"--num-workers={num_workers}", *(["--exact"] if exact else []))
+    run = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()
+    assert run.code == 2, run.text()
+    assert run.generations == 1, run.text()
+    assert REFUSED[habit] in run.stderr, run.text()

@@ -1,0 +1,204 @@
+"""Checks of a node while a real job runs on it: nothing is lost by what follows from them."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from resilient.control.model import Plan
+from tests.jobs.launcher.harness import Launcher, is_alive
+from tests.jobs.recovery.harness import Run, assert_same_state
+from tests.jobs.recovery.nodes import Nodes, microbatches_of, newest
+from tests.support.waiting import wait_until
+from tests.support.warm import ROOT
+
+SCRIPT = Path(__file__).with_name("exact_script.py")
+ARGUMENTS = ("--net", "convolutional", "--steps", "60")
+
+CHECK = """
+import json, pathlib
+from resilient.health.checks import Check, Verdict
+
+def look():
+    told = json.loads(pathlib.Path({path!r}).read_text())
+    return [Check("lab.probe", "told", Verdict(verdict), "says the test", slot)
+            for verdict, slot in told]
+"""
+
+
+class Probe:
+    """What an own check of the nodes says from now on."""
+
+    def __init__(self, launcher: Launcher, name: str) -> None:
+        self.path = launcher.base / f"{name}.json"
+        (launcher.base / f"{name}.py").write_text(CHECK.format(path=str(self.path)))
+        self.options = (f"--health-check={name}:look", "--health-interval=0.5")
+        self.say()
+
+    def say(self, *checks: tuple[str, int | None]) -> None:
+        fresh = self.path.with_suffix(".new")
+        fresh.write_text(json.dumps(list(checks)))
+        os.replace(fresh, self.path)
+
+
+@pytest.fixture
+def probe(launcher: Launcher) -> Probe:
+    return Probe(launcher, "probe_a")
+
+
+def report_of(run) -> str:
+    command = [sys.executable, "-m", "resilient.cli", "report", str(run.logs)]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    return done.stdout
+
+
+def start(launcher: Launcher, probe: Probe, out: Path, *options: str, num_ranks: int = 2):
+    out.mkdir(exist_ok=True)
+    return launcher(
+        "--standalone", f"--nproc-per-node={num_ranks}", *probe.options, *options, SCRIPT,
+        "--out", out, *ARGUMENTS, "--pause-s", "0.03",
+    )  # fmt: skip
+
+
+def test_a_node_that_is_not_fit_begins_nothing(launcher, probe, tmp_path):
+    probe.say(("exclude", None))
+    job = start(launcher, probe, tmp_path / "out")
+    assert job.wait() == 69
+    assert "this node should not train: lab.probe: told: says the test" in job.stderr, job.stderr
+    assert not list((tmp_path / "out").iterdir())
+
+
+@pytest.mark.slow
+def test_a_warning_is_said_once_and_reported(launcher, probe, tmp_path):
+    probe.say(("warn", None))
+    job = start(launcher, probe, tmp_path / "out")
+    wait_until(lambda: list((tmp_path / "out").glob("parts-*")), "it trains", lambda: job.stderr)
+    (tmp_path / "out" / "hurry").touch()
+    assert job.wait() == 0, job.stderr
+    assert job.stderr.count("warn: lab.probe: told: says the test\n") >= 1
+    noted = [record["event"]["name"] for record in job.events("HealthNoted")]
+    assert noted.count("lab.probe") == 1  # what else there is, is this machine's
+    assert "lab.probe: told: says the test" in report_of(job)
+
+
+@pytest.mark.slow
+def test_a_slot_that_is_not_fit_gets_no_rank_until_it_is_clean(
+    launcher, probe, exact_unbroken, tmp_path
+):
+    out = tmp_path / "out"
+    job = start(launcher, probe, out, "--min-world-size=2", num_ranks=3)
+    wait_until(lambda: list(out.glob("parts-*")), "it trains", lambda: job.stderr)
+    probe.say(("exclude", 1))
+    wait_until(lambda: job.events("HealthCheckFailed"), "it is told", lambda: job.stderr)
+    wait_until(lambda: len(job.effects("PublishPlan")) > 1, "a generation without it")
+    plan = job.effects("PublishPlan")[-1]["plan"]
+    assert {member.slot.local_rank for member in msgspec.convert(plan, Plan).members} == {0, 2}
+    probe.say()
+    wait_until(lambda: job.events("HealthRestored"), "it is clean", lambda: job.stderr)
+    (out / "hurry").touch()
+    assert job.wait() == 0, job.stderr
+    expected = exact_unbroken(*ARGUMENTS)
+    assert microbatches_of(out) == microbatches_of(expected.out)
+    assert_same_state(Run(0, "", "", out, [], 0), expected)
+
+
+STUBBORN = """
+import os, signal, time
+signal.signal(signal.SIGTERM, lambda *_: print("asked", flush=True))
+print("begun", flush=True)
+while not os.path.exists("go"):
+    time.sleep(0.01)
+print("ended well", flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_signal_to_a_node_that_leaves_forces_nothing(launcher, probe):
+    """It is the first one: to be killed at once a job has to be asked twice by somebody."""
+    job = launcher(*probe.options, launcher.script(STUBBORN))
+    job.wait_line("begun")
+    probe.say(("exclude", None))
+    job.wait_line("asked")
+    job.signal(signal.SIGTERM)
+    wait_until(lambda: len(job.events("DrainRequested")) == 2, "it is told", lambda: job.stderr)
+    assert not any(record["event"]["force"] for record in job.events("DrainRequested"))
+    (launcher.base / "go").touch()
+    job.wait_line("ended well")
+    job.wait()
+
+
+HANGS = """#!/bin/sh
+[ -e hang ] || exit 0
+sleep 77 &
+echo $! $$ > new; mv new hanging
+exec sleep 77
+"""
+
+
+def test_a_check_that_hangs_does_not_outlive_the_job(launcher):
+    check = launcher.script(HANGS, "check.sh")
+    check.chmod(0o755)
+    job = launcher(f"--health-check={check}", "--health-interval=0.1", launcher.script(STUBBORN))
+    job.wait_line("begun")
+    (launcher.base / "hang").touch()
+    hanging = launcher.base / "hanging"
+    wait_until(hanging.exists, "it hangs", lambda: job.stderr)
+    (launcher.base / "go").touch()
+    assert job.wait() == 0, job.stderr
+    pids = [int(pid) for pid in hanging.read_text().split()]
+    wait_until(lambda: not any(map(is_alive, pids)), "it has been killed", lambda: pids)
+
+
+@pytest.mark.slow
+def test_a_node_that_is_not_fit_any_more_leaves_and_nothing_is_lost(
+    launcher, etcd, exact_unbroken, tmp_path
+):
+    probes = [Probe(launcher, f"probe_{name}") for name in "ab"]
+    nodes = Nodes(
+        launcher, etcd.endpoint, tmp_path / "out", *ARGUMENTS, "--pause-s", "0.03", max_nodes=2
+    )
+    for probe in probes:
+        nodes.options = probe.options
+        nodes.start()
+    nodes.wait_world(2)
+    nodes.wait_steps(5)
+    probes[1].say(("exclude", None))
+    leaving = nodes.agents[1]
+    assert leaving.wait() == 75, nodes.seen()
+    assert "leaves: lab.probe: told: says the test" in leaving.stderr, leaving.stderr
+    (nodes.out / "hurry").touch()
+    assert nodes.agents[0].wait() == 0, nodes.seen()
+    expected = exact_unbroken(*ARGUMENTS)
+    assert newest(nodes.lines()) == microbatches_of(expected.out)
+    assert_same_state(Run(0, "", "", nodes.out, [], 0), expected)
+
+
+@pytest.mark.slow
+def test_a_node_that_is_not_fit_waits_beside_the_others_until_it_is_clean(
+    launcher, etcd, exact_unbroken, tmp_path
+):
+    probes = [Probe(launcher, f"probe_{name}") for name in "ab"]
+    probes[1].say(("exclude", None))
+    nodes = Nodes(
+        launcher, etcd.endpoint, tmp_path / "out", *ARGUMENTS, "--pause-s", "0.1", max_nodes=2
+    )
+    nodes.options = ("--rdzv-conf=lease=4,last_call_timeout=1,grow_delay=0",)
+    for probe in probes:
+        nodes.options = (*probe.options, "--rdzv-conf=lease=4,last_call_timeout=1,grow_delay=0")
+        nodes.start()
+    nodes.wait_world(1)
+    waiting = nodes.agents[1]
+    wait_until(lambda: "and waits: lab.probe" in waiting.stderr, "it waits", nodes.seen)
+    probes[1].say()
+    nodes.wait_world(2)
+    assert set(nodes.finish()) == {0}, nodes.seen()
+    expected = exact_unbroken(*ARGUMENTS)
+    assert newest(nodes.lines()) == microbatches_of(expected.out)

@@ -1,0 +1,578 @@
+"""The real command on meshes: nodes are lost and come back, and the mesh is laid out anew.
+
+What comes out is that of an unbroken run on the last mesh. In each job a rank is struck once more
+while the state is on its way.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from resilient import Parallel
+from resilient.ipc.node_memory import NodeMemory
+from resilient.state.writer_process import TITLE
+from tests.components.state.writing import scan
+from tests.components.worker.mesh_results import compare, losses_of
+from tests.jobs.launcher.harness import Launcher, Run
+from tests.jobs.recovery.nodes import Nodes
+from tests.support.forms import slow
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.any_device
+
+TOY = Path(__file__).parents[2] / "components" / "worker" / "mesh_toy.py"
+PLAIN = Path(__file__).with_name("train_script.py")
+Mesh = tuple[int, int, int]
+STEPS = 60
+FEW_STEPS = 24  # where the faults strike at given steps
+
+
+@dataclass(frozen=True)
+class Chain:
+    """Attributes:
+    parallel: arguments of Parallel.
+    slots: of each node.
+    meshes: of the nodes at the start, then what follows from each event.
+    events: "-2": two nodes are lost at once; "+1": one comes; "rank": a rank is killed, and has
+        no successor.
+    is_bare: the script shards its model, but passes no `parallel=`.
+    """
+
+    parallel: str
+    slots: int
+    nodes: int
+    meshes: tuple[Mesh, ...]
+    events: tuple[str, ...]
+    is_bare: bool = False
+
+
+SHARDED = "shard_data=True, copy_every=2"
+MEASURED = "((2, 2, 1, 1.0), (2, 1, 1, 2.0), (1, 4, 1, 2.0), (1, 2, 1, 4.0))"
+CHAINS = {
+    "dp": Chain("", 1, 4, ((1, 4, 1), (1, 3, 1), (1, 2, 1), (1, 1, 1), (1, 4, 1)),
+                ("-1", "-1", "-1", "+3")),
+    "fsdp": Chain(SHARDED, 1, 4, ((1, 4, 1), (1, 3, 1), (1, 4, 1)), ("-1", "+1")),
+    "fsdp-bare": Chain(SHARDED, 1, 3, ((1, 3, 1), (1, 2, 1), (1, 3, 1)), ("-1", "+1"), True),
+    "fsdp-to-2": Chain(SHARDED, 1, 4, ((1, 4, 1), (1, 2, 1)), ("-2",)),
+    "hsdp": Chain("shard_data=2", 1, 4, ((1, 4, 1), (1, 3, 1), (1, 4, 1)), ("-1", "+1")),
+    "tp2": Chain("tensor=(2,)", 2, 2, ((1, 2, 2), (1, 1, 2), (1, 2, 2)), ("-1", "+1")),
+    "tp2-less-a-rank": Chain("tensor=(2,)", 4, 1, ((1, 2, 2), (1, 1, 2)), ("rank",)),
+    "tp-less-a-rank": Chain("tensor=(2, 1), max_replicas=2", 4, 1,
+                            ((1, 2, 2), (1, 2, 1)), ("rank",)),
+    "tp2-fsdp": Chain(f"tensor=(2,), {SHARDED}", 2, 2, ((1, 2, 2), (1, 1, 2), (1, 2, 2)),
+                      ("-1", "+1")),
+    "pp2-only": Chain("pipeline=(2,)", 1, 4, ((2, 2, 1), (2, 1, 1), (2, 2, 1)), ("-1", "+1")),
+    "pp2-or-dp": Chain("pipeline=(2, 1), max_replicas=2", 1, 4,
+                       ((2, 2, 1), (1, 2, 1), (2, 2, 1)),
+                       ("-2", "+2")),
+    "pp2-where-it-is-faster": Chain(f"pipeline=(2, 1), step_s={MEASURED}", 1, 4,
+                                    ((2, 2, 1), (2, 1, 1), (1, 3, 1)), ("-2", "+1")),
+    "eight": Chain("tensor=(2, 1), pipeline=(2, 1), max_replicas=2", 2, 4,
+                   ((2, 2, 2), (1, 2, 2), (1, 2, 2), (1, 2, 1), (2, 2, 2)),
+                   ("-1", "-1", "-1", "+3")),
+}  # fmt: skip
+
+
+class MeshJob(Nodes):
+    """Nodes that train the toy."""
+
+    def entries(self) -> list[tuple[int, int, int, Mesh]]:
+        """(pid, generation, rank, mesh) of each entry, as written."""
+        path = self.out / "entries"
+        found = []
+        for line in path.read_text().splitlines() if path.exists() else ():
+            pid, generation, rank, sizes, _ = line.split()
+            pp, dp, tp = map(int, sizes.split(","))
+            found.append((int(pid), int(generation), int(rank), (pp, dp, tp)))
+        return found
+
+    def wait_mesh(self, mesh: Mesh, after: int) -> int:
+        """Until a generation after that one trains on this mesh; which one."""
+        size = mesh[0] * mesh[1] * mesh[2]
+
+        def newest() -> int:
+            entries = self.entries()
+            last = max((generation for _, generation, _, _ in entries), default=-1)
+            return last if last > after and entries[-1][3] == mesh else -1
+
+        wait_until(lambda: self.ended() or newest() >= 0, f"a mesh of {mesh}", self.seen)
+        self.wait_world(size)
+        assert not self.ended(), self.seen()
+        return newest()
+
+    def rank_of(self, agent) -> int:
+        """The first rank in the newest generation that is below this agent; -1: none."""
+        newest = max(generation for _, generation, _, _ in self.entries())
+        pids = {pid: rank for pid, generation, rank, _ in self.entries() if generation == newest}
+        from_agent = [pids[pid] for pid in self._below(agent) if pid in pids]
+        return min(from_agent, default=-1)
+
+    def writer(self, agent: Run) -> int:
+        """Return the pid of the writer process of this agent."""
+        (writer,) = (
+            pid for pid in self._below(agent) if TITLE in Path(f"/proc/{pid}/cmdline").read_text()
+        )
+        return writer
+
+    def strike(self, event: str) -> None:
+        if event == "rank":
+            newest = max(generation for _, generation, _, _ in self.entries())
+            pid = next(pid for pid, g, rank, _ in self.entries() if (g, rank) == (newest, 1))
+            os.kill(pid, signal.SIGKILL)
+        elif event.startswith("-"):
+            # Every second one from the end of the ring on: no two neighbours at once.
+            nodes = sorted(self.alive, key=self.rank_of, reverse=True)
+            for agent in nodes[:: 2 if int(event) < -1 else 1][: -int(event)]:
+                self.kill(agent)
+        else:
+            for _ in range(int(event)):
+                self.start()
+
+
+@pytest.fixture(scope="module")
+def whole(warm, tmp_path_factory) -> Callable[[Chain], Path]:
+    """Where the unbroken run on a chain's last mesh left what it did."""
+    launcher = Launcher(warm, tmp_path_factory.mktemp("whole"))
+    runs: dict[tuple[bool | int, Mesh, int], Path] = {}
+
+    def get(chain: Chain, num_steps: int = STEPS) -> Path:
+        (pp, dp, tp) = chain.meshes[-1]
+        sharded = eval(f"Parallel({chain.parallel})", {"Parallel": Parallel}).shard_data
+        key = (sharded, (pp, dp, tp), num_steps)
+        if key not in runs:
+            runs[key] = out = tmp_path_factory.mktemp("unbroken")
+            parallel = f"tensor=({tp},), pipeline=({pp},), shard_data={sharded}"
+            agent = launcher(
+                "--standalone", f"--nproc-per-node={pp * dp * tp}", TOY,
+                env={"OUT": str(out), "STEPS": str(num_steps), "PARALLEL": parallel, "TOY": ""},
+            )  # fmt: skip
+            assert agent.wait(out) == 0, agent.stderr
+        return runs[key]
+
+    return get
+
+
+def run_chain(chain: Chain, launcher: Launcher, etcd, out: Path, toy: str) -> MeshJob:
+    environment = {
+        "OUT": str(out), "STEPS": str(STEPS), "PARALLEL": chain.parallel, "TOY": toy, "PACED": "1",
+        "BARE": "1" if chain.is_bare else "",
+    }  # fmt: skip
+    job = MeshJob(
+        launcher, etcd.endpoint, out, script=TOY, environment=environment, num_slots=chain.slots,
+        max_nodes=chain.nodes, options=("--replace=no",) if "rank" in chain.events else (),
+    )  # fmt: skip
+    for _ in range(chain.nodes):
+        job.start()
+    generation = job.wait_mesh(chain.meshes[0], -1)
+    for event, mesh in zip(chain.events, chain.meshes[1:], strict=True):
+        job.wait_steps(3)
+        job.strike(event)
+        generation = job.wait_mesh(mesh, generation)
+    job.wait_steps(2)
+    assert set(job.finish()) == {0}, job.seen()
+    return job
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CHAINS)
+def test_nodes_are_lost_and_come_back(name, launcher, etcd, whole, tmp_path):
+    chain = CHAINS[name]
+    out = tmp_path / "out"
+    run_chain(chain, launcher, etcd, out, "raise:check_restored:0:FROM")
+    assert list(out.glob("struck-*")), "the second fault never struck"
+    compare(out, whole(chain), num_untold=len(chain.events))
+
+
+@pytest.mark.slow
+def test_below_the_least_size_the_job_waits_and_goes_on_from_memory(
+    launcher, etcd, whole, tmp_path
+):
+    job = MeshJob(
+        launcher, etcd.endpoint, tmp_path / "out", script=TOY,
+        environment={
+            "OUT": str(tmp_path / "out"), "STEPS": str(STEPS), "PARALLEL": "min_world_size=3",
+            "TOY": "", "PACED": "1",
+        },
+    )  # fmt: skip
+    for _ in range(4):
+        job.start()
+    generation = job.wait_mesh((1, 4, 1), -1)
+    job.wait_steps(3)
+    job.strike("-2")
+    wait_until(lambda: job.ended() or "no layout fits" in job.seen(), "the job waits", job.seen)
+    before = job.step
+    job.start()
+    job.wait_mesh((1, 3, 1), generation)
+    job.wait_steps(2)
+    assert set(job.finish()) == {0}, job.seen()
+    assert {mesh for *_, mesh in job.entries()} == {(1, 4, 1), (1, 3, 1)}
+    lines = (job.out / "entries").read_text().splitlines()
+    begun = [int(line.split()[4]) for line in lines if int(line.split()[1]) > generation]
+    assert min(begun) >= before, "it went on from memory"
+    compare(job.out, whole(Chain("", 0, 0, ((1, 3, 1),), ())), num_untold=1)
+
+
+# ------------------------------------------------------------ from disk
+
+
+def alone(
+    launcher: Launcher, out: Path, mesh: Mesh, parallel: str, *options: object, **more: str
+) -> Run:
+    """On one node, of as many ranks as the mesh."""
+    pp, dp, tp = mesh
+    out.mkdir(exist_ok=True)
+    environment = {
+        "OUT": str(out), "STEPS": str(FEW_STEPS), "PARALLEL": parallel, "TOY": "", **more,
+    }  # fmt: skip
+    return launcher(
+        "--standalone", f"--nproc-per-node={pp * dp * tp}", *options, TOY, env=environment
+    )
+
+
+RESUMED = {
+    "fsdp": (SHARDED, (1, 4, 1), (1, 4, 1)),
+    "fsdp-smaller": (SHARDED, (1, 4, 1), (1, 3, 1)),
+    "fsdp-larger": (SHARDED, (1, 2, 1), (1, 3, 1)),
+    "dp-larger": ("", (1, 1, 1), (1, 2, 1)),
+    "pp-tp-to-tp": ("tensor=({tp},), pipeline=({pp},)", (2, 1, 2), (1, 1, 2)),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    RESUMED,
+)
+def test_a_full_stop_and_a_start_on_another_mesh(name, launcher, whole, tmp_path):
+    parallel, before, after = RESUMED[name]
+    first, second = (
+        parallel.format(pp=pp, tp=tp) for pp, _, tp in (before, after)
+    )  # another limit of the same job
+    disk = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every", "7")
+    job = alone(launcher, tmp_path / "first", before, first, *disk, PACED="1", STEPS=str(STEPS))
+    losses = tmp_path / "first" / "losses-0"
+    if before[0] > 1:
+        losses = tmp_path / "first" / f"losses-{before[1] * before[2]}"
+    wait_until(lambda: losses.exists() and losses.read_text().count("\n") > 9, "some steps")
+    job.signal(signal.SIGTERM)
+    assert job.wait() == 75, job.stderr
+    again = alone(launcher, tmp_path / "second", after, second, *disk, STEPS=str(STEPS))
+    assert again.wait(tmp_path / "second") == 0, again.stderr
+    begun = min(losses_of(tmp_path / "second"))
+    assert begun > 7, "it began where the first one was stopped, not at a checkpoint before"
+    unbroken = whole(Chain(second, 0, 0, (after,), ()))
+    compare(tmp_path / "second", unbroken, exactly=before == after, num_untold=begun)
+
+
+@pytest.mark.parametrize(
+    ("parallel", "mesh", "kind", "steps"),
+    [
+        slow("shard_data=True", (1, 2, 1), "kill", {6}),
+        slow("tensor=(2,)", (1, 2, 2), "kill", {7, 8}),
+        slow("tensor=(2,)", (1, 2, 2), "stop", {7, 8}),
+    ],
+)
+def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
+    parallel, mesh, kind, steps, launcher, whole, tmp_path
+):
+    """A replica writes the shard instead. Without one, the job writes its memory checkpoint."""
+    options = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every=1000")
+    options += ("--memory-checkpoint-every=3",)
+    toy = f"drain:before:0:7 {kind}:persist_last:1:FROM"
+    job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy, STEPS="12")
+    assert job.wait() == 75, job.stderr
+    (step,) = map(int, re.findall(r"step (\d+) is on disk", job.stderr))
+    assert step in steps and re.search(r"rank 1 died \(SIGKILL\), at step [78]", job.stderr), (
+        job.stderr
+    )
+    again = alone(launcher, tmp_path / "second", mesh, parallel, *options, STEPS="12")
+    assert again.wait() == 0, again.stderr
+    unbroken = whole(Chain(parallel, 0, 0, (mesh,), ()), 12)
+    compare(tmp_path / "second", unbroken, exactly=True, num_untold=step)
+
+
+@pytest.mark.slow
+def test_more_is_lost_than_the_copies_cover_and_it_goes_on_from_disk(launcher, whole, tmp_path):
+    """Without copies one rank is enough."""
+    parallel, mesh = "shard_data=True, copy_every=0", (1, 3, 1)
+    job = alone(
+        launcher, tmp_path / "out", mesh, parallel, "--checkpoint-dir", tmp_path / "disk",
+        "--checkpoint-every", "10", "--memory-checkpoint-every=0", TOY="saved-kill:before:1:14",
+    )  # fmt: skip
+    assert job.wait() == 0, job.stderr
+    assert "shard 1 of 3 is lost" in job.stderr, job.stderr
+    plan = job.effects("PublishPlan")[1]["plan"]
+    assert (plan["resume_point"]["kind"], plan["resume_point"]["step"]) == ("disk", 10)
+    compare(tmp_path / "out", whole(Chain(parallel, 0, 0, (mesh,), ()), FEW_STEPS), exactly=True)
+
+
+@pytest.mark.slow
+def test_a_lost_shard_without_a_checkpoint_ends_the_job_with_a_clear_word(launcher, tmp_path):
+    job = alone(
+        launcher, tmp_path / "out", (1, 3, 1), "shard_data=True, copy_every=0",
+        "--memory-checkpoint-every=0", TOY="kill:before:1:2",
+    )  # fmt: skip
+    assert job.wait() == 70
+    told = "shard 1 of 3 (pp 0, dp 1, tp 0 of pp 1 x dp 3 x tp 1) is lost"
+    assert told in job.stderr and "--checkpoint-dir" in job.stderr, job.stderr
+
+
+@pytest.mark.slow
+def test_a_checkpoint_with_a_damaged_shard_is_named_and_the_one_before_is_used(
+    launcher, whole, tmp_path
+):
+    disk = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every", "6")
+    mesh = (1, 2, 1)
+    job = alone(launcher, tmp_path / "first", mesh, SHARDED, *disk, STEPS="15")
+    assert job.wait() == 0, job.stderr
+    newest = sorted((tmp_path / "disk").glob("step-*"))[-1]
+    data = next((newest / "shard-00001").glob("*.distcp"))
+    data.write_bytes(data.read_bytes()[:-9] + b"\0" * 9)
+    again = alone(launcher, tmp_path / "second", mesh, SHARDED, *disk)
+    assert again.wait() == 0, again.stderr
+    told = again.stderr + again.stdout
+    assert f"checkpoint {newest.name} is skipped: shard-00001/" in told, told
+    begun = min(losses_of(tmp_path / "second"))
+    assert begun < int(newest.name.split("-")[1])
+    unbroken = whole(Chain(SHARDED, 0, 0, (mesh,), ()), FEW_STEPS)
+    compare(tmp_path / "second", unbroken, exactly=True, num_untold=begun)
+
+
+@pytest.mark.slow
+def test_a_job_without_parallel_does_not_take_its_checkpoint(launcher, tmp_path):
+    """Nor the other way about: each says what to do."""
+    disk = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every", "6")
+    job = alone(launcher, tmp_path / "first", (1, 1, 1), "", *disk, STEPS="9")
+    assert job.wait() == 0, job.stderr
+    plain = launcher("--standalone", "--nproc-per-node=1", *disk, PLAIN, "--out", tmp_path)
+    assert plain.wait() == 2
+    assert "was written by a job with parallel=" in plain.stderr, plain.stderr
+
+
+# ------------------------------------------------------------ from the memory of the nodes
+
+
+def kills(ranks: range, step: int) -> str:
+    return " ".join(f"kill:before:{rank}:{step}" for rank in ranks)
+
+
+def resume_points(job: Run) -> list[tuple[str, int]]:
+    points = [effect["plan"]["resume_point"] for effect in job.effects("PublishPlan")[1:]]
+    return [(point["kind"], point["step"]) for point in points]
+
+
+@pytest.mark.parametrize(
+    ("parallel", "mesh"),
+    [
+        ("shard_data=True", (1, 2, 1)),
+        slow("tensor=(2,)", (1, 2, 2)),
+        slow("pipeline=(2,)", (2, 1, 1)),
+    ],
+)
+def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, tmp_path):
+    """The second fault comes before a new checkpoint. Each replica has its own random numbers."""
+    ranks = range(mesh[0] * mesh[1] * mesh[2])
+    later = kills(ranks, 7).replace("before", "after")
+    for name, toy in (("unbroken", ""), ("out", f"{kills(ranks, 7)} {later}")):
+        job = alone(
+            launcher, tmp_path / name, mesh, parallel, "--memory-checkpoint-every=3",
+            TOY=toy, STEPS="12", NOISE="1",
+        )  # fmt: skip
+        assert job.wait() == 0, job.stderr
+    assert len(resume_points(job)) >= 2 and set(resume_points(job)) == {("memory", 6)}, job.stderr
+    compare(tmp_path / "out", tmp_path / "unbroken", exactly=True)
+
+
+@pytest.mark.slow
+def test_a_smaller_mesh_continues_from_the_memory_of_the_node(launcher, whole, tmp_path):
+    parallel = "shard_data=True, copy_every=0"
+    options = ("--memory-checkpoint-every=3", "--replace=no")
+    job = alone(
+        launcher, tmp_path / "out", (1, 3, 1), parallel, *options,
+        TOY="kill:before:1:7 kill:before:0:13",
+    )  # fmt: skip
+    assert job.wait() == 0, job.stderr
+    assert resume_points(job) == [("memory", 6), ("memory", 12)], job.stderr
+    compare(tmp_path / "out", whole(Chain(parallel, 0, 0, ((1, 1, 1),), ()), FEW_STEPS))
+
+
+@pytest.mark.slow
+def test_all_ranks_of_two_nodes_die_and_continue_from_memory(launcher, etcd, whole, tmp_path):
+    """Each node has one shard, and its own writer process."""
+    out, disk = tmp_path / "out", tmp_path / "disk"
+    toy = kills(range(2), 7)
+    options = ("--memory-checkpoint-every=3", f"--checkpoint-dir={disk}", "--checkpoint-every=13")
+    job = MeshJob(
+        launcher, etcd.endpoint, out, script=TOY, max_nodes=2,
+        environment={"OUT": str(out), "STEPS": str(FEW_STEPS), "PARALLEL": SHARDED, "TOY": toy},
+        options=options,
+    )  # fmt: skip
+    job.start()
+    job.start()
+    assert job.finish() == [0, 0], job.seen()
+    assert {point for agent in job.agents for point in resume_points(agent)} == {("memory", 6)}
+    compare(out, whole(Chain(SHARDED, 0, 0, ((1, 2, 1),), ()), FEW_STEPS), exactly=True)
+    assert [(its.step, its.problem) for its in scan(disk)] == [(FEW_STEPS, ""), (13, "")]
+
+
+def held_job(launcher: Launcher, etcd, out: Path, *options: str, toy: str = "") -> MeshJob:
+    """Start two nodes with one shard each, which stop in step 6.
+
+    The copies of step 6 have begun by then, so those before the last step of the second epoch have
+    arrived, which are of step 5.
+    """
+    environment = {
+        "OUT": str(out), "STEPS": "15", "PARALLEL": f"{SHARDED}, min_world_size=2", "NOISE": "1",
+        "TOY": f"hold:before:0:6 hold:before:1:6 {toy}",
+    }  # fmt: skip
+    job = MeshJob(
+        launcher, etcd.endpoint, out, script=TOY, max_nodes=2, environment=environment,
+        options=options,
+    )  # fmt: skip
+    job.start()
+    job.start()
+    wait_held(job, 6)
+    return job
+
+
+def wait_held(job: MeshJob, step: int) -> None:
+    wait_until(lambda: len(list(job.out.glob(f"struck-hold-*-{step}"))) == 2, "the step", job.seen)
+    status = min(job.alive, key=job.rank_of).ask_status()
+    arrived, setback = {6: (5, "1 step"), 10: (8, "2 steps")}[step]
+    assert status["copies"]["memory"] == status["copies"].get("peer") == arrived, job.seen()
+    assert status["setbacks"]["a node is lost"] == f"{setback} back (peer)"
+
+
+def release(job: MeshJob, step: int) -> None:
+    for marker in list(job.out.glob(f"struck-hold-*-{step}")):
+        marker.unlink()
+
+
+@pytest.fixture(scope="module")
+def with_noise(warm, tmp_path_factory) -> Path:
+    """The unbroken run for `held_job`."""
+    out = tmp_path_factory.mktemp("noise")
+    job = alone(Launcher(warm, out), out / "out", (1, 2, 1), SHARDED, STEPS="15", NOISE="1")
+    assert job.wait() == 0, job.stderr
+    return out / "out"
+
+
+@pytest.mark.slow
+def test_a_node_is_lost_together_with_all_ranks_of_the_other_one(
+    launcher, etcd, with_noise, tmp_path
+):
+    """Both writer processes were killed before. The new node gets the lost random numbers, too."""
+    job = held_job(launcher, etcd, tmp_path / "out", toy="hold:before:0:10 hold:before:1:10")
+    for agent in job.agents:
+        os.kill(job.writer(agent), signal.SIGKILL)
+    release(job, 6)
+    wait_held(job, 10)
+    lost, left = sorted(job.agents, key=job.rank_of)
+    rank = job.worker(left)
+    assert rank > 1
+    job.kill(lost)
+    os.kill(rank, signal.SIGKILL)
+    job.start()
+    assert job.finish() == [0, 0], job.seen()
+    entries = (job.out / "entries").read_text().splitlines()[2:]
+    assert {line.split()[4] for line in entries} in ({"8"}, {"10"}), job.seen()
+    compare(job.out, with_noise, exactly=True)
+
+
+@pytest.mark.slow
+def test_a_frozen_writer_process_is_replaced(launcher, etcd, with_noise, tmp_path):
+    """Afterwards, the job survives the loss of this node again."""
+    job = held_job(launcher, etcd, tmp_path / "out", toy="hold:before:0:10 hold:before:1:10")
+    frozen, left = job.agents
+    os.kill(job.writer(frozen), signal.SIGSTOP)
+    release(job, 6)
+    wait_until(lambda: "writer does not respond" in frozen.stderr, "the kill", job.seen)
+    wait_until(lambda: len(list(job.out.glob("struck-hold-*-10"))) == 2, "step 10", job.seen)
+    wait_until(lambda: has_all_shards(left), "a copy from the new process", job.seen)
+    job.kill(frozen)
+    (job.out / f"struck-hold-before-{job.rank_of(left)}-10").unlink()
+    job.start()
+    assert job.finish() == [0, 0], job.seen()
+    compare(job.out, with_noise, exactly=True)
+
+
+def has_all_shards(agent: Run) -> bool:
+    """Return whether the memory of this agent has both shards of a step."""
+    for path in Path(f"/proc/{agent.pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if "resilient-checkpoints" in os.readlink(path):
+                with closing(NodeMemory(os.open(path, os.O_RDWR))) as memory:
+                    steps = [its.step for its in memory.checkpoints()]
+                return len(set(steps)) < len(steps)
+    return False
+
+
+@pytest.mark.slow
+def test_a_job_that_stops_writes_the_shard_of_a_lost_node(launcher, etcd, with_noise, tmp_path):
+    disk = f"--checkpoint-dir={tmp_path / 'disk'}"
+    job = held_job(launcher, etcd, tmp_path / "out", disk)
+    left, lost = sorted(job.agents, key=lambda agent: not agent.ask_status()["leads"])
+    job.kill(lost)
+    release(job, 6)
+    wait_until(lambda: left.ask_status()["phase"] == "collecting", "the wait for nodes", job.seen)
+    left.signal(signal.SIGTERM)
+    assert left.wait() == 75, job.seen()
+    (written,) = scan(tmp_path / "disk")
+    assert written.step in (5, 6)
+    again = alone(launcher, tmp_path / "again", (1, 2, 1), SHARDED, disk, STEPS="15", NOISE="1")
+    assert again.wait() == 0, again.stderr
+    assert min(losses_of(tmp_path / "again")) == written.step
+    compare(tmp_path / "again", with_noise, exactly=True, num_untold=written.step)
+
+
+# ------------------------------------------------------------ what is wrong, and what has changed
+
+MISTAKES = {
+    "swap": ("tensor=(2,)", (1, 2, 2), "up.weight"),
+    "forget": ("shard_data=True, copy_every=2", (1, 3, 1), "exp_avg"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", MISTAKES)
+def test_a_state_that_is_not_whole_is_never_trained_on(kind, launcher, whole, tmp_path):
+    """A rank's part is wrong just before the ranks compare what they have. Once: the next attempt
+    is right, and ends as an unbroken run. Always: the job ends, and names what is wrong."""
+    parallel, mesh, name = MISTAKES[kind]
+    toy, num_steps = f"raise:before:0:3 {kind}:check_restored:1:FROM", 6
+    job = alone(launcher, tmp_path / "once", mesh, parallel, TOY=toy, STEPS=str(num_steps))
+    assert job.wait() == 0, job.stderr
+    assert len(job.effects("PublishPlan")) == 3, job.stderr
+    told = [e["event"]["error"]["text"] for e in job.events("WorkerFailed")]
+    (found,) = {text.splitlines()[-1] for text in told if "is inconsistent" in text}
+    assert name in found, found
+    compare(tmp_path / "once", whole(Chain(parallel, 0, 0, (mesh,), ()), num_steps), exactly=True)
+    job = alone(launcher, tmp_path / "always", mesh, parallel, TOY=toy, ALWAYS="1")
+    assert job.wait() in (1, 70), job.stderr
+    assert "is inconsistent" in job.stderr and name in job.stderr, job.stderr
+
+
+CHANGES = {
+    "renamed": "new: model.blocks.0.upwards.bias",
+    "more": "new: model.gain; build the same model",
+    "fewer": "gone: model.blocks.0.norm.bias",
+    "wider": "was of shape (12, 20) and is now of shape (12, 24): build the same model",
+}
+
+
+@pytest.mark.parametrize(
+    "how",
+    [how if how == "renamed" else slow(how) for how in CHANGES],
+)
+def test_a_model_that_is_another_one_in_the_next_generation_is_refused(how, launcher, tmp_path):
+    job = alone(launcher, tmp_path / "out", (1, 2, 1), "", TOY="raise:before:0:5", CHANGED=how)
+    assert job.wait() == 2, job.stderr
+    assert CHANGES[how] in job.stderr, job.stderr

@@ -1,0 +1,34 @@
+"""A journal that was just written: the core decides the same again, and a broken core does not."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from resilient.cli import main
+from resilient.report.journal import find_journal
+from tests.simulation.mutants import resume_too_early
+
+
+@pytest.mark.slow
+def test_a_real_job_is_decided_the_same_and_by_a_broken_core_otherwise(
+    launch, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = launch("--inject=kill:rank=1,step=5", arguments=("--steps=12",), num_ranks=3).wait()
+    assert run.code == 0, run.text()
+    path = find_journal(str(run.out / "logs"))
+    num_decisions = len(Path(path).read_text().splitlines()) - 1
+    assert main(["replay", str(run.out / "logs")]) == 0
+    out = capsys.readouterr().out
+    assert out == f"journal: {path}\n{num_decisions} decisions: this release decides the same\n"
+    resume_too_early(monkeypatch)
+    assert main(["replay", path]) == 1
+    out = capsys.readouterr().out
+    # Survivors that are one step ahead are the rule, too: which step it was is the job's affair.
+    steps = re.search(
+        r"differs in effects\[0\]\.plan\.resume_point\.step: (\d+) then, (\d+) today", out
+    )
+    assert steps is not None and int(steps[2]) == int(steps[1]) - 1, out
+    assert "differ in this release, the first at line" in out

@@ -1,0 +1,126 @@
+"""The report on real jobs: the launcher's own journals, read back by the command a user types."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.warm import ROOT
+
+TRAIN = """
+import sys, time
+import torch, torch.nn.functional as F
+from torch.utils.data import TensorDataset
+import resilient
+
+torch.set_num_threads(1)
+data = TensorDataset(torch.randn(64, 4, generator=torch.Generator().manual_seed(0)),
+                     torch.arange(64) % 2)
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(job.build(lambda: torch.nn.Linear(4, 2)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = job.loader(data, 4, shuffle=True)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(max_steps=int(sys.argv[1])):
+        for inputs, targets in loader:
+            F.cross_entropy(model(inputs), targets).backward()
+            time.sleep(float(sys.argv[2]))
+            optimizer.step()
+            optimizer.zero_grad()
+
+main()
+"""
+
+PLAIN = """
+import os, sys
+sys.exit(3 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and os.environ["RANK"] == "1" else 0)
+"""
+
+
+def environment() -> dict[str, str]:
+    return {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'launcher'}", "OMP_NUM_THREADS": "1"}
+
+
+def look(*arguments: str) -> str:
+    done = subprocess.run(
+        [sys.executable, "-m", "resilient.cli", *arguments],
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> None:
+    """The command itself: it begins and ends as an interpreter does."""
+    script = tmp_path / "script.py"
+    script.write_text(TRAIN)
+    done = subprocess.run(
+        [
+            *(sys.executable, "-m", "resilient_run.cli", "--standalone", "--nproc-per-node=2"),
+            *(f"--log-dir={tmp_path / 'logs'}", "--inject=kill:rank=1,step=5"),
+            *(str(script), "20", "0.01"),
+        ],
+        env=environment(),
+        capture_output=True,
+        stdin=subprocess.DEVNULL,
+        text=True,
+        timeout=100,
+    )
+    stderr = done.stderr
+    assert done.returncode == 0, stderr
+    value = json.loads(look("report", "--json", str(tmp_path / "logs")))
+    assert value["outcome"] == "done"
+    assert value["num_steps"] == 20
+    (recovery,) = value["recoveries"]
+    (cause,) = recovery["causes"]
+    assert (cause["kind"], cause["rank"], cause["status"], cause["step"]) == ("died", 1, -9, 5)
+    assert (recovery["step"], recovery["resume_step"]) == (5, 5)
+    phases = recovery["phases_s"]
+    assert all(span is not None and span >= 0 for span in phases.values()), phases
+    assert sum(phases.values()) == pytest.approx(recovery["total_s"], abs=1e-6)
+    assert recovery["total_s"] < 30
+    assert 0 < value["effective_training_time_ratio"] < 1
+    report = look("report", str(tmp_path / "logs"))
+    assert "recovery 1: rank 1 died (SIGKILL), at step 5" in report
+    text, _, path = report.partition("\njournal: ")
+    assert text in stderr, "the end of a run prints the same"
+    assert path.strip().endswith("journal.jsonl"), "and the report of a directory which one it is"
+
+
+@pytest.mark.slow
+def test_an_unmodified_script_that_restarts(launch, tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(PLAIN)
+    run = launch("--max-restarts=1", script=script, num_ranks=2).wait()
+    assert run.code == 0, run.text()
+    report = look("report", str(run.out / "logs"))
+    assert report.startswith(
+        "done: 2 ranks, 2 generations\nrestart 1: rank 1 raised SystemExit at "
+    )
+
+
+@pytest.mark.slow
+def test_status_of_a_running_job(launch, tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(TRAIN)
+    job = launch(script=script, arguments=("100000", "0.02"), num_ranks=2)
+    job.wait_until(
+        lambda: job.journal() and job.process.ask_status()["phase"] == "running", "it trains"
+    )
+    status = look("status", str(job.out / "logs"))
+    assert "now: running" in status and "generation 0, 2 ranks" in status
+    assert "  rank 1: " in status
+    job.signal(signal.SIGTERM)
+    assert job.wait().code == 75
+    assert look("status", str(job.out / "logs")).startswith("stopped as asked (SIGTERM)")

@@ -1,0 +1,61 @@
+"""Several nodes without etcd, where the agent that serves the others is gone."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+from contextlib import suppress
+
+import pytest
+
+from tests.components.rendezvous.etcd_server import free_port
+from tests.jobs.launcher.harness import descendants_of
+from tests.jobs.recovery.harness import EXACT
+from tests.support.forms import slow
+from tests.support.waiting import wait_until
+
+ARGUMENTS = ("--net", "convolutional", "--steps", "120")
+
+
+def serves(port: int) -> bool:
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_asked_to_stop", [True, slow(False)])
+def test_a_node_whose_rendezvous_is_gone_waits_and_obeys(launcher, tmp_path, is_asked_to_stop):
+    """Without etcd, the first agent serves the others. If it is killed, they can agree on nothing.
+    Each of them says how long it waits. It ends then, or earlier if it is asked to stop."""
+    out = tmp_path / "out"
+    out.mkdir()
+    secret = tmp_path / "secret"
+    secret.write_text("0123456789abcdef")
+    port = free_port()
+    options = (
+        "--nnodes=1:2", "--nproc-per-node=1", "--rdzv-backend=c10d", "--rdzv-id=served",
+        f"--rdzv-endpoint=127.0.0.1:{port}",
+        f"--rdzv-conf=lease=4,join_timeout=8,last_call_timeout=3,secret_file={secret}",
+        "--shutdown-timeout=4", f"--checkpoint-dir={tmp_path / 'checkpoints'}",
+        EXACT, "--out", out, *ARGUMENTS, "--pause-s", "0.1",
+    )  # fmt: skip
+    server = launcher(*options)
+    wait_until(lambda: serves(port), "it serves", lambda: server.stderr)
+    other = launcher(*options)
+    wait_until(
+        lambda: sum("\n2 " in path.read_text() for path in out.glob("parts-*")) == 2,
+        "both are in step 2",
+        lambda: server.stderr + other.stderr,
+    )
+    for pid in (server.pid, *descendants_of(server.pid)):
+        with suppress(ProcessLookupError):  # it has died with its parent
+            os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: "waits for the rendezvous, for 8 s at most" in other.stderr, "it says so",
+               lambda: other.stderr)  # fmt: skip
+    if is_asked_to_stop:
+        other.signal(signal.SIGTERM)
+    assert other.wait() == (75 if is_asked_to_stop else 70), other.stderr
+    assert "the rendezvous cannot be reached" in other.stderr, other.stderr
+    assert ("is not written to disk" in other.stderr) is is_asked_to_stop, other.stderr
+    assert not list(tmp_path.glob("checkpoints/step-*"))

@@ -1,0 +1,72 @@
+"""After a fault, no rank initialises the weights that are restored, and no bit changes."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from resilient.report.journal import read_journal
+from resilient.report.summary import summarize
+from tests.jobs.launcher.harness import Launcher
+from tests.support.forms import slow
+
+pytestmark = pytest.mark.any_device
+
+SCRIPT = Path(__file__).with_name("set_up_script.py")
+KILL, KILL_1 = "kill:rank=0,step=5", "kill:rank=1,step=5"
+PUT_OFF, FILLED = [True, False, True], [False] * 3  # the script reads the second weight
+
+CASES = {  # the words for the script, the faults, and the last call of ranks 0 and 1
+    "ddp": ([], [KILL], PUT_OFF, PUT_OFF),
+    "on device": (["on device"], [KILL], PUT_OFF, PUT_OFF),
+    "fsdp": (["fsdp"], [KILL], PUT_OFF, PUT_OFF),
+    "build": (["build"], [KILL], [True] * 3, FILLED),
+    "a seed for each rank": (["seeds"], [KILL], FILLED, PUT_OFF),
+    "a copy after DDP": (["seeds", "late copy", "on all ranks"], [KILL], FILLED, FILLED),
+    "only the dead rank has copied": (["seeds", "late copy"], [KILL_1], FILLED, FILLED),
+    "one seed, and a copy after DDP": (["late copy"], [KILL], PUT_OFF, PUT_OFF),
+    "a kept model is not overwritten": (["seeds", "build", "late read"], [KILL], FILLED, FILLED),
+    "two faults": ([], [KILL, "kill:rank=1,step=7"], PUT_OFF, PUT_OFF),
+    "step 0": ([], ["kill:rank=0,step=0"], FILLED, FILLED),
+    "before protect": ([], [KILL, "kill:rank=0,at=building,generation=1"], FILLED, FILLED),
+    "another thread": (["thread"], [KILL], FILLED, FILLED),
+}
+
+
+@pytest.mark.parametrize("name", [name if name == "ddp" else slow(name) for name in CASES])
+def test_a_recovery_puts_fills_off(name: str, launcher: Launcher, tmp_path: Path) -> None:
+    words, faults, *pending = CASES[name]
+
+    def run(out: Path, faults: list[str]) -> tuple[list[str], list[dict[str, Any]]]:
+        out.mkdir()
+        job = launcher(
+            "--standalone", "--nproc-per-node=2", "--memory-checkpoint-every=2",
+            *(f"--inject={fault}" for fault in faults), SCRIPT, out, *words,
+        )  # fmt: skip
+        assert job.wait() == 0, job.stderr
+        assert len(job.effects("PublishPlan")) > len(faults), job.stderr
+        if faults and "build" in words:  # the survivor's state is intact, so no step is repeated
+            assert job.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 5
+        calls = map(json.loads, (out / "calls.jsonl").read_text().splitlines())
+        return [(out / f"final-{rank}").read_text() for rank in range(2)], list(calls)
+
+    finals, calls = run(tmp_path / "broken", faults)
+    assert finals == run(tmp_path / "unbroken", [])[0]
+    by_rank = [[call for call in calls if call["rank"] == rank] for rank in range(2)]
+    assert [its[-1]["pending"] for its in by_rank] == pending
+    if pending[1] == PUT_OFF and "fsdp" not in words:  # the survivor keeps its memory
+        assert by_rank[1][0]["address"] == by_rank[1][1]["address"]
+
+
+@pytest.mark.slow
+def test_a_slow_set_up_is_reported_and_named_once(launcher: Launcher, tmp_path: Path) -> None:
+    faults = f"--inject={KILL}", "--inject=kill:rank=1,step=7"
+    job = launcher("--standalone", "--nproc-per-node=2", *faults, SCRIPT, tmp_path, "slow")
+    assert job.wait() == 0, job.stderr
+    assert job.stderr.count("the script's set-up before job.protect() took") == 1, job.stderr
+    (path,) = job.directory.rglob("journal.jsonl")
+    for recovery in summarize(read_journal(path)).recoveries:
+        assert recovery.phases.set_up_s > 2  # rank 1 sleeps for 3 s, and rank 0 reports the time

@@ -1,0 +1,232 @@
+"""The writer process completes checkpoints without the ranks, and no kill damages a checkpoint."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from resilient.health.host import memory_cgroups
+from resilient.state.checkpoint_reader import complete_steps
+from resilient.state.writer_process import TITLE
+from resilient_run.checkpoints.writer import DISK_SILENCE_S, MAX_ATTEMPTS
+from tests.components.state.writing import scan
+from tests.jobs.launcher.harness import descendants_of, is_alive
+from tests.jobs.recovery.harness import Launch, assert_same_state, at_gate, kill_at_once
+from tests.support.forms import NUM_KILLS, slow
+from tests.support.waiting import WAIT_S, wait_until
+
+
+def writer_of(job: Launch) -> int:
+    """Wait for the writer process of the job, and return its pid."""
+
+    def find() -> int:
+        for pid in descendants_of(job.process.pid):
+            with suppress(OSError):
+                if Path(f"/proc/{pid}/cmdline").read_text().startswith(TITLE):
+                    return pid
+        return 0
+
+    return wait_until(find, "a writer process", job.output)
+
+
+def kill(pid: int) -> None:
+    os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: not is_alive(pid), "its end")
+
+
+def with_unwritten_checkpoint(launch, directory: Path, *options: str) -> tuple[Launch, int]:
+    """Return a job whose ranks wait in step 14, and its writer, which is stopped before step 12."""
+    options = (f"--checkpoint-dir={directory}", "--checkpoint-every=12", *options)
+    job = at_gate(launch, *options, arguments=("--stay-at=14",), num_ranks=2)
+    writer = writer_of(job)
+    os.kill(writer, signal.SIGSTOP)
+    (job.out / "go").touch()
+    job.wait_until(lambda: set(job.process.ask_status()["steps"].values()) == {14}, "step 14")
+    job.wait_until(lambda: len(list(directory.glob(".rank-step-00000012-?????"))) == 2, "two files")
+    return job, writer
+
+
+@pytest.mark.parametrize("signum", [signal.SIGKILL, slow(signal.SIGCONT)])
+def test_a_checkpoint_is_completed_after_all_ranks_have_died(launch, unbroken, tmp_path, signum):
+    """No rank is replaced, so the job ends. With SIGKILL, the first writer process dies, too."""
+    directory = tmp_path / "checkpoints"
+    job, writer = with_unwritten_checkpoint(launch, directory, "--replace=no")
+    os.kill(writer, signal.SIGTERM)  # as a scheduler does. The writer ignores it.
+    kill_at_once(job, 0, 1)
+    job.wait_until(lambda: job.process.effects("Finish"), "the decision to end the job")
+    assert not list(scan(directory))
+    os.kill(writer, signum)
+    run = job.wait()
+    assert run.code == 70 and os.listdir(directory) == ["step-00000012"], run.text()
+    assert "The next start continues from step 12" in run.stderr, run.text()
+    assert ("the checkpoint writer has died" in run.stderr) == (signum == signal.SIGKILL)
+    run = launch(f"--checkpoint-dir={directory}", num_ranks=2).wait()
+    assert run.code == 0, run.text()
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 12
+    assert_same_state(run, unbroken(num_ranks=2))
+
+
+@pytest.mark.slow
+def test_a_writer_process_that_is_spawned_writes_a_checkpoint(launch, tmp_path):
+    """Each spawned process imports torch, so this job has only one rank and no spare."""
+    directory = tmp_path / "checkpoints"
+    options = (f"--checkpoint-dir={directory}", "--checkpoint-every=8", "--spares=0")
+    job = at_gate(launch, *options, "--start-method=spawn", num_ranks=1)
+    job.wait_until(lambda: list(complete_steps(directory)) == [8], "the checkpoint")
+
+
+@pytest.mark.slow
+def test_a_job_continues_from_a_checkpoint_that_is_not_on_disk_yet(launch, unbroken, tmp_path):
+    directory = tmp_path / "checkpoints"
+    options = ("--memory-checkpoint-every=0",)
+    job, writer = with_unwritten_checkpoint(launch, directory, *options)
+    kill_at_once(job, 0, 1)
+    job.wait_until((job.out / "final-0.pt").exists, "the end of the training")
+    os.kill(writer, signal.SIGCONT)
+    run = job.wait()
+    assert run.code == 0, run.text()
+    assert run.effects("PublishPlan")[1]["plan"]["resume_point"]["step"] == 12
+    assert_same_state(run, unbroken(num_ranks=2))
+    assert sorted(os.listdir(directory)) == ["step-00000012", "step-00000020"]
+
+
+@pytest.mark.slow
+def test_a_frozen_writer_is_replaced_and_its_checkpoint_is_written(launch, tmp_path):
+    directory = tmp_path / "checkpoints"
+    job, writer = with_unwritten_checkpoint(launch, directory, "--hang-timeout=off")
+    wait_until(lambda: not is_alive(writer), "its end", job.output, DISK_SILENCE_S + WAIT_S)
+    job.wait_until(lambda: list(complete_steps(directory)) == [12], "the checkpoint")
+
+
+@pytest.mark.slow
+def test_a_checkpoint_is_given_up_if_each_writer_dies_with_it(launch, tmp_path):
+    directory = tmp_path / "checkpoints"
+    job, _ = with_unwritten_checkpoint(launch, directory)
+    (directory / ".rank-step-00000012-00001").unlink()  # each writer waits for this file
+    for _ in range(MAX_ATTEMPTS):
+        kill(writer_of(job))
+    job.wait_until(lambda: f"has died {MAX_ATTEMPTS} times" in job.output(), "a warning")
+    assert not job.ended()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["writer", "agent"])
+def test_kills_at_random_moments_damage_no_checkpoint(launch, unbroken, tmp_path, victim):
+    """The job keeps only one checkpoint, and writes one as often as it can."""
+    directory, dice = tmp_path / "checkpoints", random.Random(1)
+    options = (f"--checkpoint-dir={directory}", "--checkpoint-every=1", "--checkpoint-keep=1")
+    job, newest, num_unfinished = None, 0, 0
+
+    def has_newer_one() -> bool:
+        return next(complete_steps(directory), 0) > newest
+
+    for _ in range(NUM_KILLS):
+        job = job or launch(*options, arguments=("--steps=0", "--pause-s=0.02"), num_ranks=1)
+        job.wait_until(has_newer_one, "a new checkpoint")
+        writer, pid = writer_of(job), job.process.pid
+        job.wait_until(lambda: any(directory.glob(".pending-*")), "the next one begins")
+        time.sleep(dice.uniform(0, 0.2) ** 2)  # the random moment
+        if victim == "agent":
+            kill(pid)
+            job.assert_nothing_left()
+            job = None
+        else:
+            os.kill(pid, signal.SIGSTOP)  # so that no new writer changes the directory
+            kill(writer)
+        found = list(scan(directory))  # reads every byte
+        assert found and found[0].step > newest and not any(its.problem for its in found), found
+        newest = found[0].step
+        num_unfinished += any(directory.glob(".pending-*"))
+        if job is not None:
+            os.kill(pid, signal.SIGCONT)
+    assert num_unfinished, "no kill has interrupted a checkpoint"
+    if job is not None:
+        assert len(job.process.effects("PublishPlan")) == 1, "the training has noticed nothing"
+        job.signal(signal.SIGKILL)
+        job.assert_nothing_left()
+    steps = f"--steps={next(complete_steps(directory)) + 3}"
+    run = launch(*options, arguments=(steps,), num_ranks=1).wait()
+    assert run.code == 0, run.text()
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] >= newest
+    assert_same_state(run, unbroken(steps, num_ranks=1))
+
+
+@pytest.mark.slow
+def test_a_job_continues_from_a_compressed_checkpoint(launch, unbroken, tmp_path):
+    """The writer process writes step 12, and a rank writes the last step."""
+    directory, zstd_magic = tmp_path / "checkpoints", b"\x28\xb5\x2f\xfd"
+    options = (f"--checkpoint-dir={directory}", "--checkpoint-every=12")
+    run = launch(*options, "--checkpoint-compress", num_ranks=2).wait()
+    assert run.code == 0, run.text()
+    assert [path.read_bytes()[:4] for path in directory.glob("*/*.distcp")] == [zstd_magic] * 2
+    shutil.rmtree(directory / "step-00000020")
+    run = launch(*options, num_ranks=2).wait()
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 12, run.text()
+    assert_same_state(run, unbroken(num_ranks=2))
+
+
+# ---------------------------------------------------------------- the limit of the memory
+
+STATE_MIB = 128
+LIMITED_SCRIPT = f"""
+import sys, torch, resilient
+from pathlib import Path
+
+limit, free_mib = Path(sys.argv[1]), int(sys.argv[2])
+
+@resilient.train
+def main(job):
+    model = torch.nn.Linear(2, 1)
+    model.frozen = torch.nn.Parameter(torch.ones({STATE_MIB} << 18), requires_grad=False)
+    optimizer = torch.optim.SGD([model.weight], lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    while job.step < 9:
+        if job.step == 3:  # only memory that the rank takes from now on counts
+            limit.write_text(str(free_mib << 20))
+            limit.with_name("cgroup.procs").write_text("0")
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        job.commit()
+
+main()
+"""
+
+
+@pytest.fixture
+def limit() -> Iterator[Path]:
+    """The file with the memory limit of a new cgroup."""
+    try:
+        own = memory_cgroups()[0]
+        group = own.path / f"resilient-test-{os.getpid()}"
+        group.mkdir()
+    except (IndexError, OSError) as error:
+        pytest.skip(f"needs a cgroup for memory: {error}")
+    try:
+        path = group / ("memory.max" if own.is_v2 else "memory.limit_in_bytes")
+        if not path.exists():
+            pytest.skip("new cgroups have no memory limit here")
+        yield path
+    finally:
+        wait_until(lambda: not (group / "cgroup.procs").read_text(), "the cgroup is empty")
+        group.rmdir()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_copies", [0.7, 1.7])
+def test_the_memory_limit_is_respected(limit, launcher, tmp_path, num_copies):
+    """The kernel would kill a rank that takes more memory than for this number of copies."""
+    directory = tmp_path / "checkpoints"
+    options = ("--standalone", f"--checkpoint-dir={directory}", "--checkpoint-every=8")
+    run = launcher(*options, launcher.script(LIMITED_SCRIPT), limit, int(num_copies * STATE_MIB))
+    assert run.wait() == 0 and len(run.effects("PublishPlan")) == 1, run.stderr
+    assert run.stderr.count("memory checkpoints are off") == 1, run.stderr
+    assert ("the training waits while checkpoints" in run.stderr) == (num_copies < 1), run.stderr
+    assert [(its.step, its.problem) for its in scan(directory)] == [(9, ""), (8, "")]

@@ -1,0 +1,490 @@
+"""Scripts of events and the effects they must have: a small language and its runner.
+
+A file is one scenario. Lines:
+
+    # text                       for people
+    config replace=no min_world_size=2
+                                 min_world_size is 1 unless it is given; "none": the user has not
+                                 set the option
+    world 4                      a node of 4 slots: workers w0..w3 train in generation 0; spares, if
+                                 any are configured, are started as w4... (not ready yet)
+    fresh 4                      the same node, before any worker is ready
+    cluster 3 2                  nodes n0, n1, n2 of 2 slots (incarnations 1, 2, 3): their workers
+                                 w0..w5 train in generation 0, which began at 0 s. Where more
+                                 nodes are allowed, the last call for them was over then
+    @12.5 exited w2 -9 step=40   an event, at that time (default: the time of the last one)
+    > kill w0: reason            an effect of the event before; all of them, in order
+    = running wake=5             the state after it: phase and wake time
+
+Events: see EVENTS below; a worker is w<number> on node n0, w<number>@<node> elsewhere; the
+generation is the current plan's unless gen= says otherwise. Whoever leaves a generation holds the
+state of step=; or instead nothing ("dirty"), or what live= and copy= say, as STEP or
+STEP@GENERATION; of shard=1/3, where that is given. Two short
+forms, of members of the plan: `enter`, joined and restored of each; `out n1 step=40`, interrupted
+of each that is inside on these nodes (on all, if none is named).
+
+    node n3 2                    a node comes with 2 slots. inc=: its incarnation; without it the
+                                 next one, or 0 where only one node is allowed and none has any
+    node n1 2 w4@n1/0:ready:g0:s41:live41:copy40@0 w7@n1:starting persisted=40 decorated
+                                 it brings workers along: w4 in slot 0, w7 in none. g: the
+                                 generation that it is or was in, s: its step, and what it holds
+    node-left n1                 its agent is gone; "uncertain": only its lease has ended. inc=: of
+                                 that incarnation, without it the one that is there
+    exited w1 -11 at=train.py:7  it has crashed at this place
+    hung w0 w1 stopped=w1        they stand still; w1 since the kernel has stopped it
+    stacks 0:load 1:waits:all_reduce 2:stopped
+                                 where these ranks are, according to their stacks
+    in-memory n0 36 32@0         steps of which the node has a checkpoint in memory, generations
+    persisted w3 step=40         the answer to persist, and to look; without step=: nothing there
+
+A file is complete: an effect that is not listed fails it. `python -m tests.scenarios.scenario
+FILE...` prints files with what happens now; look at every line before you keep it.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from msgspec.structs import fields, replace
+
+from resilient.control import events as ev
+from resilient.control.job import coordinator
+from resilient.control.model import (
+    Config,
+    ErrorInfo,
+    Fault,
+    Harm,
+    JobState,
+    Phase,
+    RankStack,
+    ResumePoint,
+    Slot,
+    StateCopy,
+    Status,
+    Worker,
+    WorkerReport,
+)
+from resilient.control.ranks import from_spans, iterate
+
+NODE = "n0"
+
+
+# ---------------------------------------------------------------- texts
+
+
+def show_worker(worker: Worker) -> str:
+    return f"w{worker.number}" + ("" if worker.node == NODE else f"@{worker.node}")
+
+
+def show_workers(workers: tuple[Worker, ...]) -> str:
+    return " ".join(show_worker(worker) for worker in workers) or "nobody"
+
+
+def show_slot(slot: Slot) -> str:
+    return f"{slot.node}/{slot.local_rank}"
+
+
+def show_resume_point(resume_point: ResumePoint) -> str:
+    source_ranks = (
+        f" from {','.join(map(str, resume_point.source_ranks))}"
+        if resume_point.source_ranks
+        else ""
+    )
+    shards = ",".join(map(str, iterate(from_spans(resume_point.lost))))
+    lost = f" lost {shards}/{resume_point.num_shards}" if shards else ""
+    return f"{resume_point.kind.value} {resume_point.step}{source_ranks}{lost}"
+
+
+def show_fault(fault: Fault | None) -> str:
+    if fault is None:
+        return "none"
+    status = "" if fault.status is None else f" status {fault.status}"
+    return f"{fault.kind.value} rank {fault.rank} at {fault.step}{status}"
+
+
+def show_effect(effect: ev.Effect) -> str:
+    """One line; reasons are left out (they are for people, and never parsed)."""
+    match effect:
+        case ev.OpenStore(generation):
+            return f"open-store {generation}"
+        case ev.StartWorker(worker, slot, restarts):
+            where = "spare" if slot is None else show_slot(slot)
+            return f"start {show_worker(worker)} {where}" + (
+                f" restart {restarts}" * bool(restarts)
+            )
+        case ev.PublishPlan(plan):
+            ranks = " ".join(f"{m.rank}={show_worker(m.worker)}" for m in plan.members)
+            where = show_resume_point(plan.resume_point) + "; new processes" * plan.in_new_processes
+            return f"publish {plan.generation}: {ranks}; {where}"
+        case ev.AbortGeneration(generation, workers, _):
+            return f"abort {generation}: {show_workers(workers)}"
+        case ev.DumpStacks(workers):
+            return f"dump {show_workers(workers)}"
+        case ev.TerminateWorker(worker, signum):
+            return f"terminate {show_worker(worker)} {signum}"
+        case ev.KillWorker(worker, _, after_s):
+            return f"kill {show_worker(worker)}" + f" after {after_s:g}" * bool(after_s)
+        case ev.ExcludeSlot(slot, _):
+            return f"exclude {show_slot(slot)}"
+        case ev.ScanCheckpoints(worker):
+            return f"scan-checkpoints {show_worker(worker)}"
+        case ev.Persist(worker, step):
+            return f"persist {show_worker(worker)} {step}"
+        case ev.Close(workers):
+            return f"close {show_workers(workers)}"
+        case ev.Stop(workers, outcome, _):
+            return f"stop {show_workers(workers)} ({outcome.value})"
+        case ev.Release(node):
+            return f"release {node}"
+        case ev.Finish(outcome, cause, _):
+            return f"finish {outcome.value}; cause: {show_fault(cause)}"
+    raise AssertionError(effect)
+
+
+def show_effects(effects: tuple[ev.Effect, ...]) -> list[str]:
+    """The lines that start the workers of an announced plan show this plan, too."""
+    return [show_effect(effect) for effect in effects if not isinstance(effect, ev.AnnouncePlan)]
+
+
+def describe(state: JobState, wake_s: float | None) -> str:
+    wake = "never" if wake_s is None else f"{wake_s:g}"
+    return f"{state.phase.value} wake={wake}"
+
+
+# ---------------------------------------------------------------- events
+
+
+@dataclass
+class Line:
+    """One event as it was written: positional words and key=value words."""
+
+    name: str
+    words: list[str]
+    options: dict[str, str] = field(default_factory=dict)
+
+    def worker(self) -> Worker:
+        return parse_worker(self.words[0])
+
+    def number(self, name: str, default: int | None = None) -> Any:
+        value = self.options.get(name)
+        return default if value is None else int(value)
+
+
+def parse_worker(word: str) -> Worker:
+    number, _, node = word.removeprefix("w").partition("@")
+    return Worker(node or NODE, int(number))
+
+
+def parse_slot(word: str) -> Slot:
+    node, _, local_rank = word.partition("/")
+    return Slot(node, int(local_rank))
+
+
+def _generation(line: Line, state: JobState) -> int:
+    current = state.plan.generation if state.plan else -1
+    return line.number("gen", current)
+
+
+def parse_state_copy(source: str, word: str) -> StateCopy:
+    """STEP or STEP@GENERATION."""
+    step, _, generation = word.partition("@")
+    return StateCopy(int(step), source, int(generation or -1))
+
+
+def parse_report(word: str) -> WorkerReport:
+    """w4@n1/0:ready:g0:s41:live41:copy40@0, and parts of it."""
+    name, status, *parts = word.split(":")
+    name, _, local_rank = name.partition("/")
+    worker = parse_worker(name)
+    slot = Slot(worker.node, int(local_rank)) if local_rank else None
+    numbers = {"g": -1, "s": 0}
+    state_copies = []
+    for part in parts:
+        match = re.fullmatch(r"(g|s|live|copy)(\d+(?:@\d+)?)", part)
+        assert match, part
+        if match[1] in numbers:
+            numbers[match[1]] = int(match[2])
+        else:
+            state_copies.append(parse_state_copy(match[1], match[2]))
+    held = tuple(state_copy.of(numbers["g"]) for state_copy in state_copies)
+    return WorkerReport(worker, Status(status), slot, numbers["g"], numbers["s"], held)
+
+
+def _state_copies(line: Line, step: int) -> tuple[StateCopy, ...]:
+    """The state of that step, unless the line says otherwise."""
+    shard, _, num_shards = line.options.get("shard", "0/1").partition("/")
+    part = {"shard": int(shard), "num_shards": int(num_shards)}
+    part["sharding_id"] = int("shard" in line.options)
+    return tuple(replace(state_copy, **part) for state_copy in _copies(line, step))
+
+
+def _copies(line: Line, step: int) -> tuple[StateCopy, ...]:
+    said = [source for source in ("live", "copy") if source in line.options]
+    if said:
+        return tuple(parse_state_copy(source, line.options[source]) for source in said)
+    if "none" in line.words or "dirty" in line.words:
+        return ()
+    return (StateCopy(step, "live"),)
+
+
+def _error(line: Line) -> ErrorInfo:
+    name = line.options.get("error", "builtins.ValueError")
+    harm = Harm[line.options.get("harm", "none").upper()]
+    where = line.options.get("at", "train.py:7")
+    return ErrorInfo(name, where, harm=harm, reentered="reentered" in line.words)
+
+
+def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
+    def make(line: Line, state: JobState) -> ev.Event:
+        step = line.number("step", 0)
+        more = {}
+        if cls is ev.WorkerFailed:
+            more = {"error": _error(line), "in_collective": "collective" in line.words}
+        event: ev.Event = cls(
+            worker=line.worker(),
+            generation=_generation(line, state),
+            step=step,
+            state_copies=_state_copies(line, step),
+            persisted_step=line.number("persisted"),
+            **more,
+        )
+        return event
+
+    return make
+
+
+def _exited(line: Line, state: JobState) -> ev.Event:
+    steps = line.number("step", 0), line.number("persisted")
+    place = line.options.get("at", "")
+    return ev.WorkerExited(line.worker(), int(line.words[1]), *steps, place=place)
+
+
+def _persisted(line: Line, state: JobState) -> ev.Event:
+    """Return the answer to the newest attempt. The writer of a further shard names no step."""
+    note = "" if line.worker() in state.shard_writers else "disk full"
+    return ev.Persisted(line.worker(), line.number("step"), note, state.write_attempt)
+
+
+def _hung(line: Line, state: JobState) -> ev.Event:
+    workers = tuple(parse_worker(word) for word in line.words)
+    stopped = tuple(
+        parse_worker(word) for word in line.options.get("stopped", "").split(",") if word
+    )
+    step = line.number("step", 0)
+    return ev.WorkersHung(_generation(line, state), workers, step, began_s=0.0, stopped=stopped)
+
+
+def _stacks(line: Line, state: JobState) -> ev.Event:
+    stacks = []
+    for word in line.words:
+        rank, *how, function = word.split(":")
+        if function == "stopped":
+            stacks.append(RankStack(int(rank), state="stopped (SIGSTOP)"))
+        else:
+            stacks.append(RankStack(int(rank), function, "train.py:7", waits=how == ["waits"]))
+    return ev.StacksRead(_generation(line, state), tuple(stacks))
+
+
+def _node(line: Line, state: JobState) -> ev.Event:
+    node, num_slots, *words = line.words
+    has_rendezvous = state.config.max_nodes > 1 or any(state.incarnations.values())
+    next_one = max(state.incarnations.values(), default=0) + 1 if has_rendezvous else 0
+    return ev.NodeJoined(
+        node,
+        int(num_slots),
+        line.number("inc", next_one),
+        tuple(parse_report(word) for word in words if ":" in word),
+        persisted_step=line.number("persisted"),
+        managed="managed" in words,
+    )
+
+
+def _in_memory(line: Line, state: JobState) -> ev.Event:
+    found = (word.partition("@") for word in line.words[1:])
+    held = (StateCopy(int(step), "memory", int(generation or 0)) for step, _, generation in found)
+    return ev.CheckpointsInMemory(line.words[0], tuple(held))
+
+
+def _node_left(line: Line, state: JobState) -> ev.Event:
+    node = line.words[0]
+    incarnation = line.number("inc", state.incarnations.get(node, 0))
+    return ev.NodeLeft(node, "", incarnation, "uncertain" not in line.words)
+
+
+EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
+    "node": _node,
+    "node-left": _node_left,
+    "in-memory": _in_memory,
+    "store": lambda line, _: ev.StoreOpened(int(line.words[0]), "127.0.0.1", 1),
+    "ready": lambda line, _: ev.WorkerReady(line.worker(), line.number("persisted")),
+    "joined": lambda line, state: ev.WorkerJoined(line.worker(), _generation(line, state)),
+    "restored": lambda line, state: ev.WorkerRestored(line.worker(), _generation(line, state)),
+    "stepped": lambda line, state: ev.WorkerStepped(
+        line.worker(), _generation(line, state), line.number("step")
+    ),
+    "interrupted": _leaving(ev.WorkerInterrupted),
+    "failed": _leaving(ev.WorkerFailed),
+    "finished": _leaving(ev.WorkerFinished),
+    "exited": _exited,
+    "hung": _hung,
+    "stacks": _stacks,
+    "slow": lambda line, state: ev.WorkerSlow(
+        line.worker(), _generation(line, state), replace="replace" in line.words
+    ),
+    "pace": lambda line, _: ev.PaceMeasured(float(line.words[0])),
+    "health": lambda line, _: ev.HealthCheckFailed(parse_slot(line.words[0]), "bad"),
+    "clean": lambda line, _: ev.HealthRestored(parse_slot(line.words[0])),
+    "persisted": _persisted,
+    "drain": lambda line, _: ev.DrainRequested(
+        int(line.words[0]) if line.words else 15,
+        "force" in line.words,
+        line.options.get("node", ""),
+    ),
+    "time": lambda line, _: ev.TimePassed(),
+}
+
+
+def parse_config(words: list[str]) -> Config:
+    values: dict[str, Any] = {}
+    types = {f.name: f.type for f in fields(Config)}
+    for word in words:
+        name, _, value = word.partition("=")
+        kind = types[name]
+        if kind is bool:
+            values[name] = value == "yes"
+        else:
+            values[name] = None if value == "none" else (float if kind is float else int)(value)
+    return Config(**values)
+
+
+# ---------------------------------------------------------------- running
+
+
+class Scenario:
+    """One run. Feed it lines; it gives back what happened, as lines."""
+
+    def __init__(self) -> None:
+        self.state = coordinator.initial(Config())
+        self.now_s = 0.0
+        self.wake_s: float | None = None
+
+    def feed(self, event: ev.Event) -> list[str]:
+        decision = coordinator.step(self.state, event, self.now_s)
+        assert decision.reason
+        self.state, self.wake_s = decision.state, decision.wake_s
+        return show_effects(decision.effects)
+
+    def line(self, text: str) -> list[str]:
+        """Carries out one line that is neither comment nor expectation."""
+        words = text.split()
+        if words[0].startswith("@"):
+            self.now_s = float(words.pop(0)[1:])
+        name, rest = words[0], words[1:]
+        options = dict(word.split("=", 1) for word in rest if "=" in word)
+        line = Line(name, [word for word in rest if "=" not in word], options)
+        if name == "config":
+            self.state = coordinator.initial(parse_config(rest))
+            return []
+        if name == "fresh":
+            return self._fresh(int(rest[0]))
+        if name == "world":
+            return self._world(int(rest[0]))
+        if name == "cluster":
+            return self._cluster(int(rest[0]), int(rest[1]))
+        if name == "enter":
+            return self._enter()
+        if name == "out":
+            return self._out(line)
+        return self.feed(EVENTS[name](line, self.state))
+
+    def _fresh(self, num_slots: int) -> list[str]:
+        effects = self.feed(ev.NodeJoined(NODE, num_slots))
+        return effects + self.feed(ev.StoreOpened(0, "127.0.0.1", 1))
+
+    def _world(self, num_slots: int) -> list[str]:
+        """Brings it up; its effects are those of forming.txt and are not repeated."""
+        self._fresh(num_slots)
+        for number in range(num_slots):
+            self.feed(ev.WorkerReady(Worker(NODE, number)))
+        self._enter()
+        self.feed(ev.StoreOpened(1, "127.0.0.1", 1))
+        assert self.state.phase is Phase.RUNNING
+        return []
+
+    def _cluster(self, num_nodes: int, num_slots: int) -> list[str]:
+        """As _world; the effects are those of nodes_last_call.txt."""
+        config = self.state.config
+        self.state = coordinator.initial(
+            replace(config, max_nodes=max(num_nodes, config.max_nodes))
+        )
+        self.now_s = -config.last_call_s
+        for index in range(num_nodes):
+            self.feed(ev.NodeJoined(f"n{index}", num_slots, index + 1))
+        self.feed(ev.StoreOpened(0, "127.0.0.1", 1))
+        self.now_s = 0.0
+        self.feed(ev.TimePassed())
+        assert self.state.plan is not None
+        for member in self.state.plan.members:
+            self.feed(ev.WorkerReady(member.worker))
+        self._enter()
+        self.feed(ev.StoreOpened(1, "127.0.0.1", 1))
+        assert self.state.phase is Phase.RUNNING
+        return []
+
+    def _out(self, line: Line) -> list[str]:
+        plan, step = self.state.plan, line.number("step", 0)
+        assert plan is not None
+        inside = self.state.roster.inside
+        nodes = line.words or [member.slot.node for member in plan.members]
+        effects = []
+        for rank in iterate(inside):
+            worker = plan.members[rank].worker
+            if worker.node in nodes:
+                told = ev.WorkerInterrupted(
+                    worker,
+                    plan.generation,
+                    step,
+                    _state_copies(line, step),
+                    line.number("persisted"),
+                )
+                effects += self.feed(told)
+        return effects
+
+    def _enter(self) -> list[str]:
+        assert self.state.plan is not None
+        effects = []
+        for member in self.state.plan.members:
+            generation = self.state.plan.generation
+            effects += self.feed(ev.WorkerJoined(member.worker, generation))
+            effects += self.feed(ev.WorkerRestored(member.worker, generation))
+        return effects
+
+
+def run(text: str) -> str:
+    """The file with what happens now in place of what was expected."""
+    return "\n".join(_run(text.splitlines())) + "\n"
+
+
+def _run(lines: list[str]) -> Iterator[str]:
+    scenario = Scenario()
+    for line in lines:
+        stripped = line.split("#")[0].strip()
+        if stripped.startswith((">", "=")):
+            continue
+        yield line.rstrip()
+        if not stripped:
+            continue
+        for effect in scenario.line(stripped):
+            yield f"  > {effect}"
+        if stripped.split()[0] not in ("config",):
+            yield f"  = {describe(scenario.state, scenario.wake_s)}"
+
+
+if __name__ == "__main__":
+    for path in sys.argv[1:]:
+        with open(path) as file:
+            print(run(file.read()), end="")

@@ -1,0 +1,474 @@
+"""The promises that every simulated job must keep. The cluster calls these checks when something
+relevant happens.
+
+The checks use what is true in the simulation: which copies processes really have, and when leases
+have really ended. They do not use what an agent or the coordinator believes, unless a check says
+so. A broken promise raises `CheckFailed`, which names the check.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, NoReturn
+
+from resilient.control import events as ev
+from resilient.control.cluster import leader, node
+from resilient.control.cluster import log as ch
+from resilient.control.model import ErrorInfo, Phase, Plan, ResumeKind, Slot, Worker
+from tests.simulation.checks.outcome_checks import OutcomeChecks
+from tests.simulation.world.state_lineage import ROOT
+
+if TYPE_CHECKING:
+    from tests.simulation.world.agent import SimulatedAgent
+    from tests.simulation.world.cluster import Cluster
+    from tests.simulation.world.generation_model import GenerationModel
+    from tests.simulation.world.processes import Process, SimulatedCopy
+
+SETTLED_S = 20.0
+"""How long a node must have been in the job before no plan may ignore its copies."""
+
+THAWING_S = 1.0
+
+
+class CheckFailed(Exception):
+    """A promise was broken.
+
+    Attributes:
+        checker: the name of the check.
+    """
+
+    def __init__(self, checker: str, text: str, time_s: float) -> None:
+        super().__init__(f"{checker}: {text} (at {time_s:.3f} s)")
+        self.checker = checker
+        self.text = text
+        self.time_s = time_s
+
+
+class Checks:
+    """The checks of one simulated job.
+
+    Attributes:
+        plans: the published plans, by generation.
+        bases: for each generation, the state from which it began.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.plans: dict[int, Plan] = {}
+        self.bases: dict[int, int] = {}
+        self.outcome_checks = OutcomeChecks(cluster, self)
+        self._excluded: frozenset[Slot] = frozenset()
+        self._workers: set[Worker] = set()
+        self._arrived_s: dict[str, float] = {}
+        self.is_ending = False
+        self.disk_at_end: int | None = None
+
+    def fail(self, checker: str, text: str) -> NoReturn:
+        raise CheckFailed(checker, text, self.cluster.timeline.now_s)
+
+    def ensure(self, holds: bool, checker: str, text: str) -> None:
+        if not holds:
+            self.fail(checker, text)
+
+    # ------------------------------------------------------------ the stream
+
+    def on_change(self, change: ch.Change) -> None:
+        self.outcome_checks.on_change(change)
+        match change:
+            case ch.NodeArrived():
+                self._arrived_s[change.node] = self.cluster.timeline.now_s
+            case ch.NodeGone():
+                self._arrived_s.pop(change.node, None)
+            case ch.Published():
+                self._on_plan(change)
+            case ch.Closed():
+                self.outcome_checks.on_closed(change)
+
+    def _on_plan(self, record: ch.Published) -> None:
+        plan = record.plan
+        generation = plan.generation
+        last = max(self.plans, default=-1)
+        self.ensure(generation not in self.plans, "one plan a generation", f"{generation} again")
+        self.ensure(generation > last, "one plan a generation", f"{generation} after {last}")
+        self._check_members(plan)
+        if record.archive is not None:
+            self._excluded = self._excluded | record.archive.excluded
+        base = self._check_resume_point(plan, self.bases.get(last))
+        self.plans[generation] = plan
+        self.bases[generation] = base
+
+    def _check_members(self, plan: Plan) -> None:
+        config, name = self.cluster.settings.config, f"plan {plan.generation}"
+        workers = [member.worker for member in plan.members]
+        slots = [member.slot for member in plan.members]
+        nodes = {slot.node for slot in slots}
+        ranks = [member.rank for member in plan.members]
+        self.ensure(ranks == list(range(len(ranks))), "ranks", f"{name}: {ranks}")
+        distinct = len(set(workers)) == len(set(slots)) == len(workers)
+        self.ensure(distinct, "ranks", f"{name}: a worker or a slot twice")
+        least = self.cluster.settings.min_world_size
+        if plan.mesh is not None and config.min_world_size is None:
+            # The first mesh may leave slots idle, and so may a mesh on fewer nodes.
+            first = self.plans[min(self.plans)] if self.plans else plan
+            least = min(least, first.world_size)
+            least -= len(plan.idle) if config.min_nodes < config.max_nodes else 0
+        self.ensure(len(workers) >= least, "world size", f"{name}: {len(workers)} ranks")
+        with_idle = nodes | {slot.node for slot in plan.idle}  # a mesh may not need every node
+        self.ensure(
+            config.min_nodes <= len(with_idle) and len(nodes) <= config.max_nodes,
+            "number of nodes",
+            f"{name}: {len(nodes)} nodes",
+        )
+        alone = (
+            {slots[rank] for rank in plan.resume_point.source_ranks}
+            if len(plan.resume_point.source_ranks) == 1
+            else set()
+        )
+        # An excluded slot may keep its rank if it has the only copy, until the others have received
+        # the state.
+        barred = sorted((set(slots) & self._excluded) - alone)
+        self.ensure(not barred, "excluded slots", f"{name}: {barred}")
+        for worker, slot in zip(workers, slots, strict=True):
+            process = self.cluster.processes.get(worker)
+            if process is None:
+                self.fail("members", f"{name}: {worker} was never started")
+            self.ensure(worker.node == slot.node, "members", f"{name}: {worker} in {slot}")
+            self.ensure(
+                slot.local_rank < process.agent.host.num_slots, "members", f"{name}: {slot}"
+            )
+            early = process.inside and process.agent.runs
+            self.ensure(
+                not early,
+                "verdict",
+                f"{name}: {worker} is still in generation {process.generation}",
+            )
+
+    def _check_resume_point(self, plan: Plan, base: int | None) -> int:
+        """Check that a plan resumes from the newest step that can be recovered, and return the
+        state that its ranks must restore."""
+        steps, resume_point, name = (
+            self.cluster.lineage.steps,
+            plan.resume_point,
+            f"plan {plan.generation}",
+        )
+        # `surest` is the newest step that living members have. `newest` also counts dead members
+        # and the disk.
+        surest = newest = -1
+        for member in plan.members:
+            process = self.cluster.processes[member.worker]
+            held = [steps[content] for content in self.valid_copies(process, base)]
+            held += [process.reported_persisted] if process.reported_persisted is not None else []
+            newest = max([newest, *held, self.cluster.newest_on_disk() or -1])
+            if process.stage != "gone":
+                surest = max([surest, *held])
+        self.ensure(
+            resume_point.step >= surest,
+            "resume_point",
+            f"{name} resumes from {resume_point.step}, but a rank has {surest}",
+        )
+        newest = max(newest, self._check_memory(plan, base))
+        if resume_point.kind is ResumeKind.INITIAL:
+            self.ensure(resume_point.step == 0, "resume_point", f"{name} must begin at step 0")
+            return ROOT
+        self.ensure(
+            resume_point.step <= newest,
+            "resume_point",
+            f"{name} resumes from {resume_point.step}, but {newest} is the newest",
+        )
+        if resume_point.kind is ResumeKind.DISK:
+            return self.cluster.read_disk(resume_point.step)
+        if plan.mesh is not None:
+            content = self.assemble(plan, self._readers(plan))
+            text = f"{name} resumes from a state that the job has given up"
+            self.ensure(self._is_continued(content, base), "shards", text)
+            return content
+        given = set()
+        for rank in resume_point.source_ranks:
+            process = self.cluster.processes[plan.members[rank].worker]
+            readable = self.continued(process.copies() + process.agent.memory, base)
+            valid = [c for c in readable if steps[c] == resume_point.step]
+            self.ensure(
+                bool(valid),
+                "source_ranks",
+                f"{name}: rank {rank} ({process.worker}) has no copy of step {resume_point.step}",
+            )
+            given.update(valid)
+        self.ensure(
+            len(given) == 1,
+            "source_ranks",
+            f"{name}: ranks have different states of step {resume_point.step}",
+        )
+        return given.pop()
+
+    def _readers(self, plan: Plan) -> list[Process]:
+        """Return the ranks and the donors of the plan."""
+        workers = [*(member.worker for member in plan.members), *dict(plan.donors)]
+        return [self.cluster.processes[worker] for worker in workers]
+
+    def assemble(self, plan: Plan, processes: list[Process]) -> int:
+        """Check that the shards which these processes would read make one state, and return it.
+
+        Like real ranks, they know only the step and the sharding, and prefer newer generations.
+        """
+        point, steps = plan.resume_point, self.cluster.lineage.steps
+        copies = [copy for p in processes for copy in p.copies() + p.agent.memory]
+        shards = {
+            copy.shard: copy
+            for copy in sorted(copies, key=lambda copy: copy.generation)
+            if (steps[copy.content], copy.sharding_id) == (point.step, point.sharding_id)
+        }
+        whole = self.continued(shards.values(), None)
+        text = f"plan {plan.generation}: shards {sorted(shards)} of step {point.step} make no state"
+        self.ensure(bool(whole), "shards", text)
+        return whole[0]
+
+    def _check_memory(self, plan: Plan, base: int | None) -> int:
+        """Check that a plan uses the newest step that its workers and their nodes have together.
+
+        Returns:
+            The newest such step, including copies of which the leader cannot know; or -1.
+        """
+        processes = self._readers(plan)
+        known = [copy for p in processes for copy in p.agent.reported_memory]
+        known += [copy for p in processes if p.stage != "gone" for copy in p.copies()]
+        step = self._newest(known, base)
+        self.ensure(
+            step <= plan.resume_point.step,
+            "memory checkpoints",
+            f"plan {plan.generation} resumes from {plan.resume_point.step}, but its nodes have "
+            f"reported step {step}",
+        )
+        self._check_others(plan, base, known)
+        return self._newest([c for p in processes for c in p.copies() + p.agent.memory], base)
+
+    def _check_others(self, plan: Plan, base: int | None, known: list[SimulatedCopy]) -> None:
+        """Check that the plan does not ignore a node with a newer copy, if the node has been there
+        for a while. `known` has the copies on the nodes of the plan."""
+        now_s = self.cluster.timeline.now_s
+        members = {member.worker for member in plan.members}
+        for worker, process in self.cluster.living():
+            since_s = self._arrived_s.get(worker.node)
+            if worker in members or since_s is None or now_s < since_s + SETTLED_S:
+                continue
+            if process.stage not in ("ready", "finished") or process.doomed or process.stuck:
+                continue
+            if not process.agent.runs or process.agent.host.is_frozen:
+                continue
+            if process.agent.state.lost_lease:  # it is away, even if the store still has its lease
+                continue
+            if now_s < process.progress_s + SETTLED_S:
+                continue
+            if not self.cluster.network.is_quiet(worker.node):
+                continue
+            known = known + process.copies()
+            if process.slot not in self.cluster.excluded and self.has_slots(process.agent):
+                known += process.agent.reported_memory
+            step = self._newest(known, base)
+            self.ensure(
+                step <= plan.resume_point.step,
+                "no step is lost",
+                f"plan {plan.generation} resumes from {plan.resume_point.step}, but {worker} "
+                f"completes step {step}",
+            )
+
+    def has_slots(self, agent: SimulatedAgent) -> bool:
+        """Return whether a worker could read the memory of this node."""
+        return any(
+            (agent.name, i) not in self.cluster.excluded for i in range(agent.host.num_slots)
+        )
+
+    def valid_copies(self, process: Process, base: int | None) -> list[int]:
+        """Return the whole states of a process that belong to the history of the job."""
+        return self.continued(process.copies(), base)
+
+    def _newest(self, copies: list[SimulatedCopy], base: int | None) -> int:
+        return max(
+            (self.cluster.lineage.steps[c] for c in self.continued(copies, base)), default=-1
+        )
+
+    def continued(self, copies: Iterable[SimulatedCopy], base: int | None) -> list[int]:
+        """Return the states that are in the history of the job, and are complete in these copies.
+
+        A state is complete if the copies have all of its shards with the same sharding.
+        """
+        shards = {(c.content, c.sharding_id, c.num_shards, c.shard) for c in copies}
+        return sorted(
+            content
+            for (content, _, num_shards), found in Counter(its[:3] for its in shards).items()
+            if found == num_shards and self._is_continued(content, base)
+        )
+
+    def _is_continued(self, content: int, base: int | None) -> bool:
+        """Return whether a state belongs to the history of the job. This history has the state that
+        the last plan restored, all states before it, and those that its generation committed."""
+        lineage, last = self.cluster.lineage, max(self.plans, default=-1)
+        return (
+            base is None
+            or lineage.is_ancestor(content, base)
+            or (lineage.generations[content] == last and lineage.is_ancestor(base, content))
+        )
+
+    # ------------------------------------------------------------ agents
+
+    def on_node_decision(
+        self, agent: SimulatedAgent, decision: node.NodeDecision, now_s: float
+    ) -> None:
+        if decision.wake_s is not None and decision.wake_s <= now_s:
+            when = f"asks to be woken at {decision.wake_s}, but it is {now_s} already"
+            self.fail("no spinning", f"{agent.name} {when}: {decision.reason}")
+
+    def on_enter(self, agent: SimulatedAgent, plan: Plan) -> None:
+        self.ensure(
+            self.plans.get(plan.generation) == plan,
+            "one plan a generation",
+            f"{agent.name} enters a plan {plan.generation} that was not published",
+        )
+        self._ensure_lease(agent, f"enters generation {plan.generation}")
+
+    def on_persist(self, agent: SimulatedAgent) -> None:
+        self._ensure_lease(agent, "persists")
+
+    def _ensure_lease(self, agent: SimulatedAgent, what: str) -> None:
+        alive = self.cluster.store.is_alive(agent.name, agent.incarnation)
+        self.ensure(alive, "lease", f"{agent.name} {what} without a lease")
+
+    def on_start(self, agent: SimulatedAgent, effect: ev.StartWorker) -> None:
+        worker = effect.worker
+        self.ensure(worker not in self._workers, "worker names", f"{worker} for the second time")
+        self._workers.add(worker)
+
+    def on_kill(self, worker: Worker, reason: str) -> None:
+        """Check that the last usable copy of the state is not killed, at the time when the kill is
+        decided."""
+        process = self.cluster.processes.get(worker)
+        if process is None:
+            return
+        if self.is_ending or process.stage not in ("ready", "finished") or process.doomed:
+            return
+        if not self.plans or process.stuck or (process.slot in self.cluster.excluded):
+            return
+        base = self.bases[max(self.plans)]
+        steps = self.cluster.lineage.steps
+        own = max((steps[c] for c in self.valid_copies(process, base)), default=0)
+        others = [
+            steps[content]
+            for _, other in self.cluster.living()
+            if other is not process and not other.doomed and other.agent.runs
+            for content in self.valid_copies(other, base)
+        ]
+        self.ensure(
+            own - 1 <= max([*others, self.cluster.newest_on_disk() or 0]),
+            "no copy is killed",
+            f"{process.worker} had the last copy of step {own}: {reason}",
+        )
+
+    def on_leader_decision(
+        self,
+        agent: SimulatedAgent,
+        event: leader.LeaderEvent,
+        decision: leader.LeaderDecision,
+        now_s: float,
+    ) -> None:
+        woken = isinstance(event, ev.TimePassed)
+        self.ensure(
+            decision.wake_s is None or decision.wake_s > now_s or not woken,
+            "no spinning",
+            f"leader {agent.name}: wake at {decision.wake_s}, it is {now_s}: {decision.reason}",
+        )
+        for cause, inner in decision.decisions:
+            state = inner.state
+            self.ensure(
+                inner.wake_s is None or inner.wake_s > now_s,
+                "no spinning",
+                f"coordinator: wake at {inner.wake_s}, it is {now_s}: {inner.reason}",
+            )
+            if state.outcome is not None and not self.is_ending:
+                self.is_ending = True
+                self.disk_at_end = self.cluster.newest_on_disk()
+            if state.finished:
+                continue
+            if inner.wake_s is None and state.phase in (Phase.STOPPING, Phase.COLLECTING):
+                after = self.cluster.show(cause)
+                self.fail("bounds", f"{state.phase.value} has no time limit after {after}")
+            reasons = inner.reason.split("; ")
+            self.ensure(
+                len(set(reasons)) == len(reasons),
+                "reasons",
+                f"the same reason twice: {inner.reason}",
+            )
+
+    # ------------------------------------------------------------ generations
+
+    def on_restored(self, model: GenerationModel, process: Process) -> None:
+        assert process.live is not None
+        content, base = process.live[0], self.bases[model.generation]
+        steps = self.cluster.lineage.steps
+        self.ensure(
+            content == base,
+            "replicas are equal",
+            f"{process.worker} has restored step {steps[content]} of generation "
+            f"{self.cluster.lineage.generations[content]}, its generation "
+            f"{model.generation} begins with step {steps[base]} of generation "
+            f"{self.cluster.lineage.generations[base]}",
+        )
+        self.ensure(
+            steps[content] == model.plan.resume_point.step,
+            "replicas are equal",
+            f"{process.worker} has restored step {steps[content]}, not "
+            f"{model.plan.resume_point.step}",
+        )
+
+    def on_step(self, model: GenerationModel) -> None:
+        newest = max(self.plans)
+        if model.generation < newest and self._has_just_thawed(model):
+            return
+        self.ensure(
+            model.generation == newest,
+            "two worlds",
+            f"generation {model.generation} makes a step, but {newest} is published",
+        )
+        self.ensure(
+            self.cluster.store.closed is None,
+            "nothing after the end",
+            f"generation {model.generation} makes a step, but the job has ended",
+        )
+        self.outcome_checks.on_step(model)
+
+    def _has_just_thawed(self, model: GenerationModel) -> bool:
+        """Return whether the generation is on a single machine that has just continued after it was
+        frozen.
+
+        If the machine was frozen for longer than its lease, its ranks may make a step before its
+        agent has looked at the clock. Nothing outside of the workers can prevent this, and no
+        generation continues from this step.
+        """
+        hosts = {process.agent.host for process in model.ranks.values()}
+        now_s = self.cluster.timeline.now_s
+        return len(hosts) == 1 and now_s - hosts.pop().thawed_s < THAWING_S
+
+    def raised(self, step: int, error: ErrorInfo) -> None:
+        self.outcome_checks.raised.append((step, error.frame))
+
+    # ------------------------------------------------------------ the end
+
+    def at_end(self) -> None:
+        """Check that no process is left after all agents have heard that the job is over."""
+        for worker, process in self.cluster.living():
+            self.ensure(
+                process.unkillable or process.agent.is_dead,
+                "nothing is left running",
+                f"{worker} is {process.stage}",
+            )
+
+    def too_late(self, what: str) -> NoReturn:
+        """Fail because the job has neither continued nor ended."""
+        store = self.cluster.store
+        leading = self.cluster.leading()
+        job = leading.leader.job if leading is not None and leading.leader is not None else None
+        phase = job.phase.value if job is not None else "no coordinator"
+        self.fail(
+            "liveness",
+            f"{what}; leader {store.leader} (term {store.term}), {phase}, "
+            f"generation {max(self.plans, default=None)}, nodes {sorted(store.leases)}",
+        )

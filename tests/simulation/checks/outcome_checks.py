@@ -1,0 +1,222 @@
+"""The checks of how a simulated job ends: each outcome needs a reason that is true in the
+simulation.
+
+If a job gives up although it could have continued, it has broken a promise.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from resilient.control import events as ev
+from resilient.control.cluster import log as ch
+from resilient.control.model import SIGKILL_STATUS, Outcome, Worker
+
+if TYPE_CHECKING:
+    from tests.simulation.checks.checkers import Checks
+    from tests.simulation.world.cluster import Cluster
+    from tests.simulation.world.generation_model import GenerationModel
+
+SLACK_S = 5.0
+
+
+class OutcomeChecks:
+    """The checks of the outcome of one job.
+
+    Attributes:
+        raised: (step, frame) of every error that a train function has raised by itself, and (step,
+            exit status) of every crash.
+    """
+
+    def __init__(self, cluster: Cluster, checks: Checks) -> None:
+        self.cluster = cluster
+        self.checks = checks
+        self.raised: list[tuple[int, str]] = []
+        self._lack_since_s: float | None = 0.0
+        self._published_s = 0.0
+        self._gone_s: dict[str, float] = {}
+        self._is_managed = False
+        self._ended_as_script = False
+        self._to_be_killed: set[Worker] = set()  # workers that were ordered to be killed
+        # One entry for each generation; None if it has made no step.
+        self._stepped: list[GenerationModel | None] = []
+        # The newest step of any generation, and for each generation the value when it began.
+        self._newest_step = 0
+        self._newest_steps_before: list[int] = []
+
+    def on_change(self, change: ch.Change) -> None:
+        if isinstance(change, (ch.NodeArrived, ch.NodeGone)):
+            self.count_nodes()
+            self._gone_s[change.node] = self.cluster.timeline.now_s
+        elif isinstance(change, ch.Published):
+            self._published_s = self.cluster.timeline.now_s
+            self._stepped.append(None)
+            self._newest_steps_before.append(self._newest_step)
+        elif isinstance(change, ch.Reported):
+            self._is_managed = self._is_managed or isinstance(change.event, ev.WorkerReady)
+        elif isinstance(change, ch.Ordered):
+            for one in change.effects:
+                if isinstance(one, ev.KillWorker) and not self.checks.is_ending:
+                    self.checks.on_kill(one.worker, one.reason)
+                    self._to_be_killed.add(one.worker)
+            terminates = any(isinstance(one, ev.TerminateWorker) for one in change.effects)
+            self._ended_as_script |= terminates and not self._is_managed
+
+    def on_exit(self, step: int, status: int) -> None:
+        if status != SIGKILL_STATUS:
+            self.raised.append((step, str(status)))
+
+    def on_step(self, model: GenerationModel) -> None:
+        if self._stepped:
+            self._stepped[-1] = model
+        self._newest_step = max(self._newest_step, model.plan.resume_point.step + model.num_steps)
+
+    def _made_progress(self, model: GenerationModel | None, newest_step: int) -> bool:
+        """Return whether the generation has made a new step that a living process knows of.
+
+        A generation that continues from an older checkpoint first repeats steps. Those are not new.
+
+        Args:
+            newest_step: the newest step of the earlier generations.
+        """
+        return model is not None and any(
+            process.agent.runs and process.step > max(model.plan.resume_point.step, newest_step)
+            for process in model.ranks.values()
+        )
+
+    def count_nodes(self) -> None:
+        """Note since when there have been too few usable nodes or slots."""
+        cluster, config = self.cluster, self.cluster.settings.config
+        usable = [
+            sum((lease.node, rank) not in cluster.excluded for rank in range(lease.num_slots))
+            for lease in cluster.store.leases.values()
+        ]
+        nodes = sum(slots > 0 for slots in usable)
+        most = sum(sorted(usable)[-config.max_nodes :])
+        if nodes >= config.min_nodes and most >= cluster.settings.min_world_size:
+            self._lack_since_s = None
+        elif self._lack_since_s is None:
+            self._lack_since_s = cluster.timeline.now_s
+
+    def on_closed(self, closed: ch.Closed) -> None:
+        outcome = closed.outcome
+        why = {
+            Outcome.DONE: self._is_done,
+            Outcome.DRAINED: self._is_drained,
+            Outcome.TRAIN_FUNCTION_FAILED: self._has_failed,
+            Outcome.UNRECOVERABLE: self._is_unrecoverable,
+            Outcome.SCRIPT_FAILED: self._failed_as_script,
+            Outcome.SIGNALLED: self._is_signalled,
+        }
+        if outcome is None or outcome not in why or not why[outcome]():
+            self.checks.fail("legitimate end", f"{outcome}: {closed.reason}")
+
+    def _is_done(self) -> bool:
+        """Return whether every rank of the last plan has finished, and all have the same state."""
+        length = self.cluster.length
+        if length is None or not self.checks.plans:
+            return False
+        plan = self.checks.plans[max(self.checks.plans)]
+        final = set()
+        for member in plan.members:
+            process = self.cluster.processes[member.worker]
+            if process.live is None or process.step != length:
+                return False
+            final.add(process.live[0])
+        return len(final) == 1
+
+    def _is_drained(self) -> bool:
+        return self.cluster.asked_to_drain
+
+    def _none_was_ready(self) -> bool:
+        """Return whether no worker had reported that the script has a train function. Then the job
+        may treat it as an unmodified script."""
+        return self._ended_as_script or not self._is_managed
+
+    def _is_signalled(self) -> bool:
+        """Return whether an unmodified script was stopped, or a script that still ran after its
+        training."""
+        return self._none_was_ready() or (self._is_drained() and self._is_done())
+
+    def _failed_as_script(self) -> bool:
+        """Return whether an unmodified script has failed, or a script that still ran after its
+        training."""
+        return self._none_was_ready() or self._is_done()
+
+    def _has_failed(self) -> bool:
+        """Return whether an error or a crash has come twice at the same step, or whether ranks
+        have still died without progress after an exclusion."""
+        has_moved = bool(self.cluster.excluded) and self._stepped[-1:] == [None]
+        return has_moved or max(Counter(self.raised).values(), default=0) >= 2
+
+    def _is_unrecoverable(self) -> bool:
+        cluster, config = self.cluster, self.cluster.settings.config
+        now_s = cluster.timeline.now_s
+        since_s = self._lack_since_s
+        if since_s is not None and now_s - since_s >= config.min_nodes_timeout_s - SLACK_S:
+            return True
+        waited_s = now_s - self._published_s
+        could_not_begin = cluster.starts_were_bad or self._is_bound_to_damaged_node()
+        if waited_s >= config.min_nodes_timeout_s - SLACK_S and could_not_begin:
+            return True
+        last = slice(-config.max_generations_without_progress, None)
+        stepped = self._stepped[last]
+        if len(stepped) == config.max_generations_without_progress and not any(
+            map(self._made_progress, stepped, self._newest_steps_before[last])
+        ):
+            return True
+        return self._all_copies_are_lost() or self._too_few_slots()
+
+    def _is_bound_to_damaged_node(self) -> bool:
+        """Return whether exclusions have left the last plan with too few ranks, and a standby node
+        cannot help, because the other nodes may lack a part of the state."""
+        if not self.checks.plans:
+            return False
+        plan = self.checks.plans[max(self.checks.plans)]
+        barred = [its.slot for its in plan.members if its.slot in self.cluster.excluded]
+        is_bound = plan.mesh is not None or plan.nodes <= {slot.node for slot in barred}
+        is_few = plan.world_size - len(barred) < self.cluster.settings.min_world_size
+        return bool(barred) and is_bound and is_few
+
+    def _all_copies_are_lost(self) -> bool:
+        """Return whether no step has all of its shards. A node that was cut off after the last plan
+        may return with its copy, so the job must have waited for it."""
+        plans = self.checks.plans
+        if not plans or not any(self._stepped):
+            return False
+        base = self.checks.bases[max(plans)]
+        now_s, patience_s = (
+            self.cluster.timeline.now_s,
+            self.cluster.settings.config.min_nodes_timeout_s,
+        )
+        copies = []
+        for worker, process in self.cluster.living():
+            if process.stuck or process.doomed or not process.agent.runs:
+                continue
+            if worker in self._to_be_killed or process.slot in self.cluster.excluded:
+                continue
+            gone_s = self._gone_s.get(worker.node, -1.0)
+            is_given_up = gone_s < self._published_s or now_s - gone_s >= patience_s - SLACK_S
+            if worker.node not in self.cluster.store.leases and is_given_up:
+                continue
+            copies += process.copies()
+        for name in self.cluster.store.leases:
+            host = self.cluster.host_of(name)
+            if host and host.agent and host.agent.runs and self.checks.has_slots(host.agent):
+                copies += host.agent.reported_memory
+        return not self.checks.continued(copies, base) and self.checks.disk_at_end is None
+
+    def _too_few_slots(self) -> bool:
+        """Return whether too few slots are left. Excluded slots do not count, and neither do slots
+        with a process that cannot be killed."""
+        barred = set(self.cluster.excluded)
+        barred.update(p.slot for _, p in self.cluster.living() if p.unkillable and p.slot)
+        left = [
+            sum((host.name, rank) not in barred for rank in range(host.num_slots))
+            for host in self.cluster.hosts
+        ]
+        config = self.cluster.settings.config
+        most = sum(sorted(left)[-config.max_nodes :])
+        num_nodes = sum(slots > 0 for slots in left)
+        return most < self.cluster.settings.min_world_size or num_nodes < config.min_nodes

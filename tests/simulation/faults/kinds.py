@@ -1,0 +1,243 @@
+"""The faults of a simulated run, and the cluster and the job in which they happen. Both come from a
+seed.
+
+Each run uses only a few kinds of faults, at its own rates. So some runs have only network faults,
+and in others the leader fails again and again (Groce et al., "Swarm Testing", 2012). All faults of
+a run are drawn before it begins, and they name their targets by index. So a failing run can be
+repeated with fewer faults, and the remaining ones keep their meaning.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from random import Random
+
+from resilient.control.mesh.parallel import Parallel
+from resilient.control.model import Config
+
+HURT_S = 300.0
+"""Faults only happen before this time. Then everything is repaired."""
+
+PHASES = ("stopping", "collecting", "restoring", "failover", "publishing")
+"""What a fault may wait for: a phase of a recovery, a new leader, or the publication of a plan."""
+
+
+@dataclass(frozen=True)
+class InjectedFault:
+    """One fault.
+
+    Attributes:
+        at_s: when the fault happens. With `when`, it waits for this phase from then on.
+        node: index of the affected node. Faults of the leader ignore it.
+        slot: index of the affected slot on this node.
+        duration_s: how long the fault lasts, or after what time a lost node returns.
+        arg: a further value that some kinds need: an exit code, a set of nodes as bits, or another
+            node.
+        when: one of PHASES, or "".
+    """
+
+    kind: str
+    at_s: float
+    node: int = 0
+    slot: int = 0
+    duration_s: float = 0.0
+    arg: int = 0
+    when: str = ""
+
+
+WORKER_KINDS = ("crash", "hang", "stop", "raise", "collective", "slow", "unkillable")
+NODE_KINDS = ("power", "panic", "rename", "pause", "flap", "leave", "leader", "burst")
+NETWORK_KINDS = (
+    "outage",
+    "compact",
+    "requests",
+    "answers",
+    "cutoff",
+    "split",
+    "orphans",
+    "datacut",
+    "delay",
+)
+START_KINDS = ("badstart", "slowstart", "stuckstart")
+KINDS = (*WORKER_KINDS, *NODE_KINDS, *NETWORK_KINDS, *START_KINDS, "health")
+ENDING_KINDS = ("drain", "bug")
+"""These faults end the job. A run rarely has one of them, and never more than one."""
+
+_TRIGGERED = (
+    "crash",
+    "hang",
+    "power",
+    "panic",
+    "pause",
+    "leader",
+    "cutoff",
+    "answers",
+    "outage",
+    "wipe",
+)
+"""The kinds of faults that may wait for a phase."""
+
+
+def draw(seed: int, num_nodes: int) -> tuple[InjectedFault, ...]:
+    """Return the faults of this seed, sorted by time."""
+    rng = Random(f"{seed}/faults")
+    kinds = rng.sample(KINDS, rng.choice([1, 2, 3, 5, 8]))
+    gap_s = rng.choice([5.0, 12.0, 30.0, 60.0])
+    triggered = rng.choice([0.0, 0.3, 0.6])
+    faults = []
+    at_s = rng.uniform(1.0, 2 * gap_s)
+    while at_s < HURT_S:
+        faults.append(_one(rng, rng.choice(kinds), at_s, num_nodes, triggered))
+        at_s += rng.expovariate(1 / gap_s)
+    if rng.random() < 0.2:
+        kind = rng.choice(ENDING_KINDS)
+        faults.append(_one(rng, kind, rng.uniform(20.0, HURT_S), num_nodes, triggered))
+    return tuple(sorted(faults, key=lambda fault: (fault.at_s, fault.kind)))
+
+
+def draw_wipes(seed: int, num_nodes: int) -> tuple[InjectedFault, ...]:
+    """Return the additional faults of a job with memory checkpoints, in which all ranks die."""
+    rng = Random(f"{seed}/wipes")
+    times_s = [rng.uniform(10.0, HURT_S) for _ in range(rng.choice([2, 5, 12]))]
+    return tuple(_one(rng, "wipe", at_s, num_nodes, 0.3) for at_s in times_s)
+
+
+def _one(rng: Random, kind: str, at_s: float, num_nodes: int, triggered: float) -> InjectedFault:
+    durations = {
+        "slow": [5.0, 30.0],
+        "power": [2.0, 15.0, 60.0, HURT_S],
+        "panic": [2.0, 15.0, 60.0, HURT_S],
+        "rename": [2.0, 15.0, 60.0],
+        "pause": [0.5, 3.0, 8.0, 12.0, 25.0, 70.0],
+        "flap": [3.0, 8.0],
+        "leave": [5.0, 60.0, HURT_S],
+        "leader": [0.0, 2.0, 15.0, 60.0],
+        "burst": [5.0, 60.0],
+        "outage": [1.0, 5.0, 20.0, 60.0],
+        "compact": [3.0, 12.0],
+        "requests": [1.0, 8.0, 15.0, 40.0],
+        "answers": [1.0, 8.0, 15.0, 40.0],
+        "cutoff": [1.0, 8.0, 15.0, 40.0, 100.0],
+        "split": [5.0, 15.0, 40.0, 100.0],
+        "orphans": [15.0, 40.0, 100.0],
+        "datacut": [1.0, 10.0, 60.0],
+        "delay": [5.0, 20.0, 60.0],
+        "badstart": [10.0, 60.0],
+        "slowstart": [20.0, 60.0],
+        "stuckstart": [10.0, 30.0],
+    }
+    args = {
+        "crash": [1, 0, -9, -11, -6, 70],
+        "split": [rng.randrange(1, 2**num_nodes)],
+        "burst": [rng.randrange(1, 2**num_nodes)],
+        "datacut": [rng.randrange(num_nodes)],
+    }
+    when = ""
+    if kind in _TRIGGERED and rng.random() < triggered:
+        when = rng.choice(PHASES)
+    return InjectedFault(
+        kind,
+        round(at_s, 3),
+        node=rng.randrange(num_nodes),
+        slot=rng.randrange(4),
+        duration_s=rng.choice(durations.get(kind, [0.0])),
+        arg=rng.choice(args.get(kind, [rng.randrange(1 << 16)])),
+        when=when,
+    )
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The cluster and the job of one run. Times are in seconds.
+
+    Attributes:
+        slots: number of slots of each node.
+        length: number of committed steps after which the train function returns; None: some steps
+            after everything was repaired.
+        step_s: usual step time.
+        spread: how often the ranks commit a step at different times.
+        late_collective: the script calls a collective between the optimizer and the commit, so it
+            can be interrupted there.
+        sloppy: workers sometimes take long to leave the generation.
+        checkpoint_steps: number of steps between two checkpoints; 0: no checkpoints.
+        group_timeout_s: a collective fails after this time if a rank cannot be reached; 0: never.
+        memory_steps: number of steps between two memory checkpoints; 0: there are none.
+        parallel: the meshes that the train function allows; None: each rank has the whole state.
+    """
+
+    config: Config
+    slots: tuple[int, ...]
+    length: int | None
+    step_s: float
+    spread: float
+    late_collective: bool
+    sloppy: bool
+    checkpoint_steps: int
+    hang_timeout_s: float
+    group_timeout_s: float
+    memory_steps: int = 0
+    parallel: Parallel | None = None
+    ttl_s: float = 10.0
+    renew_s: float = 2.0
+    request_timeout_s: float = 1.0
+    fence_margin_s: float = 2.0
+
+    @property
+    def min_world_size(self) -> int:
+        """The number of slots without which the job must not train."""
+        config = self.config
+        asked = config.min_nodes * min(self.slots) if config.replace else 1
+        return config.min_world_size or asked
+
+
+MESHES = (
+    Parallel(shard_data=True),
+    Parallel(tensor=(2, 1), pipeline=(2, 1), shard_data=2, max_replicas=4),
+    Parallel(tensor=(2, 1), pipeline=(2, 1), max_replicas=2),
+)
+"""The first job has no replicas. The other two change their axes, and leave slots idle."""
+
+
+def settings(seed: int, num_nodes: int) -> Settings:
+    """Return the cluster and the job of this seed."""
+    rng = Random(f"{seed}/settings")
+    slots = tuple([rng.choice([1, 2, 2, 3])] * num_nodes)
+    max_nodes = rng.randint(max(1, num_nodes - 2), num_nodes)
+    min_nodes = rng.randint(1, max(1, max_nodes // 2))
+    checkpoints = rng.random() < 0.4
+    min_world_size = rng.choice([1, 1, 2]) if max_nodes > 1 else 1
+    config = Config(
+        min_world_size=None if min_world_size == 1 and seed % 3 == 2 else min_world_size,
+        num_spares=rng.choice([0, 1, 1]),
+        replace=rng.random() < 0.85,
+        max_deaths_per_slot=rng.choice([3, 6, 10]),
+        max_generations_without_progress=rng.choice([3, 10, 30]),
+        start_timeout_s=60.0,
+        rendezvous_timeout_s=rng.choice([20.0, 60.0]),
+        last_source_timeout_s=rng.choice([10.0, 30.0]),
+        persists=checkpoints,
+        min_nodes=min_nodes,
+        max_nodes=max_nodes,
+        last_call_s=rng.choice([0.5, 5.0]),
+        min_nodes_timeout_s=rng.choice([60.0, 600.0, 600.0]),
+        grow_delay_s=rng.choice([2.0, 10.0, 30.0]),
+        orphan_timeout_s=rng.choice([15.0, 60.0]),
+    )
+    length = rng.choice([None, None, None, 40, 150])
+    step_s, spread = rng.choice([0.3, 1.0, 1.0, 2.0]), rng.choice([0.0, 0.2, 0.6])
+    rng.random()  # unused: the seeds that tests name depend on the places of the later draws
+    return Settings(
+        config,
+        slots,
+        length=length,
+        step_s=step_s,
+        spread=spread,
+        late_collective=rng.random() < 0.5,
+        sloppy=rng.random() < 0.5,
+        checkpoint_steps=rng.choice([7, 20]) if checkpoints else 0,
+        hang_timeout_s=rng.choice([10.0, 20.0]),
+        group_timeout_s=rng.choice([0.0, 15.0, 60.0]),
+        renew_s=rng.choice([1.0, 2.0, 3.0]),
+        memory_steps=(memory_steps := rng.choice([0, 0, 0, 1, 4, 10])),
+        parallel=rng.choice(MESHES) if memory_steps and rng.random() < 0.5 else None,
+    )

@@ -1,0 +1,696 @@
+"""Cores that are broken on purpose: what looks for broken promises must find each of them.
+
+`python -m tests.simulation.mutants [NAME...]` prints the table of docs/simulator.md: which check
+finds each mistake, and after how many seeds.
+
+The one idea: a mistake is a function that stands in for one of the core's, and is given the right
+one as its first argument. Its name is the mutation's, its docstring says what was programmed wrong.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import cache
+from itertools import permutations
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from resilient.control import events as ev
+from resilient.control.cluster import leader, node
+from resilient.control.cluster import log as ch
+from resilient.control.events import Event
+from resilient.control.job import coordinator, failover, membership, policy, standby, transitions
+from resilient.control.job import resume_point as resume_points
+from resilient.control.job.draft import DecisionDraft
+from resilient.control.job.membership import Membership
+from resilient.control.job.policy import FaultVerdict
+from resilient.control.model import (
+    Group,
+    JobState,
+    Outcome,
+    Phase,
+    ResumePoint,
+    Slot,
+    StateCopy,
+    Status,
+    Worker,
+    WorkerState,
+)
+from resilient.control.ranks import Ranks, from_ranks, iterate, spans
+from tests.simulation.faults.kinds import MESHES, settings
+from tests.simulation.run import Violation, run
+
+MAX_SEEDS = 500
+NUM_NODES = (1, 2, 3, 2, 4, 3, 2, 8)
+"""Of the seeds in turn: small clusters are fast, and have the worst of it."""
+
+SEVERAL = (4, 5, 6)
+"""For mistakes that need several nodes to do harm."""
+
+
+# ---------------------------------------------------------------- what a mutation is
+
+Place = tuple[Any, Any]
+"""(module or class, name), or (table, key)."""
+
+
+@dataclass(frozen=True)
+class Mutant:
+    """One mistake.
+
+    Attributes:
+        seed: the first one that finds it, when that was last looked up: it is tried first.
+        nodes: of the seeds in turn.
+        slow: it takes many seeds to find it, should that one not do so any more.
+        memory_steps: the number of steps between two memory checkpoints in all of its runs.
+        has_mesh: all of its runs have a mesh. Otherwise none has.
+    """
+
+    name: str
+    mistake: str
+    patches: tuple[tuple[Any, Any, Callable[..., Any]], ...]
+    seed: int
+    nodes: tuple[int, ...]
+    slow: bool
+    memory_steps: int
+    has_mesh: bool
+
+    def violation(self, seed: int) -> Violation | None:
+        num_nodes = self.nodes[seed % len(self.nodes)]
+        parallel = MESHES[seed % len(MESHES)] if self.has_mesh else None
+        drawn = settings(seed, num_nodes)
+        # A job that may train on fewer ranks meets more faults before it ends.
+        config = replace(drawn.config, min_world_size=drawn.config.min_world_size or 1)
+        chosen = dataclasses.replace(
+            drawn, config=config, memory_steps=self.memory_steps, parallel=parallel
+        )
+        return run(seed, num_nodes=num_nodes, chosen=chosen).violation
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for where, key, broken in self.patches:
+                if isinstance(where, dict):
+                    stack.enter_context(patch.dict(where, {key: broken}))
+                else:
+                    stack.enter_context(patch.object(where, key, broken))
+            yield
+
+
+MUTANTS: dict[str, Mutant] = {}
+
+
+def mistake(
+    *places: Place,
+    seed: int,
+    nodes: tuple[int, ...] = NUM_NODES,
+    slow: bool = False,
+    memory_steps: int = 0,
+    has_mesh: bool = False,
+) -> Callable[[Callable[..., Any]], Mutant]:
+    def registered(broken: Callable[..., Any]) -> Mutant:
+        patches = tuple((where, key, _stands_in(broken, where, key)) for where, key in places)
+        name = broken.__name__.replace("_", " ")
+        assert broken.__doc__ is not None
+        told = " ".join(broken.__doc__.split())
+        mutant = MUTANTS[name] = Mutant(
+            name, told, patches, seed, nodes, slow, memory_steps, has_mesh
+        )
+        return mutant
+
+    return registered
+
+
+def _stands_in(broken: Callable[..., Any], where: Any, key: Any) -> Callable[..., Any]:
+    right = where[key] if isinstance(where, dict) else getattr(where, key)
+
+    def called(*arguments: Any, **keywords: Any) -> Any:
+        return broken(right, *arguments, **keywords)
+
+    return called
+
+
+class Found(NamedTuple):
+    """Who has noticed. num_seeds: runs that it took, this one too."""
+
+    checker: str
+    text: str
+    seed: int
+    num_seeds: int
+    cpu_s: float
+
+
+@cache
+def find(name: str, max_seeds: int = MAX_SEEDS, *, is_quick: bool = True) -> Found | None:
+    """A seed that notices. One at which the unbroken core fails as well proves nothing.
+
+    is_quick: begins with the one that is known to have noticed; else it is the first of all.
+    """
+    began_s, mutant = time.process_time(), MUTANTS[name]
+    for seed in [*[mutant.seed] * is_quick, *range(max_seeds)]:
+        with mutant.applied():
+            seen = mutant.violation(seed)
+        if seen is None or mutant.violation(seed) is not None:
+            continue
+        last_frame = seen.text.rpartition('  File "')[2].partition('"')[0]
+        assert last_frame != __file__, f"the stand-in is wrong, not the core:\n{seen.text}"
+        return Found(seen.checker, seen.text, seed, seed + 1, time.process_time() - began_s)
+    return None
+
+
+def table(names: Sequence[str]) -> str:
+    lines = ["| mutation | what was programmed wrong | found by | seeds | CPU s |"]
+    lines += ["|---|---|---|---|---|"]
+    for name in names:
+        found = find(name, is_quick=False)
+        how = "nobody | |"
+        if found is not None:
+            how = f"`{found.checker}` | {found.num_seeds} | {found.cpu_s:.1f}"
+        lines.append(f"| {name} | {MUTANTS[name].mistake} | {how} |")
+    return "\n".join(lines)
+
+
+def resume_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Breaks the core for the rest of a test: one fault is enough for somebody to notice."""
+    for where, key, broken in resumes_one_step_too_early.patches:
+        monkeypatch.setattr(where, key, broken)
+
+
+# ---------------------------------------------------------------- leases and fences
+
+_NodeResult = tuple[node.NodeState, list[node.NodeEffect], str]
+_OfNode = Callable[..., _NodeResult]
+
+
+def _without(result: _NodeResult, kind: type[Any]) -> _NodeResult:
+    state, effects, reason = result
+    return state, [effect for effect in effects if not isinstance(effect, kind)], reason
+
+
+@mistake((node, "_fence"), seed=24)
+def never_fences_itself(
+    right: _OfNode, state: node.NodeState, generation: int, reason: str, *_: Any
+) -> _NodeResult:
+    """A node whose lease has ended continues to train, although other nodes may have its ranks."""
+    return state, [], reason
+
+
+@mistake((node, "_is_ending"), seed=106)
+def fences_too_late(right: _OfNode, state: node.NodeState, now_s: float) -> bool:
+    """The node stops after the end of its lease, and not before it."""
+    ends_s = state.lease_ends_s
+    return ends_s is not None and now_s >= ends_s + state.config.fence_margin_s
+
+
+@mistake((node, "_is_alone"), seed=106)
+def waits_for_peers_it_has_not(right: _OfNode, state: node.NodeState) -> bool:
+    """A node that trains alone waits for a failed collective before it stops."""
+    return False
+
+
+@mistake((node, "_enter_if_due"), seed=8)
+def enters_without_a_lease(right: _OfNode, state: node.NodeState, now_s: float) -> _NodeResult:
+    """A node takes part in a recovery without checking that it still has a lease."""
+    free = replace(state, lost_lease=False, lease_ends_s=None, fenced=False)
+    after, effects, reason = right(free, now_s)
+    lease = {"lost_lease": state.lost_lease, "lease_ends_s": state.lease_ends_s}
+    return replace(after, fenced=state.fenced, **lease), effects, reason
+
+
+@mistake((node._HANDLERS, node.Registered), seed=77, slow=True)
+def comes_back_without_a_fence(
+    right: _OfNode, state: node.NodeState, event: node.Registered, now_s: float
+) -> _NodeResult:
+    """A node that lost its lease and got a new one continues in the old generation."""
+    result = _without(right(state, event, now_s), node.Fence)
+    return replace(result[0], kill_s=state.kill_s), *result[1:]
+
+
+@mistake((node._HANDLERS, node.LeaseEnded), seed=24)
+def never_comes_back(
+    right: _OfNode, state: node.NodeState, event: node.LeaseEnded, now_s: float
+) -> _NodeResult:
+    """A node that has lost its lease never asks for another one."""
+    return _without(right(state, event, now_s), node.Register)
+
+
+@mistake((node._HANDLERS, node.Renewed), seed=205, slow=True)
+def renewed_and_stays_out(
+    right: _OfNode, state: node.NodeState, event: node.Renewed, now_s: float
+) -> _NodeResult:
+    """A plan arrives while the lease is about to end. When the lease is renewed, the node ignores
+    this plan.
+    """
+    return _without(right(state, event, now_s), node.EnterGeneration)
+
+
+# ---------------------------------------------------------------- orders and reports
+
+
+@mistake((node._CHANGES, ch.Ordered), seed=27)
+def carries_orders_out_twice(
+    right: _OfNode, state: node.NodeState, change: ch.Ordered, now_s: float
+) -> _NodeResult:
+    """Orders have no numbers. A node that reads an order again carries it out again."""
+    return right(replace(state, last_order=(0, 0), leader_term=0), change, now_s)
+
+
+@mistake((node._CHANGES, ch.Ordered), seed=96)
+def obeys_orders_to_its_former_life(
+    right: _OfNode, state: node.NodeState, change: ch.Ordered, now_s: float
+) -> _NodeResult:
+    """An order names a node, but not its incarnation. So a node that has come back obeys old
+    orders.
+    """
+    name = state.config.node
+    mine = {name: state.incarnation} if name in change.incarnations else {}
+    return right(state, replace(change, incarnations=mine), now_s)
+
+
+@mistake((node, "_report_inventory"), seed=8)
+def tells_only_one_leader(
+    right: Callable[..., _NodeResult | None], state: node.NodeState, event: Any, now_s: float
+) -> _NodeResult | None:
+    """A node reports its workers to the first leader only, and not to each new leader."""
+    if state.inventory_reported is not None and state.inventory_reported[0] == state.incarnation:
+        return None
+    return right(state, event, now_s)
+
+
+@mistake((node, "_send_due"), seed=44)
+def never_repeats_a_report(
+    right: Callable[..., Any], state: node.NodeState, now_s: float
+) -> tuple[node.NodeState, Sequence[node.NodeEffect]]:
+    """A node waits for the answer to a lost request without a timeout."""
+    return (state, []) if state.sent_s is not None else right(state, now_s)
+
+
+@mistake((node._HANDLERS, node.ReportsStored), seed=1)
+def takes_all_for_stored(
+    right: _OfNode, state: node.NodeState, event: node.ReportsStored, now_s: float
+) -> _NodeResult:
+    """A node takes an answer for reports that were not in the request."""
+    return right(state, node.ReportsStored(state.next_number), now_s)
+
+
+# ---------------------------------------------------------------- leaders
+
+
+@mistake((leader, "_take_over_if_due"), seed=155, slow=True)
+def does_not_wait_for_inventories(right: Callable[..., None], turn: Any) -> None:
+    """A new leader decides after the first node has reported. It takes all other nodes for lost."""
+    known = turn.state.nodes
+    turn.set(nodes={name: one for name, one in known.items() if one.joined is not None})
+    right(turn)
+    turn.set(nodes=known)
+
+
+@mistake((leader._HANDLERS, leader.WriteFailed), seed=254, slow=True)
+def writes_a_record_once(right: Callable[..., None], turn: Any, event: Any) -> None:
+    """A leader does not repeat a write that was not answered."""
+    turn.set(in_flight=False, queue=turn.state.queue[1:])
+
+
+def _forgets(**fields: Any) -> Callable[..., failover.Resumed]:
+    """As `failover.resume`, of an archive that lacks these."""
+
+    def resume(
+        right: Callable[..., failover.Resumed],
+        config: Any,
+        published: ch.Published | None,
+        *rest: Any,
+        **more: Any,
+    ) -> failover.Resumed:
+        if published is not None and published.archive is not None:
+            published = replace(published, archive=replace(published.archive, **fields))
+        return right(config, published, *rest, **more)
+
+    return resume
+
+
+@mistake((failover, "resume"), seed=290, slow=True)
+def new_leader_forgets_exclusions(*arguments: Any, **keywords: Any) -> failover.Resumed:
+    """A new leader does not know which slots are excluded."""
+    return _forgets(excluded=frozenset())(*arguments, **keywords)
+
+
+@mistake((failover, "resume"), seed=123, slow=True)
+def new_leader_forgets_what_was_abandoned(*arguments: Any, **keywords: Any) -> failover.Resumed:
+    """A new leader does not know from which steps older generations continued."""
+    return _forgets(resume_steps=())(*arguments, **keywords)
+
+
+@mistake((failover, "resume"), seed=8)
+def new_leader_counts_from_0(
+    right: Callable[..., failover.Resumed], *arguments: Any, **keywords: Any
+) -> failover.Resumed:
+    """A new leader numbers workers from 0 again."""
+    resumed = right(*arguments, **keywords)
+    return resumed._replace(state=replace(resumed.state, next_number=0))
+
+
+@mistake((failover, "resume"), seed=8)
+def new_leader_reads_no_orders(
+    right: Callable[..., failover.Resumed], *arguments: Any, **keywords: Any
+) -> failover.Resumed:
+    """A new leader gives numbers to workers that the old leader has already used since the last
+    plan.
+    """
+    return right(*arguments, **{**keywords, "newest_worker": -1})
+
+
+@mistake((failover, "resume"), seed=34)
+def new_leader_reads_no_reports(
+    right: Callable[..., failover.Resumed],
+    config: Any,
+    published: Any,
+    inventories: Any,
+    backlog: Sequence[Event],
+    *rest: Any,
+    **more: Any,
+) -> failover.Resumed:
+    """A new leader ignores reports that were sent to the old leader since the last plan."""
+    return right(config, published, inventories, (), *rest, **more)
+
+
+@mistake((failover, "resume"), seed=8)
+def new_leader_misses_nobody(
+    right: Callable[..., failover.Resumed], *arguments: Any, **keywords: Any
+) -> failover.Resumed:
+    """A new leader does not notice which nodes left before it began to lead."""
+    resumed = right(*arguments, **keywords)
+    events = tuple(event for event in resumed.events if not isinstance(event, ev.NodeLeft))
+    return resumed._replace(events=events)
+
+
+# ---------------------------------------------------------------- who may be in the next generation
+
+
+@mistake((transitions, "choose_members"), seed=4)
+def gives_an_excluded_slot_a_rank(
+    right: Callable[..., Membership], state: JobState, **keywords: Any
+) -> Membership:
+    """An excluded slot gets a rank."""
+    return right(replace(state, excluded=frozenset()), **keywords)
+
+
+@mistake((transitions, "slots_of"), (standby, "slots_of"), seed=21)
+def fills_excluded_slots(
+    right: Callable[..., Iterator[Slot]], state: JobState, name: str
+) -> Iterator[Slot]:
+    """A standby node gets ranks on all of its slots, including the excluded ones."""
+    return right(replace(state, excluded=frozenset()), name)
+
+
+@mistake((transitions, "choose_members"), seed=2)
+def takes_in_more_than_the_most(
+    right: Callable[..., Membership], state: JobState, **keywords: Any
+) -> Membership:
+    """All standby nodes get ranks, although this exceeds the maximum number of nodes."""
+    return right(replace(state, config=replace(state.config, max_nodes=10**6)), **keywords)
+
+
+@mistake((transitions, "_has_min_nodes"), seed=6)
+def goes_on_below_the_minimum(
+    right: Callable[..., bool], draft: DecisionDraft, chosen: Membership, late: bool
+) -> bool:
+    """The job continues with fewer nodes than the minimum."""
+    return chosen.world_size > 0
+
+
+@mistake((membership, "_dense"), seed=21)
+def leaves_holes_in_the_ranks(right: Callable[..., Any], filled: Ranks) -> dict[int, int]:
+    """After the loss of ranks, ranks beyond the new world size keep their numbers."""
+    return {}
+
+
+@mistake((membership, "_take"), seed=11)
+def gives_one_spare_two_ranks(
+    right: Callable[..., Any], extra: dict[Worker, WorkerState], slot: Slot, *, ready: bool
+) -> Worker | None:
+    """A spare that got a rank stays in the list of spares."""
+    return right(dict(extra), slot, ready=ready)
+
+
+@mistake((transitions, "staff"), (coordinator, "staff"), seed=8)
+def forgets_the_spares(right: Callable[..., None], *_: Any, **__: Any) -> None:
+    """The job starts neither spares nor the workers of standby nodes."""
+
+
+@mistake((transitions, "choose_members"), seed=80, slow=True)
+def never_starts_a_replacement(
+    right: Callable[..., Membership], state: JobState, **keywords: Any
+) -> Membership:
+    """The job waits for a replacement without starting one."""
+    return dataclasses.replace(right(state, **keywords), to_start=())
+
+
+@mistake((membership, "_take"), seed=42)
+def takes_who_is_not_ready(
+    right: Callable[..., Any], extra: dict[Worker, WorkerState], slot: Slot, *, ready: bool
+) -> Worker | None:
+    """A worker gets a rank while it is still starting, or still in an older generation."""
+    return right(extra, slot, ready=True) or right(extra, slot, ready=False)
+
+
+@mistake((transitions, "_hand_over"), seed=2)
+def keeps_members_among_the_unranked(
+    right: Callable[..., None], draft: DecisionDraft, *rest: Any
+) -> None:
+    """A worker that got a rank stays in the list of workers without a rank."""
+    unranked = dict(draft.state.unranked)
+    right(draft, *rest)
+    draft.set(unranked={**unranked, **draft.state.unranked})
+
+
+# ---------------------------------------------------------------- from which step it goes on
+
+
+@mistake((transitions, "newest_resume_point"), seed=0)
+def resumes_one_step_too_early(
+    right: Callable[..., Any], *held: Any, **known: Any
+) -> ResumePoint | None:
+    """The job continues one step before the newest step of which a copy exists."""
+    resume_point: ResumePoint | None = right(*held, **known)
+    return resume_point and replace(resume_point, step=max(0, resume_point.step - 1))
+
+
+@mistake((transitions, "newest_resume_point"), seed=5)
+def resumes_from_the_oldest(
+    right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
+) -> ResumePoint | None:
+    """The job continues from the oldest copy, and not from the newest one."""
+    groups = list(held)
+    steps = [state_copy.step for _, state_copies in groups for state_copy in state_copies]
+    if not steps:
+        return right(groups, **known)
+    oldest = [(ranks, tuple(h for h in what if h.step == min(steps))) for ranks, what in groups]
+    return right(oldest, **{**known, "persisted_step": None})
+
+
+@mistake((transitions, "newest_resume_point"), seed=2)
+def forgets_the_disk(
+    right: Callable[..., ResumePoint | None], held: Any, **known: Any
+) -> ResumePoint | None:
+    """The job ignores checkpoints on disk."""
+    return right(held, **{**known, "persisted_step": None})
+
+
+@mistake((transitions, "newest_resume_point"), seed=5)
+def takes_everybody_for_a_source(
+    right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
+) -> ResumePoint | None:
+    """A rank with an older copy is asked to send the newest one."""
+    groups = list(held)
+    resume_point = right(groups, **known)
+    if resume_point is None or not resume_point.source_ranks:
+        return resume_point
+    ranks = sorted({rank for group, what in groups if what for rank in iterate(group)})
+    return replace(resume_point, sources=spans(from_ranks(ranks)))
+
+
+@mistake((JobState, "is_continued"), seed=108, slow=True)
+def counts_an_abandoned_branch(
+    right: Callable[..., bool], state: JobState, held: StateCopy
+) -> bool:
+    """The job counts steps from which no later generation has continued."""
+    return True
+
+
+@mistake((transitions, "_may_hold_more"), seed=10)
+def does_not_wait_for_sources(
+    right: Callable[..., bool],
+    draft: DecisionDraft,
+    resume_point: ResumePoint | None,
+    *,
+    needs_checkpoint: bool,
+) -> bool:
+    """The job gives up an unreachable node, although this node has the only copy of the state."""
+    return False
+
+
+@mistake((transitions, "_may_train_elsewhere"), seed=93)
+def does_not_wait_for_orphans(right: Callable[..., bool], draft: DecisionDraft) -> bool:
+    """No node of the last generation answers. The job takes all of them for dead."""
+    return False
+
+
+# ---------------------------------------------------------------- verdicts, bounds, the end
+
+
+@mistake((coordinator.TABLE[ev.NodeLeft], Phase.RESTORING), seed=205, slow=True)
+def loses_nodes_in_silence(
+    right: Callable[..., None], draft: DecisionDraft, event: ev.NodeLeft
+) -> None:
+    """A node is lost while the other nodes restore their state, and the job does not react."""
+    draft.set(nodes={node: num for node, num in draft.state.nodes.items() if node != event.node})
+
+
+@mistake((DecisionDraft, "current"), seed=406, nodes=SEVERAL, slow=True)
+def hears_any_generation(right: Callable[..., bool], draft: DecisionDraft, generation: int) -> bool:
+    """A report about an older generation counts for the current one."""
+    return True
+
+
+@mistake((DecisionDraft, "enter"), seed=0)
+def waits_without_a_bound(
+    right: Callable[..., None], draft: DecisionDraft, phase: Phase, timeout_s: float | None = None
+) -> None:
+    """No phase of a recovery has a timeout."""
+    right(draft, phase)
+
+
+@mistake((transitions, "_enforce"), seed=4)
+def never_kills_who_stays(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
+    """A rank that does not leave the train function gets more time, without an end."""
+    draft.enter(Phase.STOPPING, draft.state.config.kill_timeout_s)
+
+
+@mistake((transitions, "_enforce"), seed=491, nodes=SEVERAL, slow=True)
+def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
+    """After the timeout, the job kills all ranks, and not only those that did not leave."""
+    roster = draft.state.roster
+    right(draft, roster.alive & ~roster.killed if inside else inside)
+
+
+@mistake((transitions, "judge"), seed=62)
+def counts_an_error_twice(right: Callable[..., FaultVerdict], state: JobState) -> FaultVerdict:
+    """The first occurrence of an error counts as a repetition."""
+    cause = policy.root_cause(state.faults)
+    if cause is not None and cause.error is not None:
+        key = (cause.step, cause.error.type_name, cause.error.frame)
+        state = replace(state, errors_seen=state.errors_seen | {key})
+    return right(state)
+
+
+@mistake((coordinator, "_count_step"), seed=5)
+def forgets_that_a_step_was_made(
+    right: Callable[..., None], draft: DecisionDraft, step: int
+) -> None:
+    """A generation that has committed steps counts as one without progress."""
+
+
+@mistake((transitions._ADVANCE, Phase.RUNNING), seed=17)
+def is_done_when_the_first_one_is(right: Callable[..., None], draft: DecisionDraft) -> None:
+    """The job ends when the first rank has returned from the train function."""
+    if draft.state.roster.of(Status.FINISHED):
+        transitions.close(draft, Outcome.DONE, "every rank has finished")
+    else:
+        right(draft)
+
+
+# ---------------------------------------------------------------- memory checkpoints
+
+_InMemory = Callable[[JobState, Membership], list[Group]]
+
+
+@mistake((transitions, "memory_checkpoints_for"), seed=2, memory_steps=4)
+def uses_the_older_memory_checkpoint(right: _InMemory, state: JobState, chosen: Membership) -> Any:
+    """The job continues from the older of the two memory checkpoints of a node."""
+    return [(ranks, held[-1:]) for ranks, held in right(state, chosen)]
+
+
+@mistake((transitions, "memory_checkpoints_for"), seed=2, memory_steps=4)
+def forgets_the_memory_checkpoints(right: _InMemory, state: JobState, chosen: Membership) -> Any:
+    """The job ignores memory checkpoints."""
+    return []
+
+
+@mistake((transitions, "memory_checkpoints_for"), seed=4, memory_steps=4)
+def reads_the_memory_of_another_node(right: _InMemory, state: JobState, chosen: Membership) -> Any:
+    """Rank 0 is asked to read a memory checkpoint that only another node has."""
+    return [(1, held) for _, held in right(state, chosen)]
+
+
+@mistake((transitions, "memory_checkpoints_for"), seed=222, memory_steps=4, slow=True)
+def uses_an_abandoned_memory_checkpoint(
+    right: _InMemory, state: JobState, chosen: Membership
+) -> Any:
+    """The job uses a memory checkpoint, although a later generation began before its step."""
+    return right(replace(state, resume_steps=()), chosen)
+
+
+# ---------------------------------------------------------------- meshes
+
+_MESH: dict[str, Any] = {"memory_steps": 4, "has_mesh": True, "slow": True}
+
+
+@mistake((resume_points, "_by_step"), seed=0, **_MESH)
+def mixes_steps(right: Callable[..., Any], held: Iterator[Group], **keywords: Any) -> Any:
+    """A shard of an older step takes the place of a lost shard."""
+    there = right(held, **keywords)
+    for new, old in permutations(there, 2):
+        if old.sharding_id == new.sharding_id and old.step < new.step:
+            there[new] = there[old] | there[new]
+    return there
+
+
+@mistake((resume_points, "_by_step"), seed=21, **_MESH)
+def mixes_shardings(right: Callable[..., Any], held: Iterator[Group], **keywords: Any) -> Any:
+    """A shard of another mesh takes the place of a lost shard with the same number."""
+    there = right(held, **keywords)
+    for one, other in permutations(there, 2):
+        if one.step == other.step:
+            fitting = {i: ranks for i, ranks in there[other].items() if i < one.num_shards}
+            there[one] = fitting | there[one]
+    return there
+
+
+@mistake(
+    (coordinator.TABLE[ev.CheckpointsInMemory], Phase.STOPPING),
+    (coordinator.TABLE[ev.CheckpointsInMemory], Phase.RUNNING),
+    seed=4,
+    **_MESH,
+)
+def forgets_the_peer_checkpoints(
+    right: Callable[..., None], draft: DecisionDraft, event: ev.CheckpointsInMemory
+) -> None:
+    """The job ignores the shards that a node has received from another node."""
+    plan = draft.state.plan
+    assert plan is not None
+    kept = (
+        its
+        for its in event.state_copies
+        if (its.generation, its.num_shards) != (plan.generation, plan.world_size)
+        or its.shard in plan.ranks_on(event.node)
+    )
+    right(draft, replace(event, state_copies=tuple(kept)))
+
+
+def main(names: Sequence[str]) -> None:
+    rows = table([]).splitlines()
+    for name in names or list(MUTANTS):
+        print("\n".join([*rows, table([name]).splitlines()[-1]]), flush=True)
+        rows = []
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

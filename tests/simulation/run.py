@@ -1,0 +1,138 @@
+"""Simulates one job from a seed.
+
+python -m tests.simulation.run SEED      prints everything that happens in this job, and its result
+"""
+
+from __future__ import annotations
+
+import gc
+import hashlib
+import sys
+import traceback
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from resilient.control.model import Outcome
+from tests.simulation.checks.checkers import CheckFailed
+from tests.simulation.faults.kinds import InjectedFault, Settings, draw, draw_wipes, settings
+from tests.simulation.world.cluster import Cluster
+
+
+@dataclass(frozen=True)
+class Violation:
+    """A promise that was broken.
+
+    Attributes:
+        checker: the name of the check, or "exception" if the tested code has raised one.
+        time_s: the simulated time.
+    """
+
+    checker: str
+    text: str
+    time_s: float
+
+
+@dataclass(frozen=True)
+class Result:
+    """The result of a simulated job.
+
+    Attributes:
+        num_generations: number of published plans.
+        violation: the broken promise; None if all were kept.
+        trace: one line for each thing that happened, with the time and the participant.
+        trace_hash: the hash of all lines. Equal runs have equal hashes, in any process.
+    """
+
+    seed: int
+    outcome: Outcome | None
+    num_generations: int
+    faults: tuple[InjectedFault, ...]
+    sim_s: float
+    violation: Violation | None
+    trace: tuple[str, ...]
+    trace_hash: str
+
+
+def run(
+    seed: int,
+    *,
+    num_nodes: int = 8,
+    trace: Callable[[str], None] | None = None,
+    faults: Sequence[InjectedFault] | None = None,
+    chosen: Settings | None = None,
+) -> Result:
+    """Simulate one job.
+
+    Args:
+        trace: is called with each line at the end of the run.
+        faults: use these faults instead of those of the seed. Everything else still comes from the
+            seed.
+        chosen: use this cluster and job instead of those of the seed.
+    """
+    chosen = chosen or settings(seed, num_nodes)
+    if faults is None:
+        wipes = draw_wipes(seed, num_nodes) if chosen.memory_steps else ()
+        faults = sorted((*draw(seed, num_nodes), *wipes), key=lambda fault: fault.at_s)
+    injected = tuple(faults)
+    cluster = Cluster(seed, chosen, injected)
+    violation = None
+    collects = gc.isenabled()
+    # Nearly all objects live until the end, so searching for garbage would only cost a tenth of the
+    # time.
+    gc.disable()
+    try:
+        cluster.run(bound_s(cluster.settings))
+    except CheckFailed as failed:
+        violation = Violation(failed.checker, failed.text, failed.time_s)
+    except Exception:
+        violation = Violation("exception", traceback.format_exc(), cluster.timeline.now_s)
+    finally:
+        if collects:
+            gc.enable()
+    if violation is not None:
+        cluster.note("violation", f"{violation.checker}: {violation.text}")
+    lines = tuple(cluster.trace)
+    if trace is not None:
+        for line in lines:
+            trace(line)
+    digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()
+    return Result(
+        seed,
+        cluster.outcome,
+        len(cluster.checks.plans),
+        injected,
+        cluster.timeline.now_s,
+        violation,
+        lines,
+        digest,
+    )
+
+
+def bound_s(chosen: Settings) -> float:
+    """Return how long a job may take after all faults were repaired.
+
+    This is the time for two recoveries in which every time limit is used up once, after the leases
+    of lost nodes have ended, and for the remaining steps.
+    """
+    config = chosen.config
+    recovery_s = (
+        2 * chosen.ttl_s
+        + config.orphan_timeout_s
+        + config.min_nodes_timeout_s
+        + chosen.hang_timeout_s
+        + chosen.group_timeout_s
+        + max(config.interrupt_timeout_s, 9 * chosen.step_s)
+        + config.last_source_timeout_s
+        + 2 * config.kill_timeout_s
+        + config.rendezvous_timeout_s
+        + config.start_timeout_s
+        + config.last_call_s
+        + config.grow_delay_s
+    )
+    return 2 * recovery_s + 2 * config.grace_s + 200 * 3 * chosen.step_s
+
+
+if __name__ == "__main__":
+    result = run(int(sys.argv[1]), trace=print)
+    print(result.outcome, result.num_generations, f"{result.sim_s:.1f} s", result.trace_hash)
+    sys.exit(1 if result.violation else 0)

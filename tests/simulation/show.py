@@ -1,0 +1,103 @@
+"""Texts for the trace of a simulated job: events, effects and changes as short lines."""
+
+from __future__ import annotations
+
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from functools import cache
+from typing import Any
+
+from msgspec import Struct, structs
+
+from resilient.control.cluster import log as ch
+from resilient.control.model import ErrorInfo, JobState, Plan, Slot, StateCopy, Worker, WorkerReport
+from tests.simulation.faults.kinds import Settings
+
+
+def show(value: object) -> str:
+    """Return a short text. Equal values have the same text in every process."""
+    match value:
+        case str():
+            return value
+        case float():
+            return f"{value:.3f}"
+        case Worker():
+            return f"{value.node}/{value.number}"
+        case Slot():
+            return f"{value.node}:{value.local_rank}"
+        case Enum():
+            return str(value.value)
+        case StateCopy():
+            part = f"/{value.shard}of{value.num_shards}" if value.num_shards > 1 else ""
+            return f"{value.step}{part}@{value.generation}"
+        case Plan():
+            ranks = " ".join(f"{show(m.worker)}:{m.slot.local_rank}" for m in value.members)
+            resume_point = value.resume_point
+            source_ranks = (
+                f" from {','.join(map(str, resume_point.source_ranks))}"
+                if resume_point.source_ranks
+                else ""
+            )
+            source_ranks += f" mesh {show(value.mesh)}" if value.mesh else ""
+            source_ranks += f" donors {show(value.donors)}" if value.donors else ""
+            return (
+                f"{value.generation}[{ranks}] "
+                f"{resume_point.kind.value} {resume_point.step}{source_ranks}"
+            )
+        case ErrorInfo():
+            return f"{value.type_name} {value.frame}"
+        case WorkerReport():
+            held = ",".join(show(state_copy) for state_copy in value.state_copies)
+            slot = value.slot.local_rank if value.slot else "-"
+            where = f"{show(value.worker)}:{slot}"
+            return f"{where} {value.status.value} g{value.generation} s{value.step} ({held})"
+        case ch.Published():
+            return f"Published {show(value.plan)}"
+        case JobState():
+            return "..."
+        case tuple():
+            return f"({', '.join(show(item) for item in value)})"
+        case frozenset():
+            return f"({', '.join(sorted(show(item) for item in value))})"
+        case dict():
+            return ", ".join(f"{key}: {show(item)}" for key, item in sorted(value.items()))
+    kind: Any = type(value)
+    if issubclass(kind, Struct) or is_dataclass(kind):
+        shown = [
+            f"{name}={show(item)}"
+            for name, default in _defaults(kind)
+            if (item := getattr(value, name)) != default
+        ]
+        return f"{kind.__name__}({', '.join(shown)})"
+    return str(value)
+
+
+@cache
+def _defaults(cls: Any) -> list[tuple[str, object]]:
+    """Return the name and the default of each field. A missing default equals no value."""
+    found = structs.fields(cls) if issubclass(cls, Struct) else fields(cls)
+    return [(field.name, field.default) for field in found]
+
+
+def settings_lines(chosen: Settings) -> list[str]:
+    """Return lines about the simulated cluster and its job. They explain much of what happens in a
+    trace."""
+    config = chosen.config
+    slots = chosen.slots[:1] if len(set(chosen.slots)) == 1 else chosen.slots
+    on_disk = f"every {chosen.checkpoint_steps} steps" if config.persists else "none"
+    in_memory = f"every {chosen.memory_steps} steps" if chosen.memory_steps else "none"
+    return [
+        f"nodes {len(chosen.slots)}, slots of each {','.join(map(str, slots))}, "
+        f"with ranks {config.min_nodes} to {config.max_nodes} nodes, "
+        f"ranks at least {chosen.min_world_size}, spares of each {config.num_spares}, "
+        f"replace {'yes' if config.replace else 'no'}, checkpoints {on_disk}, "
+        f"memory checkpoints {in_memory}, mesh {show(chosen.parallel or 'none')}, "
+        f"steps {chosen.length or 'until some after the heal'}, of {chosen.step_s:g} s",
+        f"lease {chosen.ttl_s:g} s, renewed every {chosen.renew_s:g} s; timeouts in s: "
+        f"interrupt {config.interrupt_timeout_s:g}, kill {config.kill_timeout_s:g}, "
+        f"start {config.start_timeout_s:g}, rendezvous {config.rendezvous_timeout_s:g}, "
+        f"last holder {config.last_source_timeout_s:g}, quorum {config.min_nodes_timeout_s:g}, "
+        f"orphans {config.orphan_timeout_s:g}, last call {config.last_call_s:g}, "
+        f"scale-up {config.grow_delay_s:g}, hang {chosen.hang_timeout_s:g}, "
+        f"collective {f'{chosen.group_timeout_s:g}' if chosen.group_timeout_s else 'never'}",
+    ]

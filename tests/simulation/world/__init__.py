@@ -1,0 +1,1 @@
+"""The simulated hosts, workers, network and time."""

@@ -1,0 +1,323 @@
+"""A simulated cluster in one thread: hosts, agents, workers, a network, a store, and one timeline.
+
+Everything that happens is an action on the timeline, and all random numbers come from the seed. So
+a seed always gives the same run. The decisions are those of the production code, which agent.py
+calls. faults.py contains the faults, fault_injector.py causes them, and checkers.py checks the
+promises.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from random import Random
+
+from resilient.control import events as ev
+from resilient.control.cluster import log as ch
+from resilient.control.model import ErrorInfo, Outcome, Phase, Plan, Slot, Worker
+from tests.simulation.checks.checkers import Checks
+from tests.simulation.faults.injector import FaultInjector
+from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
+from tests.simulation.show import settings_lines, show
+from tests.simulation.world.agent import SimulatedAgent
+from tests.simulation.world.generation_model import GenerationModel
+from tests.simulation.world.network import Network
+from tests.simulation.world.processes import Process
+from tests.simulation.world.state_lineage import StateLineage
+from tests.simulation.world.store import SimulatedStore
+from tests.simulation.world.timeline import Timeline
+
+EXPIRE_EVERY_S = 0.25
+STEPS_AFTER_HEAL = 10
+SETTLE_S = 20.0
+"""If a run has no fixed training length, the length is set this long after all faults were
+repaired."""
+
+
+class SimulatedHost:
+    """A machine. It may freeze, or lose its agent and start another one. Its clock has its own
+    origin and its own drift."""
+
+    def __init__(self, cluster: Cluster, index: int, name: str, num_slots: int) -> None:
+        self.cluster = cluster
+        self.index = index
+        self.name = name
+        self.num_slots = num_slots
+        self.agent: SimulatedAgent | None = None
+        self.frozen_until_s = -1.0
+        self.thawed_s = 0.0
+        self._origin_s = cluster.rng.uniform(-1e5, 1e6)
+        self._rate = 1.0 + cluster.rng.uniform(-1e-4, 1e-4)
+
+    @property
+    def is_up(self) -> bool:
+        return self.agent is not None and not self.agent.is_dead
+
+    @property
+    def is_frozen(self) -> bool:
+        return self.cluster.timeline.now_s < self.frozen_until_s
+
+    @property
+    def clock_s(self) -> float:
+        return self.to_clock(self.cluster.timeline.now_s)
+
+    def to_clock(self, time_s: float) -> float:
+        return self._origin_s + time_s * self._rate
+
+    def later(self, delay_s: float, action: Callable[[], None]) -> None:
+        """Do something after this delay. If the host is frozen at that time, it happens when the
+        host continues, in the right order."""
+        self._at(self.cluster.timeline.now_s + delay_s, action)
+
+    def at_clock(self, clock_s: float, action: Callable[[], None]) -> None:
+        self._at((clock_s - self._origin_s) / self._rate, action)
+
+    def _at(self, time_s: float, action: Callable[[], None]) -> None:
+        timeline = self.cluster.timeline
+
+        def act() -> None:
+            if timeline.now_s < self.frozen_until_s:
+                timeline.at(self.frozen_until_s, act)
+            else:
+                action()
+
+        timeline.at(time_s, act)
+
+    def freeze(self, duration_s: float) -> None:
+        now_s = self.cluster.timeline.now_s
+        self.frozen_until_s = self.thawed_s = max(self.frozen_until_s, now_s + duration_s)
+
+        def thawed() -> None:
+            if not self.is_frozen:
+                self.cluster.poke()
+
+        # A moment later, because the timers of the agent run before the next collective completes.
+        self.cluster.timeline.at(self.frozen_until_s + 0.01, thawed)
+
+
+class Cluster:
+    """One simulated run.
+
+    Attributes:
+        processes: all processes that have ever been started.
+        length: number of committed steps after which the train function returns; None: not known
+            yet.
+        bug: (step, rank) at which the train function always raises.
+    """
+
+    def __init__(self, seed: int, settings: Settings, faults: tuple[InjectedFault, ...]) -> None:
+        self.seed = seed
+        self.settings = settings
+        self.rng = Random(f"{seed}/life")
+        self.timeline = Timeline()
+        self.network = Network(self.rng)
+        self.lineage = StateLineage()
+        self.trace: list[str] = []
+        self.processes: dict[Worker, Process] = {}
+        self.length = settings.length
+        self.bug: tuple[int, int] | None = None
+        self.asked_to_drain = False
+        self.starts_were_bad = False
+        self.excluded: frozenset[Slot] = frozenset()
+        self.slowness = 1.0
+        self.bad_starts: Counter[tuple[str, int]] = Counter()
+        self._models: dict[int, GenerationModel] = {}
+        self._disk: dict[int, int] = {}
+        self.checks = Checks(self)
+        self.store = SimulatedStore(settings.ttl_s, self._on_change)
+        self.hosts = [
+            SimulatedHost(self, index, f"n{index}", slots)
+            for index, slots in enumerate(settings.slots)
+        ]
+        self.fault_injector = FaultInjector(self, faults)
+        self.is_healed = False
+
+    # ------------------------------------------------------------ a run
+
+    def run(self, bound_s: float) -> None:
+        """Run until the end of the job.
+
+        Args:
+            bound_s: how long the job may take after all faults were repaired.
+
+        Raises:
+            CheckFailed: a promise was broken.
+        """
+        for line in settings_lines(self.settings):
+            self.note("cluster", line)
+        for host in self.hosts:
+            self.timeline.after(self.rng.uniform(0.0, 3.0), lambda host=host: self.boot(host))  # type: ignore[misc]
+        self.timeline.after(EXPIRE_EVERY_S, self._expire)
+        self.fault_injector.begin()
+        self.timeline.at(HURT_S, self._heal)
+        while not self.is_over():
+            if not self.timeline.run_next():
+                self.checks.too_late("the job has not ended, and no further action is planned")
+            if self.timeline.now_s > HURT_S + bound_s:
+                self.checks.too_late(f"not ended {bound_s:.0f} s after all faults were repaired")
+        self.checks.at_end()
+
+    def is_over(self) -> bool:
+        if self.outcome is None:
+            return False
+        return all(not host.is_up or _has_ended(host.agent) for host in self.hosts)
+
+    @property
+    def outcome(self) -> Outcome | None:
+        """The outcome of the job; None if it has not ended."""
+        if self.store.closed is not None:
+            return self.store.closed.outcome
+        # A node that cannot reach the rendezvous stops when it is asked to, and records no outcome.
+        stopped = (Outcome.DRAINED, Outcome.SIGNALLED)
+        if all(host.agent is not None and host.agent.outcome in stopped for host in self.hosts):
+            return Outcome.DRAINED
+        return None
+
+    def boot(self, host: SimulatedHost) -> None:
+        if host.is_up or self.hosts[host.index] is not host:
+            return
+        self.note(host.name, "boots")
+        host.agent = SimulatedAgent(self, host)
+        host.agent.boot()
+
+    def _heal(self) -> None:
+        self.is_healed = True
+        self.note("cluster", "heals")
+        self.fault_injector.heal()
+        self._end_stuck_scripts()
+        self.poke()
+
+    def _end_stuck_scripts(self) -> None:
+        """End processes that hang before any of them has reached the train function.
+
+        The job cannot distinguish them from a script that takes its time, so a real user would have
+        to end them.
+        """
+        if not self.checks.plans:
+            for _, process in self.living():
+                if process.stage == "starting" and process.stuck:
+                    process.exit_later(-15, 0.001)
+
+    def _expire(self) -> None:
+        if not self.network.store_down:
+            self.store.expire(self.timeline.now_s)
+        self.timeline.after(EXPIRE_EVERY_S, self._expire)
+
+    def poke(self) -> None:
+        """Let everything continue that has waited for a connection, a host or the store."""
+        for host in self.hosts:
+            if host.agent is not None and host.agent.runs:
+                for watch in host.agent.watches():
+                    watch.behind()
+        for generation in sorted(self._models):
+            if self._models[generation].is_over():
+                del self._models[generation]
+        for model in list(self._models.values()):
+            model.poke()
+
+    # ------------------------------------------------------------ looking things up
+
+    def host_of(self, name: str) -> SimulatedHost | None:
+        return next((host for host in self.hosts if host.name == name), None)
+
+    def leading(self) -> SimulatedAgent | None:
+        """Return the agent that leads, according to the store."""
+        host = self.host_of(self.store.leader) if self.store.leader is not None else None
+        return host.agent if host is not None else None
+
+    def living(self) -> list[tuple[Worker, Process]]:
+        return [(w, p) for w, p in sorted(self.processes.items()) if p.stage != "gone"]
+
+    def model(self, plan: Plan) -> GenerationModel:
+        """Return the model of the generation of this plan."""
+        if plan.generation not in self._models:
+            self._models[plan.generation] = GenerationModel(self, plan)
+        return self._models[plan.generation]
+
+    # ------------------------------------------------------------ the disk
+
+    def newest_on_disk(self) -> int | None:
+        return max(self._disk, default=None)
+
+    def write_disk(self, step: int, content: int) -> None:
+        self._disk[step] = content
+
+    def read_disk(self, step: int) -> int:
+        content = self._disk.get(step)
+        if content is None:
+            self.checks.fail("disk", f"there is no step {step} on disk")
+        return content
+
+    # ------------------------------------------------------------ what happens
+
+    def note(self, who: str, what: str) -> None:
+        self.trace.append(f"{self.timeline.now_s:.3f} {who} {what}")
+
+    def show(self, value: object) -> str:
+        return show(value)
+
+    def _on_change(self, change: ch.Change) -> None:
+        if not isinstance(change, ch.Reported):
+            self.note("store", show(change))
+        for host in self.hosts:
+            if host.agent is not None and host.agent.runs:
+                for watch in host.agent.watches():
+                    watch.behind()
+        self.checks.on_change(change)
+
+    def starts(self, process: Process) -> None:
+        """Decide how a new process starts."""
+        rng, node = self.rng, process.worker.node
+        delay_s = rng.choice([0.05, 0.5, 2.0]) + rng.uniform(0.0, 0.5)
+        if self.bad_starts["stuckstart", self._index(node)] and rng.random() < 0.5:
+            process.stuck = True
+        elif self.bad_starts["badstart", self._index(node)] and rng.random() < 0.7:
+            process.exit_later(rng.choice([1, -9]), delay_s)
+        elif self.bad_starts["slowstart", self._index(node)]:
+            process.start(rng.uniform(10.0, 60.0))
+        else:
+            process.start(delay_s)
+
+    def _index(self, node: str) -> int:
+        host = self.host_of(node)
+        return host.index if host is not None else -1
+
+    def bug_at(self, process: Process, rank: int, world_size: int) -> ErrorInfo | None:
+        if self.bug is None or process.step != self.bug[0] or rank != self.bug[1] % world_size:
+            return None
+        return ErrorInfo("builtins.ZeroDivisionError", "train.py:13 in main")
+
+    def stepped(self, model: GenerationModel) -> None:
+        """Note that all ranks have made a step together."""
+        step = next(iter(model.ranks.values())).step
+        if model.num_steps == 1:
+            self.note("world", f"generation {model.generation} takes step {step}")
+        settled = self.is_healed and self.timeline.now_s > HURT_S + SETTLE_S
+        if self.length is None and settled:
+            self.length = step + STEPS_AFTER_HEAL
+            self.note("cluster", f"the training length is {self.length}")
+
+    def decided(self, agent: SimulatedAgent, event: ev.Event, decision: ev.Decision) -> None:
+        if not decision.state.excluded <= self.excluded:
+            self.excluded = self.excluded | decision.state.excluded
+            self.checks.outcome_checks.count_nodes()
+        if decision.reason == "noted" and not decision.effects:
+            return
+        effects = ", ".join(type(effect).__name__ for effect in decision.effects)
+        phase = decision.state.phase.value
+        self.note(
+            f"leader {agent.name}", f"{show(event)} -> {phase}: {decision.reason} [{effects}]"
+        )
+
+    def in_phase(self, agent: SimulatedAgent, phase: Phase) -> None:
+        self.fault_injector.trigger(phase.value)
+
+    def on_failover(self, agent: SimulatedAgent) -> None:
+        self.fault_injector.trigger("failover")
+
+    def on_publishing(self, agent: SimulatedAgent) -> None:
+        self.fault_injector.trigger("publishing")
+
+
+def _has_ended(agent: SimulatedAgent | None) -> bool:
+    return agent is not None and agent.has_ended

@@ -1,0 +1,410 @@
+"""A model of one generation: its ranks create process groups, restore the state and train.
+
+All of this needs every rank at once, but each rank does its part a little earlier or later than the
+others. If a rank dies or leaves, the generation is broken for good. If a rank is frozen, hangs or
+is cut off, the generation waits for it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from resilient.control import events as ev
+from resilient.control.model import ErrorInfo, Plan, ResumeKind
+from tests.simulation.world.processes import COLLECTIVE_ERROR, Process, SimulatedCopy
+from tests.simulation.world.state_lineage import ROOT
+
+if TYPE_CHECKING:
+    from tests.simulation.world.agent import SimulatedAgent
+    from tests.simulation.world.cluster import Cluster
+
+
+_GIVES = ("joined", "training", "finished")
+
+
+class GenerationModel:
+    """The model of one generation.
+
+    Attributes:
+        ranks: the processes in the generation, by rank. A process that has left is not replaced.
+        shards: the shard of each rank.
+    """
+
+    def __init__(self, cluster: Cluster, plan: Plan) -> None:
+        self.cluster = cluster
+        self.plan = plan
+        self.ranks: dict[int, Process] = {}
+        self.is_broken = False
+        self.num_steps = 0
+        self._rank_of = {member.worker: member.rank for member in plan.members}
+        self._nodes = sorted({member.slot.node for member in plan.members})
+        self._joining = False
+        self._waiting: list[Process] = []  # ranks that wait for the rank which sends them the state
+        self._stepping = False
+        self._stall = 0
+        self._given: dict[int, int] = {}
+        self._persisted: int | None = None
+        pp, dp, tp = plan.mesh or (1, plan.world_size, 1)
+        split = plan.parallel.shards_of(pp, dp, tp) if plan.parallel else 1
+        self.shards = [
+            (p * split + d % split) * tp + t
+            for p in range(pp)
+            for d in range(dp)
+            for t in range(tp)
+        ]
+        self._num_shards = pp * split * tp
+        self._sharding_id = (pp * 1000 + dp) * 1000 + tp if plan.mesh else 0
+        # These are the last two steps at which the ranks of a mesh have begun a memory checkpoint,
+        # and the shards of the last one that are not on two nodes yet.
+        self._checkpoint_steps = (-1, -1)
+        self._unsent: set[int] = set()
+
+    @property
+    def generation(self) -> int:
+        return self.plan.generation
+
+    def rank_of(self, process: Process) -> int:
+        return self._rank_of[process.worker]
+
+    def is_over(self) -> bool:
+        return self.is_broken and not any(process.inside for process in self.ranks.values())
+
+    def poke(self) -> None:
+        """Try to continue, because something may have ended for which the generation has waited."""
+        if self.is_broken:
+            return
+        self._try_join()
+        for process in list(self._waiting):
+            self._try_receive(process)
+        self._try_reshard()
+        self._try_step()
+
+    def _all_can_act(self) -> bool:
+        """Return whether every rank runs, and all nodes can reach each other."""
+        if not all(process.acts for process in self.ranks.values()):
+            return False
+        network = self.cluster.network
+        if not network.num_cuts:
+            return True
+        pairs = [(a, b) for a in self._nodes for b in self._nodes if a < b]
+        return all(network.can_reach(a, b) for a, b in pairs)
+
+    # ------------------------------------------------------------ groups
+
+    def entered(self, process: Process) -> None:
+        self.ranks[self.rank_of(process)] = process
+        process.later(self.cluster.rng.uniform(0.3, 2.0), lambda: self._look_at_store(process))
+        if not self.is_broken:
+            self._try_join()
+        elif self.cluster.rng.random() < 0.5:
+            self._break_for(process)
+
+    def _look_at_store(self, process: Process) -> None:
+        """Let the rank fail if its TCPStore is gone with the agent that served it. Nobody can join
+        any more."""
+        in_time = process.stage == "entered" and process.generation == self.generation
+        if in_time and not self._store_is_there():
+            process.fail(COLLECTIVE_ERROR, in_collective=True)
+
+    def _store_is_there(self) -> bool:
+        host = self.cluster.host_of(self.plan.store[0])
+        return host is not None and host.agent is not None and host.agent.runs
+
+    def _try_join(self) -> None:
+        if self._joining or len(self.ranks) < self.plan.world_size or not self._store_is_there():
+            return
+        network, store = self.cluster.network, self.plan.store[0]
+        reaches = all(node == store or network.can_reach(node, store) for node in self._nodes)
+        if not reaches or not self._all_can_act():
+            return
+        self._joining = True
+        for _, process in sorted(self.ranks.items()):
+            self._soon(process, 0.02, self._joined)
+
+    def _soon(self, process: Process, max_s: float, action: Callable[[Process], None]) -> None:
+        generation = self.generation
+
+        def act() -> None:
+            if process.inside and process.generation == generation and not process.doomed:
+                action(process)
+
+        process.later(self.cluster.rng.uniform(0.001, max_s), act)
+
+    def _joined(self, process: Process) -> None:
+        if process.stage != "entered":
+            return
+        process.stage = "joined"
+        process.progress()
+        process.say(ev.WorkerJoined(process.worker, self.generation))
+        resume_point, rank = self.plan.resume_point, self.rank_of(process)
+        if resume_point.kind is ResumeKind.INITIAL:
+            self._given[rank] = ROOT
+        elif resume_point.kind is ResumeKind.DISK:
+            self._given[rank] = self.cluster.read_disk(resume_point.step)
+        elif self.plan.mesh:
+            self._try_reshard()
+            return
+        elif rank in resume_point.source_ranks:
+            held = process.copy_at(resume_point.step, or_memory=True)
+            if held is None:
+                self.cluster.checks.fail(
+                    "source_ranks",
+                    f"{process.worker} is to give step {resume_point.step} and does not hold it",
+                )
+            self._given[rank] = held if held is not None else ROOT
+        else:
+            self._waiting.append(process)
+            self._try_receive(process)
+            return
+        self._soon(process, 0.3, self._restored)
+        for waiting in list(self._waiting):
+            self._try_receive(waiting)
+
+    def _try_reshard(self) -> None:
+        """Let the ranks of a mesh restore their shards together, as soon as all have joined."""
+        if not self.plan.mesh or not self._joining or self._given or self.is_broken:
+            return
+        ranks = [process for _, process in sorted(self.ranks.items())]
+        donors = [self.cluster.processes[worker] for worker, _ in self.plan.donors]
+        have_joined = all(process.stage == "joined" for process in ranks)
+        if have_joined and self._all_can_act() and all(donor.acts for donor in donors):
+            content = self.cluster.checks.assemble(self.plan, ranks + donors)
+            for process in ranks:
+                self._given[self.rank_of(process)] = content
+                self._soon(process, 0.3, self._restored)
+
+    def _try_receive(self, process: Process) -> None:
+        # A real rank reads from several senders. One is enough to show that they may die.
+        sources, rank = self.plan.resume_point.source_ranks, self.rank_of(process)
+        source_rank = sources[(rank - bisect_left(sources, rank)) % len(sources)]
+        source = self.ranks.get(source_rank)
+        if self.is_broken or source is None or source_rank not in self._given:
+            return
+        if not (source.acts and process.acts and process.stage == "joined"):
+            return
+        if not self.cluster.network.can_reach(source.worker.node, process.worker.node):
+            return
+        self._waiting.remove(process)
+        process.live = None  # the received state overwrites it
+        self._given[self.rank_of(process)] = self._given[source_rank]
+
+        def received(receiver: Process) -> None:
+            assert source is not None
+            if source.generation == self.generation and source.stage in _GIVES:
+                self._restored(receiver)
+            else:
+                receiver.fail(COLLECTIVE_ERROR, in_collective=True)
+
+        self._soon(process, self.cluster.rng.choice([0.1, 0.1, 3.0]), received)
+
+    def _restored(self, process: Process) -> None:
+        if process.stage != "joined":
+            return
+        rank = self.rank_of(process)
+        shard = self.shards[rank], self._num_shards, self._sharding_id
+        process.restored(SimulatedCopy(self._given[rank], self.generation, *shard))
+        self.cluster.checks.on_restored(self, process)
+        process.finish_if_done()
+        self._try_step()
+
+    # ------------------------------------------------------------ steps
+
+    def _trains(self) -> bool:
+        return (
+            not self.is_broken
+            and len(self.ranks) == self.plan.world_size
+            and all(
+                process.stage == "training" and process.generation == self.generation
+                for process in self.ranks.values()
+            )
+        )
+
+    def _try_step(self) -> None:
+        if self._stepping or not self._trains():
+            return
+        self._stepping = True
+        cluster = self.cluster
+        step_s = cluster.settings.step_s * cluster.rng.uniform(0.9, 1.1) * cluster.slowness
+        cluster.timeline.after(step_s, self._collective)
+
+    def _collective(self) -> None:
+        """Complete the exchange of gradients, if every rank can take part."""
+        if self.is_broken or not self._trains():
+            self._stepping = False
+            return
+        if self._one_raises():
+            self._stepping = False
+            return
+        if not self._all_can_act():
+            self._stepping = False
+            self._stalled()
+            return
+        self._stall += 1
+        self.num_steps += 1
+        self.cluster.checks.on_step(self)
+        self.cluster.stepped(self)
+        rng = self.cluster.rng
+        ranks = [process for _, process in sorted(self.ranks.items())]
+        if rng.random() >= self.cluster.settings.spread:
+            for process in ranks:
+                process.begin_step()
+                process.commit()
+            self._stepping = False
+            self._try_step()
+            return
+        longest_s = 0.0
+        for process in ranks:
+            got_s = rng.uniform(0.0, 0.03)
+            done_s = got_s + rng.uniform(0.001, 0.3)
+            longest_s = max(longest_s, done_s)
+            self._spread_step(process, got_s, done_s)
+
+        def over() -> None:
+            self._stepping = False
+            self._try_step()
+
+        self.cluster.timeline.after(longest_s + 0.001, over)
+
+    def _spread_step(self, process: Process, got_s: float, done_s: float) -> None:
+        """Let this rank receive the result after got_s, and commit the step after done_s. If it
+        is aborted before got_s, it is still in the collective and has the state from before the
+        step."""
+        generation, before = self.generation, process.step
+
+        def is_here() -> bool:
+            here = process.stage == "training" and process.generation == generation
+            return here and process.step == before and not process.doomed
+
+        def got() -> None:
+            if is_here():
+                process.begin_step()
+
+        def done() -> None:
+            if is_here() and process.dirty:
+                process.commit()
+
+        process.later(got_s, got)
+        process.later(done_s, done)
+
+    def _one_raises(self) -> bool:
+        for rank, process in sorted(self.ranks.items()):
+            error = process.error or self.cluster.bug_at(process, rank, self.plan.world_size)
+            if error is not None and process.acts:
+                process.error = None
+                self.cluster.checks.raised(process.step, error)
+                process.fail(error, in_collective=False)
+                return True
+        return False
+
+    def _stalled(self) -> None:
+        """Let the collective fail after the timeout of the group. Without a timeout, the ranks wait
+        for ever."""
+        timeout_s, stall = self.cluster.settings.group_timeout_s, self._stall
+        if timeout_s:
+
+            def give_up() -> None:
+                if self._stall == stall and not self.is_broken and not self._stepping:
+                    for _, process in sorted(self.ranks.items()):
+                        self._soon(process, 0.3, self._break_for)
+
+            self.cluster.timeline.after(timeout_s, give_up)
+
+    def persisted(self, process: Process) -> None:
+        """Let rank 0 write a checkpoint every few steps. All ranks hear of it."""
+        process.persisted = max(
+            (s for s in (process.persisted, self._persisted) if s is not None), default=None
+        )
+        every = self.cluster.settings.checkpoint_steps
+        if not every or process.step % every or self.rank_of(process) != 0:
+            return
+        assert process.live is not None
+        step, content = process.step, process.live[0]
+
+        def written() -> None:
+            self.cluster.write_disk(step, content)
+            process.persisted = max(process.persisted or 0, step)
+            self._persisted = max(self._persisted or 0, step)
+
+        process.later(self.cluster.rng.uniform(0.3, 3.0), written)
+
+    # ------------------------------------------------------------ memory checkpoints of a mesh
+
+    def begin_checkpoint(self, process: Process) -> bool:
+        """Return whether the ranks copy this step, and erase the checkpoints before the last one.
+
+        They begin no checkpoint while a shard of the last one is on its way to another node.
+        """
+        if not self._unsent and process.step > self._checkpoint_steps[1]:
+            self._checkpoint_steps = (self._checkpoint_steps[1], process.step)
+            self._unsent = set(self.shards)
+        last, step = self._checkpoint_steps
+        if process.step == step and last >= 0:
+            steps, agent = self.cluster.lineage.steps, process.agent
+            agent.memory = [
+                c
+                for c in agent.memory
+                if c.generation == self.generation and steps[c.content] >= last
+            ]
+        return process.step == step
+
+    def send_to_peer(self, agent: SimulatedAgent, copy: SimulatedCopy) -> None:
+        """Let the writer process send a shard to the next node, if no other node has a replica.
+
+        The shard may arrive after the ranks have died, but not in a later generation of that node.
+        """
+        cluster, nodes = self.cluster, self._nodes
+        owners = {m.slot.node for m in self.plan.members if self.shards[m.rank] == copy.shard}
+        if len(owners) > 1 or len(nodes) == 1:
+            self._unsent.discard(copy.shard)
+            return
+        name = nodes[(nodes.index(agent.name) + 1) % len(nodes)]
+        peer = self.ranks[self.plan.ranks_on(name)[0]].agent
+
+        def arrive() -> None:
+            if not (agent.runs and peer.runs and peer.state.entered == self.generation):
+                return
+            if peer.host.is_frozen or not cluster.network.can_reach(agent.name, name):
+                self.send_to_peer(agent, copy)
+            elif copy in agent.memory:
+                peer.memory.insert(0, copy)
+                self._unsent.discard(copy.shard)
+
+        agent.host.later(cluster.rng.uniform(0.0, 2 * cluster.settings.step_s), arrive)
+
+    # ------------------------------------------------------------ the end
+
+    def glitch(self, process: Process) -> None:
+        """Let a collective fail for this rank, although all ranks are alive."""
+        if process.stage == "training":
+            process.fail(COLLECTIVE_ERROR, in_collective=True)
+
+    def lose(self, process: Process, *, silent: bool) -> None:
+        """Break the generation, because a rank has died or left.
+
+        Args:
+            silent: the machine has lost its power, so its peers notice nothing at first.
+        """
+        if process.generation != self.generation:
+            return
+        self.is_broken = True
+        if silent:
+            return
+        for _, peer in sorted(self.ranks.items()):
+            if peer is process or not peer.inside or peer.generation != self.generation:
+                continue
+            if not self.cluster.network.can_reach(peer.worker.node, process.worker.node):
+                continue
+            if self.cluster.rng.random() < 0.7:
+                self._soon(peer, 0.05, self._break_for)
+
+    def _break_for(self, process: Process) -> None:
+        if process.generation == self.generation:
+            process.fail(COLLECTIVE_ERROR, in_collective=True)
+
+
+def error_of(name: str) -> ErrorInfo:
+    """Return an error of the user's own code. Errors with different names are raised at different
+    places."""
+    return ErrorInfo("builtins.ValueError", f"train.py:{name} in main")

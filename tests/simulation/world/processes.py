@@ -1,0 +1,353 @@
+"""A simulated worker: what its agent can observe, and which copies of the state it really has.
+
+A copy is a node in the tree of state_lineage.py, together with the generation that made it. So a
+check can find out what an agent only believes. Everything that a process does by itself goes
+through `later`. A process that hangs does not do it, a dead process never does it, and a frozen
+host does it only when it continues.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+from resilient.control import events as ev
+from resilient.control.model import ErrorInfo, Plan, Slot, StateCopy, Worker
+
+if TYPE_CHECKING:
+    from tests.simulation.world.agent import SimulatedAgent
+    from tests.simulation.world.generation_model import GenerationModel
+
+COLLECTIVE_ERROR = ErrorInfo("builtins.RuntimeError", "train.py:9 in step")
+_LEAVING = (ev.WorkerExited, ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
+
+
+class SimulatedCopy(NamedTuple):
+    """A copy of one shard of the state `content`. See StateCopy for the other attributes."""
+
+    content: int
+    generation: int
+    shard: int = 0
+    num_shards: int = 1
+    sharding_id: int = 0
+
+    def report(self, steps: list[int], source: str) -> StateCopy:
+        """Return what the leader learns of this copy."""
+        return StateCopy(
+            steps[self.content],
+            source,
+            self.generation,
+            self.shard,
+            self.num_shards,
+            sharding_id=self.sharding_id,
+        )
+
+
+class Process:
+    """A simulated worker process.
+
+    Attributes:
+        stage: starting, ready, entered, joined, training, finished or gone.
+        live: the current state; None if there is no complete one.
+        dirty: the optimizer has begun, but the step is not committed.
+        stuck: the process does nothing by itself any more.
+        stopped: the kernel has stopped the process.
+        doomed: the process is about to end.
+        requested_generation: the newest generation that the agent has told it to enter.
+        progress_s: time of the last progress, on the timeline.
+    """
+
+    def __init__(self, agent: SimulatedAgent, worker: Worker, slot: Slot | None) -> None:
+        self.agent = agent
+        self.cluster = agent.cluster
+        self.worker = worker
+        self.slot = slot
+        self.stage = "starting"
+        self.generation = -1
+        self.requested_generation = -1
+        self.model: GenerationModel | None = None
+        self.live: SimulatedCopy | None = None
+        self.dirty = False
+        self.leaving = False
+        self.aborted = -1
+        self.stuck = False
+        self.stopped = False
+        self.unkillable = False
+        self.doomed = False
+        self.error: ErrorInfo | None = None
+        self.step = 0
+        self.persisted: int | None = None
+        self.reported_persisted: int | None = None
+        self.progress_s = self.cluster.timeline.now_s
+        self._next_plan: Plan | None = None
+        self._stepped = -1
+        self._copying: SimulatedCopy | None = None  # the memory checkpoint that is being written
+
+    # ------------------------------------------------------------ life
+
+    @property
+    def inside(self) -> bool:
+        return self.stage in ("entered", "joined", "training")
+
+    @property
+    def acts(self) -> bool:
+        """Whether the process runs, and could take part in a collective now."""
+        return not (self.stuck or self.doomed or self.stage == "gone" or self.agent.host.is_frozen)
+
+    def is_due(self, generation: int) -> bool:
+        """Return whether the process must show progress, because it is in this generation or was
+        told to enter it."""
+        if self.stage == "gone" or self.requested_generation != generation:
+            return False
+        return self.generation < generation or (self.inside and self.generation == generation)
+
+    def later(self, delay_s: float, action: Callable[[], None], *, forced: bool = False) -> None:
+        """Let the process do something after this delay.
+
+        Args:
+            forced: this happens to the process, so it also happens if the process hangs.
+        """
+
+        def act() -> None:
+            if self.stage != "gone" and (forced or not self.stuck):
+                action()
+
+        self.agent.host.later(delay_s, act)
+
+    def say(self, event: ev.Event) -> None:
+        reported = getattr(event, "persisted_step", None)
+        if reported is not None and self.agent.runs:
+            self.reported_persisted = reported
+        if isinstance(event, _LEAVING):
+            self.agent.report_memory()
+        self.agent.see(event)
+
+    def start(self, delay_s: float) -> None:
+        self.later(delay_s, self._ready)
+
+    def _ready(self) -> None:
+        if self.stage == "starting" and not self.doomed:
+            self.stage = "ready"
+            self.persisted = self.cluster.newest_on_disk()
+            self.say(ev.WorkerReady(self.worker, self.persisted, self.cluster.settings.parallel))
+
+    def exit(self, status: int) -> None:
+        if self.stage == "gone":
+            return
+        self.stage = "gone"
+        if self.model is not None:
+            self.cluster.checks.outcome_checks.on_exit(self.step, status)
+            self.model.lose(self, silent=False)
+        self.say(ev.WorkerExited(self.worker, status, self.step, self.persisted))
+
+    def exit_later(self, status: int, delay_s: float) -> None:
+        self.doomed = True
+        self.later(delay_s, lambda: self.exit(status), forced=True)
+
+    def kill(self) -> None:
+        if self.unkillable:
+            self.stuck = True
+        else:
+            self.exit_later(-9, self.cluster.rng.uniform(0.001, 0.05))
+
+    def terminate(self, signum: int) -> None:
+        self.later(self.cluster.rng.uniform(0.001, 0.3), lambda: self.exit(-signum))
+
+    def close(self, status: int) -> None:
+        """Let main() return, or let the process exit."""
+        self.later(self.cluster.rng.uniform(0.01, 0.5), lambda: self.exit(status))
+
+    # ------------------------------------------------------------ a generation
+
+    def enter(self, plan: Plan) -> None:
+        """Order the process to enter a generation. If it is still in an older one, it enters after
+        it has left this one."""
+        self.later(self.cluster.rng.uniform(0.001, 0.02), lambda: self._take(plan))
+
+    def _take(self, plan: Plan) -> None:
+        if self.inside:
+            self._next_plan = plan
+        elif self.stage in ("ready", "finished") and not self.doomed:
+            self._enter(plan)
+
+    def _enter(self, plan: Plan) -> None:
+        self._next_plan = self._copying = None
+        self.stage, self.generation, self.leaving = "entered", plan.generation, False
+        self.progress()
+        self.model = self.cluster.model(plan)
+        self.model.entered(self)
+        if self.aborted >= plan.generation:
+            self.later(0.001, self._leave)
+
+    def progress(self) -> None:
+        self.progress_s = self.cluster.timeline.now_s
+
+    def restored(self, copy: SimulatedCopy) -> None:
+        self.step = self.cluster.lineage.steps[copy.content]
+        self.live, self.dirty = copy, False
+        self.stage = "training"
+        self.progress()
+        self.say(ev.WorkerRestored(self.worker, self.generation))
+
+    def begin_step(self) -> None:
+        """Note that the optimizer begins to change the parameters."""
+        self._complete_memory_checkpoint(self._copying)  # the optimizer waits for the copy
+        self.dirty = True
+
+    def commit(self) -> None:
+        """Commit the step that has begun."""
+        assert self.live is not None and self.model is not None
+        content = self.cluster.lineage.commit(self.live[0], self.generation)
+        self.live, self.dirty = self.live._replace(content=content), False
+        self.step += 1
+        self.progress()
+        self.model.persisted(self)
+        self._begin_memory_checkpoint(self.model)
+        if self._stepped != self.generation:
+            self._stepped = self.generation
+            self.say(ev.WorkerStepped(self.worker, self.generation, self.step))
+            self.agent.measure_pace(self.generation)
+        if self.leaving:
+            self._leave()
+        else:
+            self.finish_if_done()
+
+    def finish_if_done(self) -> None:
+        length = self.cluster.length
+        if self.stage == "training" and length is not None and self.step >= length:
+            self.stage = "finished"
+            event = ev.WorkerFinished(
+                self.worker, self.generation, self.step, self.state_copies(), self.persisted
+            )
+            self.say(event)
+
+    def state_copies(self) -> tuple[StateCopy, ...]:
+        """Return the copies that the process would report if it left its generation now."""
+        return tuple(its.report(self.cluster.lineage.steps, "live") for its in self.copies())
+
+    def copies(self) -> list[SimulatedCopy]:
+        """Return the complete copies that the process really has."""
+        return [self.live] if self.live is not None and not self.dirty else []
+
+    def copy_at(self, step: int, *, or_memory: bool = False) -> int | None:
+        """Return its copy of this step, or None.
+
+        Args:
+            or_memory: also look at the memory checkpoints. A real worker knows only their steps,
+                and not whether the job has given them up.
+        """
+        for content, *_ in self.copies() + (self.agent.memory if or_memory else []):
+            if self.cluster.lineage.steps[content] == step:
+                return content
+        return None
+
+    # ------------------------------------------------------------ the way out
+
+    def abort(self, generation: int) -> None:
+        """Let the process leave this generation, as ordered by its agent."""
+        rng = self.cluster.rng
+
+        def seen() -> None:
+            self.aborted = max(self.aborted, generation)
+            if self.inside and self.generation <= generation:
+                delay_s = rng.uniform(0.001, 0.05 if rng.random() < 0.9 else 0.3)
+                if self.cluster.settings.sloppy and rng.random() < 0.03:
+                    delay_s = rng.uniform(2.0, 20.0)
+                self.later(delay_s, self._leave)
+
+        self.later(0.001, seen)
+
+    def _leave(self) -> None:
+        if not self.inside or self.aborted < self.generation or self.doomed:
+            return
+        if self.dirty and not self.cluster.settings.late_collective:
+            self.leaving = True  # no collective interrupts it there, so it commits the step first
+            return
+        self._come_out()
+        event = ev.WorkerInterrupted(
+            self.worker, self.generation, self.step, self.state_copies(), self.persisted
+        )
+        self._out(event)
+
+    def fail(self, error: ErrorInfo, *, in_collective: bool) -> None:
+        """Let the train function raise, unless an abort comes first."""
+        if not self.inside or self.doomed:
+            return
+        if self.aborted >= self.generation:
+            self._leave()
+            return
+        if self.dirty and not self.cluster.settings.late_collective:
+            return  # it is not in a collective, and notices the failure after the commit
+        self._come_out()
+        event = ev.WorkerFailed(
+            self.worker,
+            self.generation,
+            self.step,
+            error,
+            in_collective,
+            self.state_copies(),
+            self.persisted,
+        )
+        self._out(event)
+
+    def _come_out(self) -> None:
+        if self.dirty:
+            self.live, self.dirty = None, False
+        self.stage, self.leaving = "ready", False
+        self.progress()
+
+    def _out(self, event: ev.Event) -> None:
+        assert self.model is not None
+        model = self.model
+        self.say(event)
+        model.lose(self, silent=False)
+        if self._next_plan is not None:
+            plan = self._next_plan
+            self.later(0.001, lambda: self._take(plan))
+
+    # ------------------------------------------------------------ the memory of the node
+
+    def _begin_memory_checkpoint(self, model: GenerationModel) -> None:
+        """Let the first rank of each shard on the node begin a checkpoint, if it is time."""
+        every = self.cluster.settings.memory_steps
+        if not every or self.step % every:
+            return
+        rank, ranks = model.rank_of(self), model.plan.ranks_on(self.worker.node)
+        if not model.plan.mesh and rank == ranks[0]:
+            del self.agent.memory[1:]
+        if rank == next(r for r in ranks if model.shards[r] == model.shards[rank]):
+            if model.plan.mesh and not model.begin_checkpoint(self):
+                return
+            copy = self._copying = self.live
+            delay_s = self.cluster.rng.uniform(0.0, self.cluster.settings.step_s)
+            self.later(delay_s, lambda: self._complete_memory_checkpoint(copy))
+
+    def _complete_memory_checkpoint(self, copy: SimulatedCopy | None) -> None:
+        if copy is not None and copy == self._copying:
+            self._copying = None
+            self.agent.memory.insert(0, copy)
+            if self.model is not None and self.model.plan.mesh:
+                self.model.send_to_peer(self.agent, copy)
+
+    # ------------------------------------------------------------ the disk
+
+    def scan_checkpoints(self) -> None:
+        def done() -> None:
+            self.persisted = self.cluster.newest_on_disk()
+            self.say(ev.Persisted(self.worker, self.persisted))
+
+        self.later(self.cluster.rng.uniform(0.002, 0.05), done)
+
+    def persist(self, step: int, attempt: int) -> None:
+        rng = self.cluster.rng
+        content = self.copy_at(step, or_memory=self.cluster.settings.parallel is not None)
+
+        def done() -> None:
+            if content is None or rng.random() < 0.1:
+                self.say(ev.Persisted(self.worker, None, "disk full", attempt))
+                return
+            self.cluster.write_disk(step, content)
+            self.persisted = step
+            self.say(ev.Persisted(self.worker, step, "", attempt))
+
+        self.later(rng.choice([0.3, 3.0]), done)

@@ -1,0 +1,168 @@
+"""The warm server, which imports torch once, and forks the processes that the tests request.
+
+Each request from `tests.support.warm` is one datagram with JSON, and carries the file descriptors
+of the new process. The server answers with the pid, and later with the exit status. The new process
+calls the requested function after `serve` has returned, so that its call stack is shallow.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import importlib
+import json
+import os
+import select
+import selectors
+import signal
+import socket
+import struct
+import sys
+import tempfile
+import threading
+from typing import Any, NamedTuple, NoReturn
+
+from resilient_run.zygote.hugepages import collapse_heap
+from resilient_run.zygote.zygote import die_with_parent
+
+PRELOADED_MODULES = (
+    "torch.distributed.fsdp",
+    "torch.distributed.pipelining",
+    "torch.distributed.tensor.parallel",
+    "torchdata.stateful_dataloader",
+    "sklearn.datasets",
+    "transformers.trainer",
+    "transformers.models.gpt2.modeling_gpt2",
+    "lightning",
+)
+
+
+class Call(NamedTuple):
+    """The function that a new process calls, as "module:function", and its arguments."""
+
+    function: str
+    arguments: list[Any]
+
+
+def import_once() -> None:
+    """Import the modules that agents, zygotes and most scripts need, so that jobs start fast."""
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"
+    os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+    import torch.distributed.run  # noqa: F401
+
+    import resilient_run.agent.loop
+    import resilient_run.cli  # noqa: F401
+    from resilient_run.zygote.zygote import DEFAULT_PRELOAD
+
+    for name in (*DEFAULT_PRELOAD, *PRELOADED_MODULES):
+        with contextlib.suppress(ImportError):  # some are optional
+            importlib.import_module(name)
+
+    del os.environ["OPENBLAS_NUM_THREADS"]
+    assert threading.active_count() == 1
+    prepare_to_fork()
+
+
+def prepare_to_fork() -> None:
+    """Make forks cheap by calling `gc.freeze()` and moving the heap to huge pages.
+
+    Otherwise each child would copy a large page table, and every page that its garbage collector
+    touches.
+    """
+    gc.collect()
+    gc.freeze()
+    collapse_heap()
+
+
+def serve(listener: socket.socket) -> Call:
+    """Serve requests until this process is killed. The call returns only in a new process."""
+    server_pid = os.getpid()
+    selector = selectors.DefaultSelector()
+    selector.register(listener, selectors.EVENT_READ)
+    processes: dict[int, tuple[int, socket.socket]] = {}  # the pid and the client, by pidfd
+    while True:
+        for key, _ in selector.select():
+            if key.fileobj is listener:
+                channel, _ = listener.accept()
+                credentials = channel.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+                if struct.unpack("3i", credentials)[1] != os.getuid():
+                    channel.close()  # reject other users; anyone can connect to an abstract socket
+                    continue
+                selector.register(channel, selectors.EVENT_READ)
+                _answer(channel, {"ready": True})
+                continue
+            if key.fd in processes:
+                selector.unregister(key.fd)
+                pid, channel = processes.pop(key.fd)
+                _, status = os.waitpid(pid, 0)
+                os.close(key.fd)
+                _answer(channel, {"pid": pid, "status": os.waitstatus_to_exitcode(status)})
+                continue
+            channel = key.fileobj  # type: ignore[assignment]
+            try:
+                data, fds, _, _ = socket.recv_fds(channel, 100_000, 4)
+            except ConnectionResetError:  # the client has closed without reading all answers
+                data, fds = b"", []
+            if not data:
+                selector.unregister(channel)
+                channel.close()
+                continue
+            pid = os.fork()
+            if pid == 0:
+                die_with_parent(server_pid)  # no process may remain if pytest is killed
+                for other in list(selector.get_map().values()):
+                    os.close(other.fd)
+                selector.close()
+                return _set_up_child(json.loads(data), fds)
+            for fd in fds:
+                os.close(fd)
+            pidfd = os.pidfd_open(pid)
+            processes[pidfd] = pid, channel
+            selector.register(pidfd, selectors.EVENT_READ)
+            _answer(channel, {"pid": pid})
+
+
+def _answer(channel: socket.socket, answer: dict[str, Any]) -> None:
+    try:
+        channel.send(json.dumps(answer).encode())
+    except OSError:
+        pass  # the client has disconnected
+
+
+def _set_up_child(request: dict[str, Any], fds: list[int]) -> Call:
+    """Set up the child, and return the function to call. For `fds`, see `WarmServer.fork`."""
+    for number in (1, 2):
+        fd = fds.pop(0)
+        os.dup2(fd, number)
+        os.close(fd)
+    os.setsid()
+    os.chdir(request["cwd"])
+    os.environ.update(request["env"])
+    tempfile.tempdir = None  # the import of torch has cached the server's temporary directory
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    return Call(request["function"], [*request["arguments"], *fds])
+
+
+def exit_without_finalizing(code: int | None) -> NoReturn:
+    """Exit like the interpreter, but do not finalize the modules.
+
+    Finalizing torch takes more processor time than a short job.
+    """
+    threading._shutdown()  # waits for threads
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code or 0)
+
+
+if __name__ == "__main__":
+    die_with_parent(int(sys.argv[2]))
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    listener = socket.socket(fileno=int(sys.argv[1]))
+    select.select([listener], [], [])  # do not import torch unless a test needs the server
+    import_once()
+    call = serve(listener)
+    module, _, name = call.function.partition(":")
+    exit_without_finalizing(getattr(importlib.import_module(module), name)(*call.arguments))

@@ -1,0 +1,149 @@
+"""The cut where the state is sharded: tables, and every interleaving of a small protocol."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+import pytest
+
+from resilient.control.job import resume_point
+from resilient.control.model import BEGINNING, Group, ResumeKind, ResumePoint, StateCopy
+from resilient.control.ranks import bit
+
+
+def held(*told: str) -> list[Group]:
+    """By rank: "0/2:41,40" holds steps 41 and 40 of shard 0 of 2; "0/1:0?" can build step 0."""
+    groups = []
+    for rank, text in enumerate(told):
+        part, _, steps = text.partition(":")
+        shard, _, num_shards = part.partition("/")
+        state_copies = tuple(
+            StateCopy(
+                int(s.rstrip("?")),
+                BEGINNING if s.endswith("?") else "live",
+                shard=int(shard),
+                num_shards=int(num_shards),
+            )
+            for s in steps.split(",")
+            if s
+        )
+        groups.append((bit(rank), state_copies))
+    return groups
+
+
+@pytest.mark.parametrize(
+    ("told", "step", "source_ranks"),
+    [
+        (["0/2:40", "1/2:40"], 40, (0, 1)),
+        (["0/2:41,40", "1/2:40"], 40, (0, 1)),
+        (["0/3:41", "1/3:40", "2/3:40"], None, ()),
+        (["0/3:41,40", "1/3:40", "2/3:40"], 40, (0, 1, 2)),
+        (["0/2:41,40", "1/2:39"], None, ()),
+        (["0/2:40", "1/2:41", "0/2:41"], 41, (1, 2)),  # the replica gives it
+        (["0/2:41"], None, ()),
+        (["0/1:41", "0/1:40"], 41, (0,)),
+        (["0/2:41", "2/2:41"], None, ()),  # no such shard
+        (["0/1:0?", "0/1:40", "0/1:0?"], 40, (1,)),
+    ],
+)
+def test_the_newest_step_that_is_whole(
+    told: list[str], step: int | None, source_ranks: tuple[int, ...]
+) -> None:
+    found = resume_point.newest_resume_point(held(*told), committed_step=41, persisted_step=None)
+    expected = None if step is None else ResumePoint.in_memory(step, source_ranks)
+    assert found == expected
+
+
+def test_a_lost_shard_is_named() -> None:
+    told = held("0/3:41,40", "2/3:41", "2/3:40")
+    assert resume_point.lost_shards(told) == ((1,), 3)
+    found = resume_point.newest_resume_point(told, committed_step=41, persisted_step=30)
+    assert found == ResumePoint(ResumeKind.DISK, 30, lost=((1, 1),), num_shards=3)
+    assert resume_point.lost_shards([]) == ((), 1)
+    assert resume_point.lost_text((1,), 3) == "shard 1 of 3 is lost"
+    assert resume_point.lost_text((0, 2), 3) == "shards 0, 2 of 3 are lost"
+
+
+def test_a_shard_that_is_a_step_behind_is_not_lost() -> None:
+    assert resume_point.lost_shards(held("0/3:40", "2/3:41,40")) == ((1,), 3)
+    assert resume_point.lost_shards(held("0/3:39", "1/3:41", "2/3:41,40")) == ((0,), 3)
+
+
+def test_the_state_of_a_worker_is_never_mixed_with_a_memory_checkpoint() -> None:
+    for live_step, expected in ((7, (8, (0,))), (8, (8, (1,)))):
+        groups = [(bit(0), (StateCopy(8, "memory"),)), (bit(1), (StateCopy(live_step),))]
+        point = resume_point.newest_resume_point(groups, committed_step=8, persisted_step=None)
+        assert point == ResumePoint.in_memory(*expected)
+
+
+def test_a_job_without_its_first_checkpoint_begins_again_as_the_last_resort() -> None:
+    young = held("0/1:0?", "0/1:")
+    point = resume_point.newest_resume_point(young, committed_step=3, persisted_step=None)
+    assert point == ResumePoint(ResumeKind.INITIAL, 0)
+    point = resume_point.newest_resume_point(young, committed_step=3, persisted_step=2)
+    assert point == ResumePoint(ResumeKind.DISK, 2)
+
+
+class Protocol:
+    """Ranks of one shard each that compute and step, and are interrupted anywhere.
+
+    A rank moves from "computes" to "has sent" its gradients, to the optimizer step when all ranks
+    have sent theirs, and to the commit. It keeps the state before a step until it makes the next.
+    """
+
+    def __init__(self, num_ranks: int) -> None:
+        self.num_ranks = num_ranks
+        self.step = [0] * num_ranks
+        self.stage = ["computes"] * num_ranks
+
+    def may_move(self, rank: int) -> bool:
+        if self.stage[rank] == "computes":  # its collectives need that nobody is behind
+            return min(self.step) == self.step[rank]
+        if self.stage[rank] == "has sent":
+            return all(
+                step > self.step[rank] or stage != "computes"
+                for step, stage in zip(self.step, self.stage, strict=True)
+            )
+        return True
+
+    def move(self, rank: int) -> None:
+        after = {"computes": "has sent", "has sent": "steps", "steps": "computes"}
+        self.stage[rank] = after[self.stage[rank]]
+        if self.stage[rank] == "computes":
+            self.step[rank] += 1
+
+    def state_copies(self, rank: int) -> tuple[StateCopy, ...]:
+        step, stage = self.step[rank], self.stage[rank]
+        part = (0, rank, self.num_ranks)
+        if stage == "steps":  # cut in its middle
+            return (StateCopy(step, "copy", *part),)
+        found = [StateCopy(step, "live", *part)]
+        if step:
+            found.append(StateCopy(step - 1, "copy", *part))
+        return tuple(found)
+
+
+@pytest.mark.parametrize("num_ranks", [2, 3, 5])
+def test_an_interruption_repeats_at_most_one_step(num_ranks: int) -> None:
+    num_repeated = set()
+    for seed in range(300):
+        draw = random.Random(seed)
+        protocol = Protocol(num_ranks)
+        for _ in range(draw.randrange(40)):
+            able = [rank for rank in range(num_ranks) if protocol.may_move(rank)]
+            protocol.move(draw.choice(able))
+        told = [(bit(rank), protocol.state_copies(rank)) for rank in range(num_ranks)]
+        newest = max(protocol.step)
+        found = resume_point.newest_resume_point(told, committed_step=newest, persisted_step=None)
+        assert found == ResumePoint.in_memory(min(protocol.step), tuple(range(num_ranks)))
+        num_repeated.add(newest - found.step)
+    assert num_repeated == {0, 1}
+
+
+def test_against_a_search_through_all_steps() -> None:
+    for told in itertools.product([("41", "40"), ("41",), ("40",), ()], repeat=3):
+        groups = held(*(f"{rank}/3:{','.join(steps)}" for rank, steps in enumerate(told)))
+        whole = [step for step in (40, 41) if all(str(step) in steps for steps in told)]
+        found = resume_point.newest_whole(groups)
+        assert (found.step if found else None) == max(whole, default=None), told

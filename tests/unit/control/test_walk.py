@@ -1,0 +1,153 @@
+"""Thousands of decisions in plausible lives of a node, each checked; see walk.py."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from resilient.control.job import membership, policy, transitions
+from resilient.control.job.draft import DecisionDraft
+from resilient.control.model import Phase, ResumeKind, ResumePoint, Status
+from resilient.control.ranks import iterate
+from tests.unit.control import walk
+
+NUM_SEEDS, NUM_SHORT = 1000, 100  # all; in every run of the tests, the others in the long form
+BATCH = 50
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        pytest.param(first, marks=() if first < NUM_SHORT else pytest.mark.slow)
+        for first in range(0, NUM_SEEDS, BATCH)
+    ],
+)
+def test_walk(first: int) -> None:
+    ends = [walk.run(seed)[-1] for seed in range(first, first + BATCH)]
+    assert all("finish" in end for end in ends)
+    assert sum("finish done" in end for end in ends) >= BATCH / 5, (
+        "the faults are too cruel to tell"
+    )
+
+
+@pytest.mark.slow
+def test_a_walk_does_not_depend_on_the_hash_seed() -> None:
+    """Sets iterate in another order in another process; decisions must not follow them."""
+    program = (
+        "from tests.core import walk\n"
+        "for seed in range(40):\n"
+        "    print(*walk.run(seed), sep='\\n')\n"
+    )
+    digests = set()
+    root = Path(__file__).parents[3]
+    for hash_seed in ("1", "2"):
+        env = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(root)}
+        done = subprocess.run(
+            [sys.executable, "-c", program], env=env, cwd=root, capture_output=True, timeout=60
+        )
+        assert done.returncode == 0, done.stderr.decode()
+        assert done.stdout.count(b"\n") > 1000
+        digests.add(hashlib.sha256(done.stdout).hexdigest())
+    assert len(digests) == 1
+
+
+# ---------------------------------------------------------------- the walk bites
+
+
+def _oldest_resume_point(held: Any, **_: Any) -> ResumePoint:
+    groups = list(held)
+    steps = [state_copy.step for _, state_copies in groups for state_copy in state_copies]
+    if not steps:
+        return ResumePoint(ResumeKind.INITIAL, 0)
+    oldest = min(steps)
+    source_ranks = [
+        ranks for ranks, state_copies in groups if oldest in {h.step for h in state_copies}
+    ]
+    return ResumePoint.in_memory(oldest, (r for g in source_ranks for r in iterate(g)))
+
+
+def _no_killing(draft: DecisionDraft, inside: list[Any]) -> None:
+    draft.enter(Phase.STOPPING, 5.0)
+
+
+def _no_deadline(draft: DecisionDraft, phase: Phase, timeout_s: float | None = None) -> None:
+    draft.set(phase=phase, deadline_s=None)
+
+
+def _holes(filled: Any) -> Any:
+    return {}
+
+
+def _hasty(draft: DecisionDraft) -> None:
+    if not any(known.killed for known in draft.state.workers.values()):
+        transitions._decide(draft)
+
+
+_decide = transitions._decide
+
+
+def _decide_aloud(draft: DecisionDraft) -> None:
+    draft.why(policy.judge(draft.state).reason)
+    _decide(draft)
+
+
+def _all_spares_ready(extra: Any, slot: Any, *, ready: bool) -> Any:
+    return next((w for w in list(extra) if extra.pop(w)), None)
+
+
+def _no_check(draft: DecisionDraft, generation: int) -> bool:
+    return True
+
+
+@pytest.mark.parametrize(
+    ("where", "name", "mutant"),
+    [
+        (transitions, "newest_resume_point", _oldest_resume_point),
+        (transitions, "_enforce", _no_killing),
+        (transitions, "_decide", _decide_aloud),
+        (DecisionDraft, "enter", _no_deadline),
+        (membership, "_dense", _holes),
+        (membership, "_take", _all_spares_ready),
+        (DecisionDraft, "current", _no_check),
+    ],
+    ids=lambda value: getattr(value, "__name__", str(value)),
+)
+def test_a_broken_core_is_found(
+    where: Any, name: str, mutant: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(where, name, mutant)
+    for seed in range(300):
+        try:
+            walk.run(seed)
+        except AssertionError:
+            return
+    pytest.fail("300 seeds did not notice")
+
+
+def test_deciding_before_all_have_reported_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(transitions._ADVANCE, Phase.STOPPING, _hasty)
+    with pytest.raises(AssertionError):
+        for seed in range(300):
+            walk.run(seed)
+
+
+def test_a_repeated_ready_that_counts_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    from resilient.control import events as ev
+    from resilient.control.job import coordinator
+
+    def ready(draft: DecisionDraft, event: ev.WorkerReady) -> None:
+        if draft.worker(event.worker):
+            draft.set(managed=True)
+            draft.change(event.worker, status=Status.READY)
+
+    row = dict.fromkeys(Phase, ready)
+    monkeypatch.setitem(coordinator.TABLE, ev.WorkerReady, row)
+    with pytest.raises(AssertionError):
+        for seed in range(300):
+            walk.run(seed)

@@ -1,0 +1,131 @@
+"""What job.log() was given, read again, and drawn."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from resilient import cli
+from resilient.errors import ConfigError
+from resilient.report.metrics import curve_of, read_metrics
+from resilient.training.metrics import MetricsLog
+from tests.unit.report.journals import Job
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Path:
+    """The run directory of a job that lost a rank at step 40."""
+    directory = tmp_path / "logs" / "id_abc_efgh"
+    directory.mkdir(parents=True)
+    job = Job(directory / "journal.jsonl")
+    job.start()
+    job.die(3.0, rank=1, step=40)
+    for rank in (0, 2, 3):
+        job.interrupt(3.1, rank, 40)
+    job.ready_all(3.2)
+    job.enter(3.2, joined_s=3.3, restored_s=3.4)
+    job.step_all(3.5, 41)
+    return directory
+
+
+def logged(directory: Path, *lines: tuple[int, int, int, float], name: str = "loss") -> None:
+    metrics = MetricsLog(str(directory / "metrics"), print)
+    for step, generation, rank, value in lines:
+        metrics.log(step, generation, rank, {name: value})
+
+
+def test_the_newest_generation_counts_and_ranks_are_averaged(run: Path) -> None:
+    logged(run, (0, 0, 0, 4.0), (1, 0, 0, 3.0), (1, 1, 0, 2.0))
+    logged(run, (1, 1, 1, 1.0))
+    assert read_metrics(str(run)) == {"loss": {0: 4.0, 1: 1.5}}
+
+
+def test_a_loss_is_logged_without_its_gradient(run: Path) -> None:
+    """torch warns of a tensor that needs a gradient and becomes a number."""
+
+    class Loss:
+        def detach(self) -> float:
+            return 0.5
+
+    MetricsLog(str(run / "metrics"), print).log(0, 0, 0, {"loss": Loss()})
+    assert read_metrics(str(run)) == {"loss": {0: 0.5}}
+
+
+def test_a_torn_last_line_is_left_out(run: Path) -> None:
+    logged(run, (0, 0, 0, 4.0), (1, 0, 0, 3.0))
+    (path,) = (run / "metrics").iterdir()
+    path.write_bytes(path.read_bytes()[:-7])
+    assert read_metrics(str(run)) == {"loss": {0: 4.0}}
+
+
+def test_agents_of_one_job_are_read_together_and_jobs_of_another_name_are_not(run: Path) -> None:
+    for name in ("id__defdefd", "other_abcdefgh"):
+        other = run.parent / name
+        other.mkdir()
+        header = {"version": 3, "config": {}, "start_unix_s": 1.0, "argv": []}
+        (other / "journal.jsonl").write_text(json.dumps(header) + "\n")
+        os.utime(other / "journal.jsonl", (0, 0))  # it does not lead
+        logged(other, (7, 0, 1, 5.0 if name == "id__defdefd" else 9.0))
+    logged(run, (0, 0, 0, 4.0))
+    newest = time.time() + 1
+    os.utime(run / "journal.jsonl", (newest, newest))
+    assert read_metrics(str(run.parent)) == {"loss": {0: 4.0, 7: 5.0}}
+
+
+def test_what_is_not_finite_leaves_a_gap_and_what_is_no_number_is_refused(run: Path) -> None:
+    logged(run, (0, 0, 0, 4.0), (1, 0, 0, float("nan")))
+    assert curve_of(str(run), "loss") == {0: 4.0}
+    with pytest.raises(ConfigError, match=r"job.log\(loss=...\) takes a number, not str"):
+        MetricsLog("", print).log(0, 0, 0, {"loss": "low"})
+
+
+def test_a_storage_that_refuses_ends_the_logging_and_not_the_training(tmp_path: Path) -> None:
+    (tmp_path / "metrics").write_text("a file is in the way")
+    notes: list[str] = []
+    metrics = MetricsLog(str(tmp_path / "metrics"), notes.append)
+    metrics.log(0, 0, 0, {"loss": 1.0})
+    metrics.log(1, 0, 0, {"loss": 1.0})
+    assert len(notes) == 1 and "no longer written" in notes[0]
+
+
+def test_a_picture(run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    pytest.importorskip("matplotlib")
+    logged(run, *((step, step // 40, 0, 4.0 / (step + 1)) for step in range(60)))
+    for name in ("out.png", "out.svg"):
+        picture = tmp_path / name
+        assert cli.main(["report", str(run), "--plot", str(picture), "--over", str(run)]) == 0
+    assert (tmp_path / "out.png").read_bytes().startswith(b"\x89PNG")
+    drawn = (tmp_path / "out.svg").read_text()
+    assert "rank 1 was killed" in drawn or "rank 1 died" in drawn
+    assert "unbroken" in drawn
+    capsys.readouterr()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "line"),
+    [
+        (["--plot", "out.png", "--metric", "accuracy"], "no 'accuracy' was logged"),
+        (["--over", "."], "--over is for --plot"),
+        (["--plot", "nowhere/out.png"], "cannot be written"),
+        (["--plot", "out.unknown"], "cannot be written"),
+    ],
+)
+def test_bad_input_is_one_line(run, tmp_path, monkeypatch, capsys, arguments, line) -> None:
+    monkeypatch.chdir(tmp_path)
+    logged(run, (0, 0, 0, 4.0))
+    assert cli.main(["report", str(run), *arguments]) == 2
+    error = capsys.readouterr().err
+    assert line in error and error.count("\n") == 1, error
+
+
+def test_without_matplotlib_it_says_what_to_install(run, monkeypatch, capsys) -> None:
+    logged(run, (0, 0, 0, 4.0))
+    for name in ("matplotlib", "matplotlib.figure", "matplotlib.backends.backend_agg"):
+        monkeypatch.setitem(sys.modules, name, None)
+    assert cli.main(["report", str(run), "--plot", "out.png"]) == 2
+    assert "pip install matplotlib" in capsys.readouterr().err

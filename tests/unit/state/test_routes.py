@@ -1,0 +1,87 @@
+"""Which rank gives which shard to which other rank."""
+
+from __future__ import annotations
+
+import pytest
+
+from resilient.state import routes
+from resilient.state.routes import Offer
+
+
+@pytest.mark.parametrize(
+    ("lacking", "senders"),
+    [
+        ([9], [8, 10, 11, 12, 13, 14, 15]),  # the other ranks of its node
+        (range(8), range(8, 8000, 999)),  # a few of all ranks, on different nodes
+    ],
+)
+def test_a_replica_comes_from_its_own_node_or_else_from_a_few_others(lacking, senders) -> None:
+    sources = sorted(set(range(8000)).difference(lacking))
+    rounds = routes.rounds_of({0: sources}, [0] * 8000, [rank // 8 for rank in range(8000)])
+    assert rounds == [{0: ([*senders], [*lacking])}]
+
+
+def test_the_state_of_one_rank_spreads_as_in_a_broadcast() -> None:
+    rounds = routes.rounds_of({0: [0]}, [0] * 64, [rank // 8 for rank in range(64)])
+    assert [its[0].receivers for its in rounds] == [
+        [*range(n, 2 * n)] for n in (1, 2, 4, 8, 16, 32)
+    ]
+    assert all(max(its[0].senders) < min(its[0].receivers) for its in rounds)
+
+
+def test_all_lost_shards_move_in_the_same_round() -> None:
+    holders = {0: [2, 3], 1: [2, 3], 2: [2], 3: [3]}
+    assert routes.rounds_of(holders, range(4), [0, 0, 1, 1]) == [
+        {0: ([2, 3], [0]), 1: ([2, 3], [1])}
+    ]
+    assert routes.rounds_of({0: [0], 1: [1]}, range(2), [0, 0]) == []
+
+
+def own(shard: int, generation: int = 1, num_sections: int = 0) -> Offer:
+    return Offer(shard, 2, generation, num_sections, is_own=True)
+
+
+def in_memory(shard: int, generation: int = 1) -> Offer:
+    return Offer(shard, 2, generation, is_in_memory=True)
+
+
+@pytest.mark.parametrize(
+    ("offers", "chosen"),
+    [
+        pytest.param(
+            [[own(0), in_memory(0), in_memory(1)], [own(1), in_memory(0), in_memory(1)]],
+            {0: {0: own(0)}, 1: {1: own(1)}},
+            id="no checkpoint is read if the processes have everything",
+        ),
+        pytest.param(
+            [[own(0), in_memory(0), in_memory(1)], []],
+            {0: {0: in_memory(0)}, 1: {0: in_memory(1)}},
+            id="a checkpoint is not mixed with the state of a process",
+        ),
+        pytest.param(
+            [[in_memory(0, 1), in_memory(1, 2)], [in_memory(0, 2), in_memory(1, 1)]],
+            {0: {1: in_memory(0, 2)}, 1: {0: in_memory(1, 2)}},
+            id="a repeated step comes from the newest generation",
+        ),
+        pytest.param(
+            [[own(0, num_sections=1), Offer(1, 2, 1)], [own(0), Offer(1, 2, 0)]],
+            {0: {1: own(0)}, 1: {0: Offer(1, 2, 1)}},
+            id="a section counts only if all replicas have ended it",
+        ),
+    ],
+)
+def test_the_ranks_choose_the_parts_that_belong_together(offers, chosen) -> None:
+    assert routes.choose_offers(offers) == chosen
+
+
+@pytest.mark.parametrize(
+    ("had", "num_shards", "shards"),
+    [
+        ([0, -1, 0], 1, [0, 0, 0]),
+        ([1, 0], 2, [0, 1]),
+        ([2, -1], 3, [2, 0]),
+        ([1, -1, -1, -1], 2, [1, 0, 0, 1]),
+    ],
+)
+def test_a_process_keeps_its_shard_on_another_number_of_ranks(had, num_shards, shards) -> None:
+    assert routes.inherit(had, num_shards) == shards
