@@ -7,7 +7,7 @@ Xid Catalog", for Ampere and newer devices. The advice is ours, and is one of th
 * *reset*: the device must be reset before it can be trusted.
 * *exclude*: somebody must look at the device before it is used again.
 
-If the driver itself says what a device needs (`RECOVERIES` in health_gpu.py), this counts as well.
+If the driver itself says what a device needs (`RECOVERIES` in gpu_verdicts.py), this also counts.
 """
 
 from __future__ import annotations

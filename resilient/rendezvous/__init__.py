@@ -116,7 +116,7 @@ JobSpec = Mapping[str, str]
 
 
 class Rendezvous(Protocol):
-    """The interface of a rendezvous. memory.py, etcd.py and tcp_client.py implement it."""
+    """The interface of a rendezvous. memory.py, etcd/backend.py and tcp/client.py implement it."""
 
     async def register(
         self,

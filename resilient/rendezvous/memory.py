@@ -5,7 +5,7 @@ leader can write, and one ordered stream of changes. Each of its methods is a tr
 reports its changes before it returns.
 
 `MemoryRendezvous` connects an agent in the same event loop to a store. A job on one node uses it,
-and so do tests with several agents. tcp_server.py makes a store available to other machines.
+and so do tests with several agents. tcp/server.py makes a store available to other machines.
 
 A lease ends only when the caller passes the current time to `expire`. A job on one node never calls
 `expire`. No other node could take over, and a pause of the machine must not end the job.

@@ -29,7 +29,7 @@ MAX_SEEDS = 10_000_000
 MAX_JOBS = 256
 
 Simulate = Callable[..., Result]
-"""`sim.run.run` for a cluster of some size. It takes the seed, and optionally `faults=`."""
+"""`run.run` for a cluster of some size. It takes the seed, and optionally `faults=`."""
 
 
 @dataclass(frozen=True)

@@ -1,10 +1,10 @@
-"""Cores that are broken on purpose: what looks for broken promises must find each of them.
+"""Mistakes that are put into the decisions on purpose. The checkers must find each of them.
 
 `python -m tests.simulation.mutants [NAME...]` prints the table of docs/simulator.md: which check
 finds each mistake, and after how many seeds.
 
-The one idea: a mistake is a function that stands in for one of the core's, and is given the right
-one as its first argument. Its name is the mutation's, its docstring says what was programmed wrong.
+A mistake is a function that stands in for one in resilient/control, and is given the right one as
+its first argument. Its name is the mutation's, its docstring says what was programmed wrong.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ class Found(NamedTuple):
 
 @cache
 def find(name: str, max_seeds: int = MAX_SEEDS, *, is_quick: bool = True) -> Found | None:
-    """A seed that notices. One at which the unbroken core fails as well proves nothing.
+    """A seed that notices. One at which the unbroken code fails as well proves nothing.
 
     is_quick: begins with the one that is known to have noticed; else it is the first of all.
     """
@@ -161,7 +161,7 @@ def find(name: str, max_seeds: int = MAX_SEEDS, *, is_quick: bool = True) -> Fou
         if seen is None or mutant.violation(seed) is not None:
             continue
         last_frame = seen.text.rpartition('  File "')[2].partition('"')[0]
-        assert last_frame != __file__, f"the stand-in is wrong, not the core:\n{seen.text}"
+        assert last_frame != __file__, f"the stand-in is wrong, not the product:\n{seen.text}"
         return Found(seen.checker, seen.text, seed, seed + 1, time.process_time() - began_s)
     return None
 
@@ -179,7 +179,7 @@ def table(names: Sequence[str]) -> str:
 
 
 def resume_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Breaks the core for the rest of a test: one fault is enough for somebody to notice."""
+    """Break the coordinator for the rest of a test: one fault is enough for somebody to notice."""
     for where, key, broken in resumes_one_step_too_early.patches:
         monkeypatch.setattr(where, key, broken)
 

@@ -1,4 +1,4 @@
-"""The simulator's checkers bite: each mistake that is programmed into the core is found."""
+"""The simulator's checkers bite: each mistake that is put into the decisions is found."""
 
 from __future__ import annotations
 

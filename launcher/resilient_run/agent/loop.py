@@ -6,9 +6,9 @@ worker, the end of a process, a signal, or a change in the rendezvous. The agent
 effects of a decision in their order. A job with one node works in the same way, and has its
 rendezvous in memory.
 
-    worker_pool.py         the workers of this node
-    rendezvous_session.py  this node in the rendezvous: its lease, its reports, and the changes
-    leader_loop.py         one term of leadership: the decisions of the coordinator, and the journal
+    workers/pool.py   the workers of this node
+    agent/session.py  this node in the rendezvous: its lease, its reports, and the changes
+    agent/leading.py  one term of leadership: the decisions of the coordinator, and the journal
 """
 
 from __future__ import annotations

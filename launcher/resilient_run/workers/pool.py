@@ -84,7 +84,7 @@ class WorkerPool:
         restart_count: how often all workers of an unmodified script were restarted.
         num_entered: the number of generations that this node has entered, without the first one.
         is_holding: the last effect is still in progress, so no other effect may be carried out.
-        roles: the role of each node. See rendezvous_session.RendezvousSession.
+        roles: the role of each node. See `RendezvousSession` in agent/session.py.
         worker_logs: the log files of every worker that was ever started on this node.
     """
 

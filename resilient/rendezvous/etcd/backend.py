@@ -7,9 +7,9 @@ lease, or a node whose etcd was restarted without data cannot write anything.
 The changes have the order of etcd's revisions. The revision that has created the key of a node is
 the incarnation of the node. The revision that has made a node the leader is the term.
 
-This module has the parts that wait: threads, tasks and deadlines. etcd_keys.py describes the keys.
-etcd_job.py finds the job, because several jobs can use the same id one after the other.
-etcd_transactions.py has the writes, and etcd_stream.py turns events into changes.
+This module has the parts that wait: threads, tasks and deadlines. keys.py describes the keys.
+job.py finds the job, because several jobs can use the same id one after the other.
+transactions.py has the writes, and stream.py turns events into changes.
 """
 
 from __future__ import annotations

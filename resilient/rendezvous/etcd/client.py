@@ -399,8 +399,8 @@ class EtcdClient:
         )
 
     def call(self, method: str, *, timeout_s: float, **fields: Any) -> Any:
-        """Call any method of etcd_messages.METHODS and return its response. Tests use this to set
-        up servers."""
+        """Call any method of messages.METHODS and return its response. Tests use this to set up
+        servers."""
         return self._call(method, message(f"{method}Request")(**fields), timeout_s)
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ The plug-in keeps torch's rendezvous state under one key of etcd. torch does eve
 `--rdzv-backend c10d`, but a job can lose any of its nodes. torch compares the clocks of the nodes,
 so synchronise them. `resilient-run` is the launcher that does not need synchronised clocks.
 
-`--rdzv-conf` takes the options of etcd_options.py except `lease`, and those of torch's `c10d`:
+`--rdzv-conf` takes the options of etcd/options.py except `lease`, and those of torch's `c10d`:
 `join_timeout`, `last_call_timeout`, `close_timeout`, `heartbeat_timeout`, `keep_alive_interval`,
 `keep_alive_max_attempt` and `read_timeout`. If etcd does not answer for `read_timeout` seconds
 (60 by default), the agent ends with a RendezvousConnectionError.

@@ -1,4 +1,4 @@
-"""The protocol between the server of a rendezvous (tcp_server.py) and its clients (tcp_client.py).
+"""The protocol between the server of a rendezvous (server.py) and its clients (client.py).
 
 A connection begins with a greeting from both ends that no other service sends or understands. So an
 agent that connects to a wrong port can say so at once, instead of waiting. The handshake follows

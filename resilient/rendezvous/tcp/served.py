@@ -1,7 +1,7 @@
 """The rendezvous of `--rdzv-backend c10d`, which the agent at the endpoint serves.
 
-Nothing has to be installed or started before. tcp_server.py keeps the state of the job in the
-process of that agent. All agents, also that one, connect to it with tcp_client.py.
+Nothing has to be installed or started before. server.py keeps the state of the job in the process
+of that agent. All agents, also that one, connect to it with client.py.
 
 The state is only in the memory of that agent. If its node fails, every call raises
 RendezvousTimeout, and the nodes cannot agree on anything any more. If the server is started again,

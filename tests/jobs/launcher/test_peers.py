@@ -438,7 +438,7 @@ def test_which_process_is_dead() -> None:
     assert not names.is_dead(names.identity())
     assert not names.is_dead("")
     assert not names.is_dead("another-boot pid:[1] 1 1")
-    code = "from resilient_run import names; print(names.identity(), flush=True); input()"
+    code = "from resilient_run.network import names; print(names.identity(), flush=True); input()"
     path = os.pathsep.join((str(ROOT), str(ROOT / "launcher")))
     process = subprocess.Popen(
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,

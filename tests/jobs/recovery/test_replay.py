@@ -1,4 +1,4 @@
-"""A journal that was just written: the core decides the same again, and a broken core does not."""
+"""A journal that was just written: a replay decides the same again, but not with broken code."""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 Everything that happens is an action on the timeline, and all random numbers come from the seed. So
 a seed always gives the same run. The decisions are those of the production code, which agent.py
-calls. faults.py contains the faults, fault_injector.py causes them, and checkers.py checks the
-promises.
+calls. faults/kinds.py contains the faults, faults/injector.py causes them, and checks/checkers.py
+checks the promises.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ def test_walk(first: int) -> None:
 def test_a_walk_does_not_depend_on_the_hash_seed() -> None:
     """Sets iterate in another order in another process; decisions must not follow them."""
     program = (
-        "from tests.core import walk\n"
+        "from tests.unit.control import walk\n"
         "for seed in range(40):\n"
         "    print(*walk.run(seed), sep='\\n')\n"
     )

@@ -21,9 +21,9 @@ from tests.simulation.mutants import resume_too_early
 from tests.unit.report.journals import Job, code_without_a_reader, line
 from tests.unit.report.record import RECORDED
 
-HOW = f"""today's core decides otherwise than it did in a recorded job. To look at it:
-    resilient replay {RECORDED.relative_to(RECORDED.parents[3])}
-If every difference is meant, record a job of today's core in its place:
+HOW = f"""today's coordinator decides otherwise than it did in a recorded job. To look at it:
+    resilient replay {RECORDED.relative_to(RECORDED.parents[4])}
+If every difference is meant, record a job of today's coordinator in its place:
     python -m tests.unit.report.record
 """
 

@@ -321,9 +321,8 @@ def test_metadata_of_more_elements_than_fit_in_32_bits() -> None:
         boxes = [t.box for t in plan.receives] + [copy.box for copy in plan.copies]
         (wanted,) = (new["w"].grid.box(cell) for cell in new["w"].grid.holders.cells_of(rank))
         assert sum(map(size_of, boxes)) == size_of(wanted)
-    assert all(
-        size_of(b) <= 1 << 20 for b in reshard_plan.cut(((0, 1 << 8), (0, 1 << 14)), 1 << 20)
-    )
+    pieces = reshard_plan.cut(((0, 1 << 8), (0, 1 << 14)), 1 << 20)
+    assert all(size_of(piece) <= 1 << 20 for piece in pieces)
 
 
 # ---------------------------------------------------------------- parts
