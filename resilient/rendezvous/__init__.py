@@ -24,10 +24,10 @@ Every call has a deadline. The class of an error says what the caller should do:
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Sequence
 from typing import Protocol
 
+from resilient.control.cluster.job_store import JobSpec, Lease, LeaseLost, NameTaken, NotLeader
 from resilient.control.cluster.leader import Record
 from resilient.control.cluster.log import (
     Change,
@@ -64,28 +64,6 @@ __all__ = [
 DEFAULT_TIMEOUT_S = 5.0
 
 
-class LeaseLost(RendezvousError):
-    """The lease of this node has ended, so the other nodes may continue without it."""
-
-
-class NotLeader(RendezvousError):
-    """Only the leader may do this, and this node is not the leader."""
-
-
-class NameTaken(RendezvousError):
-    """Another node with this name has a valid lease.
-
-    Attributes:
-        incarnation: the incarnation of that node.
-        identity: the `identity` with which it has registered.
-    """
-
-    def __init__(self, message: str, *, incarnation: int, identity: str = "") -> None:
-        super().__init__(message)
-        self.incarnation = incarnation
-        self.identity = identity
-
-
 class Compacted(RendezvousError):
     """The store has deleted changes that this watch has not read yet, so the watch cannot
     continue."""
@@ -95,28 +73,8 @@ class StoreLost(RendezvousError):
     """The store has lost data: it is empty, or older than what was read from it before."""
 
 
-@dataclass(frozen=True)
-class Lease:
-    """The registration of a node, which the node must renew.
-
-    Attributes:
-        incarnation: increases with each registration of any node.
-        ttl_s: the time that the lease lasts after a renewal was sent. None: for ever, because no
-            other node could take over.
-    """
-
-    node: str
-    incarnation: int
-    ttl_s: float | None
-
-
-JobSpec = Mapping[str, str]
-"""Options that must be the same on all nodes of a job, as the user knows them, such as "--nnodes"
--> "2:4"."""
-
-
 class Rendezvous(Protocol):
-    """The interface of a rendezvous. memory.py, etcd/backend.py and tcp/client.py implement it."""
+    """The interface of a rendezvous. local.py, etcd/backend.py and tcp/client.py implement it."""
 
     async def register(
         self,

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from resilient.control.cluster.job_store import JobStore
 from resilient.rendezvous import Rendezvous
+from resilient.rendezvous.local import LocalRendezvous
 from resilient_run.rendezvous_options import RendezvousOptions
 
 
@@ -56,6 +58,4 @@ async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]
                 "job: set RESILIENT_RDZV_SECRET on all nodes to keep others out"
             )
         return rendezvous
-    from resilient.rendezvous.memory import MemoryRendezvous
-
-    return MemoryRendezvous(first_incarnation=0)
+    return LocalRendezvous(JobStore(first_incarnation=0))

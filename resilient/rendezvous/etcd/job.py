@@ -16,12 +16,12 @@ import threading
 import time
 from dataclasses import dataclass
 
+from resilient.control.cluster.job_store import check_spec
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousError, RendezvousTimeout
 from resilient.ipc.wire import WireError
 from resilient.rendezvous import Closed, JobSpec, StoreLost, codec
 from resilient.rendezvous.etcd import client as etcd
 from resilient.rendezvous.etcd.keys import JobValue, Keys, decoded, encoded
-from resilient.rendezvous.memory import check_spec
 
 JOB_TTL_S = 3600
 MAX_ROUNDS = 20

@@ -99,7 +99,7 @@ class Request(TcpMessage, frozen=True):
 
 
 class RegisterRequest(Request, frozen=True):
-    """token: see memory.Store.register."""
+    """token: see JobStore.register."""
 
     node: _Text
     num_slots: _Count

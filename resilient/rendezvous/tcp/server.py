@@ -1,6 +1,6 @@
 """The server of a rendezvous, for `--rdzv-backend c10d`. It runs in the agent at the endpoint.
 
-The server keeps the state of the job in a `Store` (memory.py). Each request of a client is one call
+The server keeps the state of the job in a `JobStore`. Each request of a client is one call
 of the store, in the order of arrival. Every change goes to the end of a log, and each client reads
 the log at its own pace. After a lost connection, a client continues at its last position. The log
 is limited, so a client that is too far behind gets the message `TooOld`. There are two logs,
@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
 
+from resilient.control.cluster.job_store import Candidacy, JobStore
 from resilient.errors import ConfigError, RendezvousError
 from resilient.ipc.wire import WireError
 from resilient.rendezvous import (
@@ -39,7 +40,6 @@ from resilient.rendezvous import (
     Reported,
     codec,
 )
-from resilient.rendezvous.memory import Candidacy, Store
 from resilient.rendezvous.tcp import protocol as tcp
 from resilient.rendezvous.tcp.handshake import ConnectionLimiter, accept_from_job, job_key
 
@@ -95,7 +95,7 @@ class Server:
         self.key = job_key(secret, run_id, tcp.PURPOSE)
         self.limiter = ConnectionLimiter(say)
         self.instance = secrets.token_hex(8)
-        self.store = Store(ttl_s, spec)
+        self.store = JobStore(ttl_s, spec, size_of=tcp.num_bytes_of)
         self.logs = {True: Log(), False: Log()}  # with the reports, and without them
         self._sessions: dict[str, _Session] = {}
         self._clients: set[_Client] = set()
@@ -142,7 +142,7 @@ class Server:
         await asyncio.gather(*(client.ended.wait() for client in clients))
 
     async def _wait_all_left(self) -> None:
-        while self.store.num_nodes:
+        while self.store.nodes:
             self._node_left.clear()
             await self._node_left.wait()
 
@@ -155,8 +155,7 @@ class Server:
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
-            self.update_clock()
-            self.store.expire(self._clock_s)
+            self.store.expire(self.update_clock())
             for client in list(self._clients):
                 if client.heard_s + IDLE_S < self._clock_s:
                     client.cancel()
@@ -167,7 +166,6 @@ class Server:
         now_s = asyncio.get_running_loop().time()
         self._clock_s += min(now_s - self._clock_updated_s, 2 * TICK_S)
         self._clock_updated_s = now_s
-        self.store.set_clock(self._clock_s)
         return self._clock_s
 
     # ------------------------------------------------------------ clients
@@ -473,10 +471,11 @@ class _Client:
                     evict=evict,
                     owner=self.name,
                     token=token,
+                    now_s=self.heard_s,
                 )
                 return lease.incarnation
             case tcp.KeepAliveRequest(_, lease):
-                store.keep_alive(self._lease(lease))
+                store.keep_alive(self._lease(lease), self.heard_s)
             case tcp.LeaveRequest(_, lease, certain):
                 store.leave(self._lease(lease), certain=certain)
             case tcp.ExpelRequest(_, lease, term, (node, incarnation), certain):
@@ -489,9 +488,7 @@ class _Client:
             case tcp.ResignRequest(_, lease, term):
                 store.resign(self._lease(lease), term)
             case tcp.ReportRequest(_, lease, reports):
-                store.report(
-                    self._lease(lease), codec.decode_reports(reports), size_of=tcp.num_bytes_of
-                )
+                store.report(self._lease(lease), codec.decode_reports(reports))
             case tcp.AdviseRequest(_, lease, reports):
                 store.advise(self._lease(lease), tcp.decode_report(reports)[1])
             case tcp.ForgetRequest(_, lease, up_to):

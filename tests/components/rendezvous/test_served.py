@@ -28,9 +28,10 @@ from torch.distributed import TCPStore
 
 from resilient import rendezvous as rdzv
 from resilient.control import events as ev
+from resilient.control.cluster import job_store
 from resilient.control.model import Outcome, Worker
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout
-from resilient.rendezvous import codec, memory
+from resilient.rendezvous import codec
 from resilient.rendezvous.tcp import client as client_module
 from resilient.rendezvous.tcp import dns, endpoint_probe
 from resilient.rendezvous.tcp import protocol as tcp
@@ -52,7 +53,7 @@ from tests.components.rendezvous.conformance import (
     until,
 )
 from tests.components.rendezvous.etcd_server import free_port
-from tests.components.rendezvous.test_memory import end_lease_in
+from tests.components.rendezvous.test_local import end_lease_in
 from tests.support.waiting import wait_until_async
 
 ROOT = Path(__file__).parents[3]
@@ -79,7 +80,7 @@ class ServedArena:
         return client
 
     async def end_lease(self, lease: rdzv.Lease) -> None:
-        end_lease_in(self.server.store, lease, self.server.update_clock())
+        end_lease_in(self.server.store, lease)
 
 
 @asynccontextmanager
@@ -335,7 +336,7 @@ def test_who_registers_again_for_want_of_an_answer_finds_itself() -> None:
                 await client.campaign(rdzv.Lease("n9", 9, 10.0), timeout_s=0.0)
             await wait_until(lambda: arena.server.num_clients == 1, "the client is there")
             proxy.drops_answers = True
-            while arena.server.store.num_nodes == 0:  # a busy machine may be too late to ask
+            while arena.server.store.nodes == {}:  # a busy machine may be too late to ask
                 with pytest.raises(RendezvousTimeout):
                     await client.register("n0", 1, identity="me", timeout_s=0.2)
             proxy.drops_answers = False
@@ -357,8 +358,8 @@ def test_a_term_that_was_won_without_hearing_of_it_is_heard_of_or_given_back() -
             for gives_up in (False, True, False, True):
                 proxy.drops_answers = True
                 campaign = asyncio.ensure_future(client.campaign(lease))
-                await wait_until(lambda: store._leader == lease, "it leads")
-                term = store._term
+                await wait_until(lambda: store.leader == lease, "it leads")
+                term = store.term
                 if gives_up:
                     campaign.cancel()
                     await asyncio.gather(campaign, return_exceptions=True)
@@ -882,7 +883,7 @@ def test_silent_connections_are_limited_and_guests_get_in() -> None:
 def test_a_node_that_floods_the_server_with_reports_loses_its_lease(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(memory, "MAX_REPORTS_BYTES", 100_000)
+    monkeypatch.setattr(job_store, "MAX_REPORTS_BYTES", 100_000)
 
     async def test() -> None:
         async with served() as arena:
@@ -1105,7 +1106,7 @@ def test_fifty_guests_see_one_job() -> None:
             seen = await asyncio.gather(*(agent(arena, i) for i in range(num)))
             assert all(of_one == seen[0] for of_one in seen)
             assert len(seen[0]) == num * 5 + 2
-            assert arena.server.store.num_nodes == 0
+            assert arena.server.store.nodes == {}
 
     run(test())
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from resilient.control.cluster.job_store import check_spec
 from resilient.errors import ConfigError
-from resilient.rendezvous.memory import check_spec
 from resilient_run import cli, rendezvous_options
 from resilient_run.options import JOB, NODE, OPTIONS, Option
 

@@ -6,14 +6,15 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from resilient.control.cluster import node
+from resilient.control.cluster.job_store import JobStore
 from resilient.control.cluster.log import Change
 from resilient.rendezvous import Compacted
-from resilient.rendezvous.memory import MemoryRendezvous
+from resilient.rendezvous.local import LocalRendezvous
 from resilient_run.agent.session import Presence, RendezvousSession
 from tests.support.waiting import wait_until_async
 
 
-class Forgetful(MemoryRendezvous):
+class Forgetful(LocalRendezvous):
     """A connection whose watch is compacted at the next change after `misses` is set."""
 
     misses = False
@@ -29,7 +30,7 @@ class Forgetful(MemoryRendezvous):
 
 def test_a_node_does_not_wait_for_a_leader_whose_end_it_has_missed() -> None:
     async def test() -> None:
-        rendezvous, events, living = Forgetful(ttl_s=1000.0), [], {"a"}
+        rendezvous, events, living = Forgetful(JobStore(ttl_s=1000.0)), [], {"a"}
         leader = await rendezvous.register("a", 1, address="a:1")
         await rendezvous.campaign(leader)
 

@@ -469,6 +469,6 @@ class Checks:
         phase = job.phase.value if job is not None else "no coordinator"
         self.fail(
             "liveness",
-            f"{what}; leader {store.leader} (term {store.term}), {phase}, "
-            f"generation {max(self.plans, default=None)}, nodes {sorted(store.leases)}",
+            f"{what}; leader {store.leader and store.leader.node} (term {store.term}), {phase}, "
+            f"generation {max(self.plans, default=None)}, nodes {sorted(store.nodes)}",
         )

@@ -89,8 +89,8 @@ class OutcomeChecks:
         """Note since when there have been too few usable nodes or slots."""
         cluster, config = self.cluster, self.cluster.settings.config
         usable = [
-            sum((lease.node, rank) not in cluster.excluded for rank in range(lease.num_slots))
-            for lease in cluster.store.leases.values()
+            sum((name, rank) not in cluster.excluded for rank in range(known.arrival.num_slots))
+            for name, known in cluster.store.nodes.items()
         ]
         nodes = sum(slots > 0 for slots in usable)
         most = sum(sorted(usable)[-config.max_nodes :])
@@ -198,10 +198,10 @@ class OutcomeChecks:
                 continue
             gone_s = self._gone_s.get(worker.node, -1.0)
             is_given_up = gone_s < self._published_s or now_s - gone_s >= patience_s - SLACK_S
-            if worker.node not in self.cluster.store.leases and is_given_up:
+            if worker.node not in self.cluster.store.nodes and is_given_up:
                 continue
             copies += process.copies()
-        for name in self.cluster.store.leases:
+        for name in self.cluster.store.nodes:
             host = self.cluster.host_of(name)
             if host and host.agent and host.agent.runs and self.checks.has_slots(host.agent):
                 copies += host.agent.reported_memory

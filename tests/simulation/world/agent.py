@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 from resilient.control import events as ev
 from resilient.control.cluster import leader, node
 from resilient.control.cluster import log as ch
+from resilient.control.cluster.job_store import Lease, LeaseLost
 from resilient.control.model import Outcome, Plan, Worker
-from tests.simulation.world import store as st
+from resilient.errors import RendezvousError
 from tests.simulation.world.link import SimulatedWatch, call
 from tests.simulation.world.processes import Process, SimulatedCopy
 
@@ -143,10 +144,10 @@ class SimulatedAgent:
                 self._report(reports)
             case node.Advise(event):
                 incarnation, store = self.incarnation or 0, self.cluster.store
-                call(self, lambda: store.advise(self.name, incarnation, event))
+                call(self, lambda: store.advise(self._lease(incarnation), event))
             case node.Forget(up_to):
                 incarnation, store = self.incarnation or 0, self.cluster.store
-                call(self, lambda: store.forget(self.name, incarnation, up_to))
+                call(self, lambda: store.forget(self._lease(incarnation), up_to))
             case node.Lead(term):
                 self._lead(term)
             case node.StepDown():
@@ -284,6 +285,9 @@ class SimulatedAgent:
 
     # ------------------------------------------------------------ the store
 
+    def _lease(self, incarnation: int) -> Lease:
+        return Lease(self.name, incarnation, self.cluster.store.ttl_s)
+
     def _register(self) -> None:
         if self._is_registering:
             return
@@ -299,20 +303,25 @@ class SimulatedAgent:
         def again() -> None:
             self.host.later(RETRY_S, self._try_register)
 
-        def answered(incarnation: int) -> None:
+        def answered(lease: Lease) -> None:
+            incarnation = lease.incarnation
             self._is_registering = False
             self._campaign_since = None
             self.note(f"registered as incarnation {incarnation}")
             self.feed(node.Registered(incarnation, sent_s + ttl_s))
             self.host.later(self.cluster.settings.renew_s, lambda: self._renew(incarnation))
 
-        def refused(error: st.StoreRefused) -> None:
+        def refused(error: RendezvousError) -> None:
             again()
 
         num_slots = self._config.num_slots
         now = self.cluster.timeline
         call(
-            self, lambda: store.register(self.name, num_slots, now.now_s), answered, refused, again
+            self,
+            lambda: store.register(self.name, num_slots, now_s=now.now_s),
+            answered,
+            refused,
+            again,
         )
 
     def _renew(self, incarnation: int) -> None:
@@ -326,13 +335,13 @@ class SimulatedAgent:
             self._campaign()
 
         def keep() -> None:
-            cluster.store.keep_alive(self.name, incarnation, cluster.timeline.now_s)
+            cluster.store.keep_alive(self._lease(incarnation), cluster.timeline.now_s)
 
         if cluster.network.is_quiet(self.name):
             # Nothing is wrong with the network, so two simulated messages would only take time.
             try:
                 keep()
-            except st.LeaseExpired:
+            except LeaseLost:
                 self._lease_lost(incarnation)
             else:
                 self.feed(node.Renewed(ends_s))
@@ -370,13 +379,13 @@ class SimulatedAgent:
 
         call(
             self,
-            lambda: cluster.store.campaign(self.name, incarnation, tell),
+            lambda: cluster.store.campaign_anew(self._lease(incarnation), tell),
             elected,
             lambda error: self._refusal(error, incarnation),
         )
 
-    def _refusal(self, error: st.StoreRefused, incarnation: int) -> None:
-        if isinstance(error, st.LeaseExpired):
+    def _refusal(self, error: RendezvousError, incarnation: int) -> None:
+        if isinstance(error, LeaseLost):
             self._lease_lost(incarnation)
 
     def _report(self, reports: tuple[tuple[int, ev.Event], ...]) -> None:
@@ -389,7 +398,7 @@ class SimulatedAgent:
 
         call(
             self,
-            lambda: store.report(self.name, incarnation, reports),
+            lambda: store.report(self._lease(incarnation), reports),
             answered,
             lambda error: self._refusal(error, incarnation),
         )
@@ -399,7 +408,7 @@ class SimulatedAgent:
         lease."""
         incarnation, term, store = self.incarnation, self._led_term, self.cluster.store
         if incarnation is not None:
-            call(self, lambda: store.resign(self.name, incarnation, term))
+            call(self, lambda: store.resign(self._lease(incarnation), term))
 
     def _on_changes(self, changes: Sequence[ch.Change]) -> None:
         for change in changes:
@@ -421,7 +430,7 @@ class SimulatedAgent:
         """End the workers, and then leave the job."""
         incarnation, store = self.incarnation, self.cluster.store
         if incarnation is not None:
-            call(self, lambda: store.leave(self.name, incarnation, certain=True))
+            call(self, lambda: store.leave(self._lease(incarnation), certain=True))
         self.die(silent=False)
 
     # ------------------------------------------------------------ leading
@@ -485,7 +494,7 @@ class SimulatedAgent:
     def _store_opened(self, generation: int) -> None:
         self.feed_leader(leader.Local(ev.StoreOpened(generation, self.name, 1)))
 
-    def _write(self, record: st.Record) -> None:
+    def _write(self, record: leader.Record) -> None:
         incarnation, state = self.incarnation, self.leader
         assert incarnation is not None and state is not None
         term, store = state.term, self.cluster.store
@@ -494,13 +503,13 @@ class SimulatedAgent:
             if self.leader is not None and self.leader.term == term:
                 self.feed_leader(event)
 
-        def refused(error: st.StoreRefused) -> None:
+        def refused(error: RendezvousError) -> None:
             answer(leader.WriteRefused(str(error)))
             self._refusal(error, incarnation)
 
         call(
             self,
-            lambda: store.write(self.name, incarnation, term, record),
+            lambda: store.write(self._lease(incarnation), term, record),
             lambda done: answer(leader.Written()),
             refused,
             lambda: answer(leader.WriteFailed("no answer")),

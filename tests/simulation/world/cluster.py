@@ -222,7 +222,7 @@ class Cluster:
 
     def leading(self) -> SimulatedAgent | None:
         """Return the agent that leads, according to the store."""
-        host = self.host_of(self.store.leader) if self.store.leader is not None else None
+        host = self.host_of(self.store.leader.node) if self.store.leader is not None else None
         return host.agent if host is not None else None
 
     def living(self) -> list[tuple[Worker, Process]]:

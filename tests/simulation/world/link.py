@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from resilient.control.cluster import log as ch
-from tests.simulation.world import store as st
+from resilient.errors import RendezvousError
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent
@@ -70,7 +70,7 @@ def call(
     agent: SimulatedAgent,
     do: Callable[[], Answer],
     answered: Callable[[Answer], None] | None = None,
-    refused: Callable[[st.StoreRefused], None] | None = None,
+    refused: Callable[[RendezvousError], None] | None = None,
     lost: Callable[[], None] | None = None,
 ) -> None:
     """Send a request to the store, carry it out, and return the answer. Each of these steps may
@@ -96,11 +96,11 @@ def call(
             if not is_late:
                 give_up()
             return
-        error: st.StoreRefused | None = None
+        error: RendezvousError | None = None
         answer: Answer | None = None
         try:
             answer = do()
-        except st.StoreRefused as refusal:
+        except RendezvousError as refusal:
             error = refusal
         back_s = cluster.network.latency_s(name)
         if is_late:

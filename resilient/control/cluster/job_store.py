@@ -1,53 +1,78 @@
-"""A rendezvous in the memory of one process.
+"""The rules of the rendezvous: leases, the leadership, records that only the leader can write, and
+one ordered stream of changes.
 
-`Store` has the rules that every rendezvous follows: leases, the leadership, records that only the
-leader can write, and one ordered stream of changes. Each of its methods is a transaction, and
-reports its changes before it returns.
+`JobStore` applies these rules to the data of one job. A job on one node, the server of
+`--rdzv-backend c10d` and the simulator all use this class. etcd follows the same rules with its own
+transactions, and one suite of tests checks both.
 
-`MemoryRendezvous` connects an agent in the same event loop to a store. A job on one node uses it,
-and so do tests with several agents. tcp/server.py makes a store available to other machines.
-
-A lease ends only when the caller passes the current time to `expire`. A job on one node never calls
-`expire`. No other node could take over, and a pause of the machine must not end the job.
+Each method is a transaction. It tells the watchers its changes before it returns. The store has no
+clock, so a lease ends only when the caller passes the current time to `expire`.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from resilient.control.cluster.leader import Record
-from resilient.control.events import Event
-from resilient.errors import (
-    ConfigError,
-    RendezvousClosed,
-    RendezvousError,
-    RendezvousTimeout,
-    StaleGeneration,
-)
-from resilient.rendezvous import (
-    DEFAULT_TIMEOUT_S,
+from resilient.control.cluster.log import (
     Change,
     Closed,
-    JobSpec,
     LeaderChanged,
-    Lease,
-    LeaseLost,
-    NameTaken,
     NodeArrived,
     NodeGone,
-    NotLeader,
     Ordered,
     Published,
     Reported,
 )
+from resilient.control.events import Event
+from resilient.errors import ConfigError, RendezvousClosed, RendezvousError, StaleGeneration
 
 MAX_REPORTS_BYTES = 32 * 2**20
 """Limit for the stored reports of one node, enough for about 60,000 small ones. A new plan that
 takes a report into account deletes it."""
 
-__all__ = ["Candidacy", "MemoryRendezvous", "Store", "check_spec"]
+
+class LeaseLost(RendezvousError):
+    """The lease of this node has ended, so the other nodes may continue without it."""
+
+
+class NotLeader(RendezvousError):
+    """Only the leader may do this, and this node is not the leader."""
+
+
+class NameTaken(RendezvousError):
+    """Another node with this name has a valid lease.
+
+    Attributes:
+        incarnation: the incarnation of that node.
+        identity: the `identity` with which it has registered.
+    """
+
+    def __init__(self, message: str, *, incarnation: int, identity: str = "") -> None:
+        super().__init__(message)
+        self.incarnation = incarnation
+        self.identity = identity
+
+
+@dataclass(frozen=True)
+class Lease:
+    """The registration of a node, which the node must renew.
+
+    Attributes:
+        incarnation: increases with each registration of any node.
+        ttl_s: the time that the lease lasts after a renewal was sent. None: for ever, because no
+            other node could take over.
+    """
+
+    node: str
+    incarnation: int
+    ttl_s: float | None
+
+
+JobSpec = Mapping[str, str]
+"""Options that must be the same on all nodes of a job, as the user knows them, such as "--nnodes"
+-> "2:4"."""
 
 
 def check_spec(job: JobSpec, mine: JobSpec) -> None:
@@ -70,17 +95,24 @@ def _shown(spec: JobSpec, key: str) -> str:
 
 
 @dataclass
-class _Node:
+class Registration:
+    """A node that has a lease.
+
+    Attributes:
+        identity, owner, token: see `JobStore.register`.
+        ends_s: when the lease ends without another renewal. None: never.
+        reports: the stored reports, by their number.
+        sizes: the size of each stored report in bytes, by its number.
+        newest: the number of the newest report that was ever stored.
+    """
+
     lease: Lease
-    num_slots: int
-    address: str
+    arrival: NodeArrived
     identity: str
-    role: str
     owner: str
     token: str
     ends_s: float | None
     reports: dict[int, Event] = field(default_factory=dict)
-    # The size of each report, if there is a limit.
     sizes: dict[int, int] = field(default_factory=dict)
     newest: int = 0
 
@@ -97,15 +129,24 @@ class Candidacy:
     term: int | None = None
 
 
-class Store:
+class JobStore:
     """The nodes, the leader, the records and the stream of one job.
 
-    The methods raise the same errors as those of `Rendezvous`.
+    `Rendezvous` (resilient/rendezvous) describes the methods of the same names, and their errors.
 
     Args:
         ttl_s: the time that a lease lasts without a renewal. None: for ever.
         spec: see JobSpec. None: the first node that has one sets it.
         first_incarnation: 0 if there can never be a second node.
+        size_of: returns the size of a report in bytes. A node whose reports take more than
+            MAX_REPORTS_BYTES loses its lease and the reports. By default, reports do not count.
+
+    Attributes:
+        nodes: the nodes that have a lease, by name.
+        leader: the lease of the leader. None: no node leads.
+        term: the newest term; 0 before the first election.
+        published: the newest plan.
+        closed: the end of the job. None: the job has not ended.
     """
 
     def __init__(
@@ -114,27 +155,24 @@ class Store:
         spec: JobSpec | None = None,
         *,
         first_incarnation: int = 1,
+        size_of: Callable[[Event], int] = lambda event: 0,
     ) -> None:
         self.ttl_s = ttl_s
         self.spec = spec
+        self.nodes: dict[str, Registration] = {}
+        self.leader: Lease | None = None
+        self.term = 0
+        self.published: Published | None = None
         self.closed: Closed | None = None
-        self._now_s = 0.0
-        self._nodes: dict[str, _Node] = {}
+        self._size_of = size_of
         self._next_incarnation = first_incarnation
         # The last incarnation of each node that is known to be dead.
         self._dead: dict[str, int] = {}
-        self._leader: Lease | None = None
-        self._term = 0
         self._candidates: list[Candidacy] = []
-        self._published: Published | None = None
         self._orders: list[Ordered] = []  # the orders since the plan before the last one
         self._num_older = 0  # how many of these orders are older than the last plan
         self._newest_order = (0, -1)  # (term, number) of the newest order that was ever written
         self._watchers: dict[Callable[[Change], None], bool] = {}  # whether each gets the reports
-
-    @property
-    def num_nodes(self) -> int:
-        return len(self._nodes)
 
     # ------------------------------------------------------------ presence
 
@@ -149,13 +187,14 @@ class Store:
         self,
         node: str,
         num_slots: int,
-        *,
         address: str = "",
         identity: str = "",
         role: str = "",
         evict: int | None = None,
-        owner: str = "",
         token: str = "",
+        *,
+        owner: str = "",
+        now_s: float,
     ) -> Lease:
         """Register a node.
 
@@ -165,9 +204,9 @@ class Store:
                 same token, and gets the same lease.
         """
         self._check_open()
-        known = self._nodes.get(node)
+        known = self.nodes.get(node)
         if known is not None and token and (known.owner, known.token) == (owner, token):
-            known.ends_s = self._end_s()
+            known.ends_s = self._end_s(now_s)
             return known.lease
         if known is not None and known.lease.incarnation == evict:
             self._remove(known.lease, certain=True)
@@ -179,50 +218,47 @@ class Store:
             )
         lease = Lease(node, self._next_incarnation, self.ttl_s)
         self._next_incarnation += 1
-        made = _Node(lease, num_slots, address, identity, role, owner, token, self._end_s())
-        self._nodes[node] = made
-        self._tell(_arrival(made))
+        arrival = NodeArrived(node, lease.incarnation, num_slots, address, role)
+        self.nodes[node] = Registration(lease, arrival, identity, owner, token, self._end_s(now_s))
+        self._tell(arrival)
         return lease
 
     def check_owner(self, lease: Lease, owner: str) -> None:
         """Raise LeaseLost if another client has registered this lease."""
-        if self._is_alive(lease) and self._nodes[lease.node].owner != owner:
+        if self.is_alive(lease.node, lease.incarnation) and self.nodes[lease.node].owner != owner:
             raise LeaseLost(f"the lease of {lease.node} belongs to another agent")
 
-    def keep_alive(self, lease: Lease) -> None:
-        self._node_of(lease).ends_s = self._end_s()
+    def keep_alive(self, lease: Lease, now_s: float) -> None:
+        self._node_of(lease).ends_s = self._end_s(now_s)
 
-    def leave(self, lease: Lease, *, certain: bool) -> None:
-        if self._is_alive(lease):
+    def leave(self, lease: Lease, certain: bool) -> None:
+        if self.is_alive(lease.node, lease.incarnation):
             self._remove(lease, certain=certain)
 
     def expel(
-        self, lease: Lease, term: int | None, node: str, incarnation: int, *, certain: bool
+        self, lease: Lease, term: int | None, node: str, incarnation: int, certain: bool
     ) -> None:
         if term is not None:
             self._check_leads(lease, term)
         elif not certain:
             raise NotLeader("only the leader may expel a node that may be alive")
         self._node_of(lease)
-        known = self._nodes.get(node)
-        if known is not None and known.lease.incarnation == incarnation:
-            self._remove(known.lease, certain=certain)
-
-    def set_clock(self, now_s: float) -> None:
-        """Set the clock that measures the leases. It never goes back. No lease ends because of this
-        call."""
-        self._now_s = max(self._now_s, now_s)
+        if self.is_alive(node, incarnation):
+            self._remove(self.nodes[node].lease, certain=certain)
 
     def expire(self, now_s: float) -> None:
-        """Set the clock, and end the leases whose time is over."""
-        self.set_clock(now_s)
-        for node in sorted(self._nodes):
-            ends_s = self._nodes[node].ends_s
-            if ends_s is not None and ends_s <= self._now_s:
-                self._remove(self._nodes[node].lease, certain=False)
+        """End the leases whose time is over, in the order of their names."""
+        due = [n for n, one in self.nodes.items() if one.ends_s is not None and one.ends_s <= now_s]
+        for node in sorted(due):
+            self._remove(self.nodes[node].lease, certain=False)
+
+    def is_alive(self, node: str, incarnation: int | None) -> bool:
+        """Return whether this incarnation of the node has a lease."""
+        known = self.nodes.get(node)
+        return known is not None and known.lease.incarnation == incarnation
 
     def _remove(self, lease: Lease, *, certain: bool) -> None:
-        del self._nodes[lease.node]
+        del self.nodes[lease.node]
         if certain:
             self._dead[lease.node] = lease.incarnation
         self._tell(NodeGone(lease.node, lease.incarnation, certain))
@@ -230,10 +266,10 @@ class Store:
         self._candidates = [c for c in self._candidates if c.lease != lease]
         for candidacy in over:
             candidacy.answer(LeaseLost(f"the lease of {lease.node} has ended"))
-        if self._leader == lease:
+        if self.leader == lease:
             self._vacate()
-        if self.closed is not None and not self._nodes:
-            self._published = None
+        if self.closed is not None and not self.nodes:
+            self.published = None
             self._orders.clear()
 
     # ------------------------------------------------------------ leadership
@@ -249,7 +285,7 @@ class Store:
         self._node_of(lease)
         candidacy = Candidacy(lease, answer)
         self._candidates.append(candidacy)
-        if self._leader == lease:
+        if self.leader == lease:
             self._candidates.remove(candidacy)
             self._elect(candidacy)
         else:
@@ -269,46 +305,34 @@ class Store:
             self._vacate()
 
     def leads(self, lease: Lease, term: int | None) -> bool:
-        return self._leader == lease and self._term == term
+        return self.leader == lease and self.term == term
 
     def _vacate(self) -> None:
-        self._leader = None
-        self._tell(LeaderChanged(None, self._term))
+        self.leader = None
+        self._tell(LeaderChanged(None, self.term))
         self._elect_next()
 
     def _elect_next(self) -> None:
-        if self._leader is None and self._candidates and self.closed is None:
+        if self.leader is None and self._candidates and self.closed is None:
             self._elect(self._candidates.pop(0))
 
     def _elect(self, candidacy: Candidacy) -> None:
-        self._term += 1
-        self._leader = candidacy.lease
-        candidacy.term = self._term
-        self._tell(LeaderChanged(candidacy.lease.node, self._term))
-        candidacy.answer(self._term)
+        self.term += 1
+        self.leader = candidacy.lease
+        candidacy.term = self.term
+        self._tell(LeaderChanged(candidacy.lease.node, self.term))
+        candidacy.answer(self.term)
 
     # ------------------------------------------------------------ reports and records
 
-    def report(
-        self,
-        lease: Lease,
-        reports: Sequence[tuple[int, Event]],
-        *,
-        size_of: Callable[[Event], int] | None = None,
-    ) -> None:
-        """Store reports.
-
-        Args:
-            size_of: returns the size of a report in bytes. A node whose reports take more than
-                MAX_REPORTS_BYTES loses its lease and the reports. None: there is no limit.
-        """
+    def report(self, lease: Lease, reports: Sequence[tuple[int, Event]]) -> None:
         self._check_open()
         node = self._node_of(lease)
         for number, event in reports:
             if number > node.newest:
                 node.newest = number
                 node.reports[number] = event
-                node.sizes[number] = size_of(event) if size_of is not None else 0
+                node.sizes[number] = self._size_of(event)
                 self._tell(Reported(lease.node, lease.incarnation, number, event))
         if sum(node.sizes.values()) > MAX_REPORTS_BYTES:
             self._remove(lease, certain=False)
@@ -327,14 +351,14 @@ class Store:
             del node.reports[number], node.sizes[number]
 
     def write(self, lease: Lease, term: int, record: Record) -> None:
-        if record in (self._published, self.closed) or record in self._orders:
+        if record in (self.published, self.closed) or record in self._orders:
             return
         self._check_open()
         self._check_leads(lease, term)
         match record:
             case Published():
                 self._check_follows(record.plan.generation)
-                self._published = record
+                self.published = record
                 del self._orders[: self._num_older]
                 self._num_older = len(self._orders)
             case Ordered():
@@ -352,7 +376,7 @@ class Store:
                 candidacy.answer(RendezvousClosed(self.closed.reason))
 
     def _check_follows(self, generation: int) -> None:
-        last = self._published.plan.generation if self._published is not None else None
+        last = self.published.plan.generation if self.published is not None else None
         if last is not None and generation <= last:
             raise StaleGeneration(
                 f"generation {generation} cannot follow generation {last}", generation=generation
@@ -369,18 +393,18 @@ class Store:
         del self._watchers[tell]
 
     def snapshot(self, *, reports: bool = True) -> list[Change]:
-        nodes = [known for _, known in sorted(self._nodes.items())]
-        planned = self._published.incarnations if self._published is not None else {}
+        nodes = [known for _, known in sorted(self.nodes.items())]
+        planned = self.published.incarnations if self.published is not None else {}
         changes: list[Change] = [
             NodeGone(node, incarnation, certain=True)
             for node, incarnation in sorted(self._dead.items())
             if planned.get(node) == incarnation
         ]
-        changes += [_arrival(known) for known in nodes]
-        if self._leader is not None:
-            changes.append(LeaderChanged(self._leader.node, self._term))
-        if self._published is not None:
-            changes.append(self._published)
+        changes += [known.arrival for known in nodes]
+        if self.leader is not None:
+            changes.append(LeaderChanged(self.leader.node, self.term))
+        if self.published is not None:
+            changes.append(self.published)
         changes += self._orders
         for known in nodes if reports else ():
             node, incarnation = known.lease.node, known.lease.incarnation
@@ -396,19 +420,15 @@ class Store:
 
     # ------------------------------------------------------------ rules
 
-    def _end_s(self) -> float | None:
-        return None if self.ttl_s is None else self._now_s + self.ttl_s
+    def _end_s(self, now_s: float) -> float | None:
+        return None if self.ttl_s is None else now_s + self.ttl_s
 
-    def _is_alive(self, lease: Lease) -> bool:
-        node = self._nodes.get(lease.node)
-        return node is not None and node.lease.incarnation == lease.incarnation
-
-    def _node_of(self, lease: Lease) -> _Node:
-        if not self._is_alive(lease):
+    def _node_of(self, lease: Lease) -> Registration:
+        if not self.is_alive(lease.node, lease.incarnation):
             raise LeaseLost(
                 f"the lease of {lease.node} (incarnation {lease.incarnation}) has ended"
             )
-        return self._nodes[lease.node]
+        return self.nodes[lease.node]
 
     def _check_open(self) -> None:
         if self.closed is not None:
@@ -418,166 +438,3 @@ class Store:
         self._node_of(lease)
         if not self.leads(lease, term):
             raise NotLeader(f"{lease.node} does not lead in term {term}")
-
-
-def _arrival(known: _Node) -> NodeArrived:
-    lease = known.lease
-    return NodeArrived(lease.node, lease.incarnation, known.num_slots, known.address, known.role)
-
-
-class MemoryRendezvous:
-    """Connects an agent to a `Store` in the same event loop. It cannot be used from other threads.
-
-    Args:
-        ttl_s: the time that a lease lasts without a renewal. None: for ever.
-        spec: see JobSpec.
-        first_incarnation: 0 if there can never be a second node.
-    """
-
-    def __init__(
-        self,
-        ttl_s: float | None = None,
-        *,
-        spec: JobSpec | None = None,
-        first_incarnation: int = 1,
-    ) -> None:
-        self.store = Store(ttl_s, first_incarnation=first_incarnation)
-        self._spec = spec
-        self._in_flight: set[Callable[[RendezvousError], None]] = set()
-        self._is_closed = False
-
-    def connect(self, spec: JobSpec | None = None) -> MemoryRendezvous:
-        """Return a connection of another agent to the same store. `register` fails if its spec
-        differs."""
-        other = MemoryRendezvous(spec=spec)
-        other.store = self.store
-        return other
-
-    def expire(self, now_s: float) -> None:
-        """Set the clock, and end the leases whose time is over."""
-        self.store.expire(now_s)
-
-    async def close(self) -> None:
-        self._is_closed = True
-        for end in list(self._in_flight):
-            end(self._closed_error())
-
-    def _closed_error(self) -> RendezvousTimeout:
-        return RendezvousTimeout("this agent has closed its connection to the rendezvous")
-
-    def _open(self) -> Store:
-        if self._is_closed:
-            raise self._closed_error()
-        return self.store
-
-    # ------------------------------------------------------------ the methods of `Rendezvous`
-
-    async def register(
-        self,
-        node: str,
-        num_slots: int,
-        *,
-        address: str = "",
-        identity: str = "",
-        role: str = "",
-        evict: int | None = None,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
-    ) -> Lease:
-        self._open().agree(self._spec)
-        return self.store.register(
-            node, num_slots, address=address, identity=identity, role=role, evict=evict
-        )
-
-    async def keep_alive(self, lease: Lease, *, timeout_s: float = DEFAULT_TIMEOUT_S) -> None:
-        self._open().keep_alive(lease)
-
-    async def leave(
-        self, lease: Lease, *, certain: bool = True, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        self._open().leave(lease, certain=certain)
-
-    async def expel(
-        self,
-        lease: Lease,
-        term: int | None,
-        node: str,
-        incarnation: int,
-        *,
-        certain: bool,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
-    ) -> None:
-        self._open().expel(lease, term, node, incarnation, certain=certain)
-
-    async def campaign(self, lease: Lease, *, timeout_s: float | None = None) -> int:
-        store = self._open()
-        elected: asyncio.Future[int | RendezvousError]
-        elected = asyncio.get_running_loop().create_future()
-
-        def answer(result: int | RendezvousError) -> None:
-            if not elected.done():
-                elected.set_result(result)
-
-        candidacy = store.campaign(lease, answer)
-        self._in_flight.add(answer)
-        result: int | RendezvousError | None = None
-        try:
-            # asyncio.wait_for would lose the answer if it arrived at the same time as the timeout.
-            await asyncio.wait([elected], timeout=timeout_s)
-            result = elected.result() if elected.done() else None
-        finally:
-            self._in_flight.discard(answer)
-            if not isinstance(result, int):
-                store.withdraw(candidacy)
-        if result is None:
-            raise RendezvousTimeout(f"{lease.node} was not elected in {timeout_s:g} s")
-        if isinstance(result, RendezvousError):
-            raise result
-        return result
-
-    async def resign(
-        self, lease: Lease, term: int, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        self._open().resign(lease, term)
-
-    async def report(
-        self,
-        lease: Lease,
-        reports: Sequence[tuple[int, Event]],
-        *,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
-    ) -> None:
-        self._open().report(lease, reports)
-
-    async def advise(
-        self, lease: Lease, event: Event, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        self._open().advise(lease, event)
-
-    async def forget(
-        self, lease: Lease, up_to: int, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        self._open().forget(lease, up_to)
-
-    async def write(
-        self, lease: Lease, term: int, record: Record, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        self._open().write(lease, term, record)
-
-    async def watch(self, *, reports: bool = True) -> AsyncIterator[Change]:
-        """See `Rendezvous.watch`."""
-        queue: asyncio.Queue[Change | RendezvousError] = asyncio.Queue()
-        tell, store = queue.put_nowait, self._open()
-        for change in store.follow(tell, reports=reports):
-            queue.put_nowait(change)
-        self._in_flight.add(tell)
-        try:
-            while True:
-                news = await queue.get()
-                if isinstance(news, RendezvousError):
-                    raise news
-                yield news
-                if isinstance(news, Closed):
-                    return
-        finally:
-            self._in_flight.discard(tell)
-            store.unfollow(tell)
