@@ -31,7 +31,7 @@ from resilient.control.ranks import Spans, check_spans
 
 
 class Message(Struct, frozen=True, tag=True):
-    """Base class of events, effects, changes and the datagrams of the workers. The name of the
+    """Base class of events, effects, changes and the other messages of the workers. The name of the
     class is the `type` of the encoded message."""
 
 

@@ -1,7 +1,8 @@
-"""The messages between an agent and its workers, and how messages and events become bytes.
+"""The messages between an agent and its workers, and how they become bytes.
 
-An agent and its workers exchange datagrams. Each datagram is one message in MessagePack. The
-journal has one line of JSON for each event. This module has no sockets.
+An agent and its workers exchange datagrams. Each datagram is one message in MessagePack. A worker
+sends the same events that the coordinator receives (control/events.py), and it gets some effects
+unchanged. This module defines the other messages, which never leave the node. It has no sockets.
 
 msgspec checks the type of every field when it decodes. Bytes that do not fit raise `WireError`.
 Nothing is pickled.
@@ -15,13 +16,16 @@ import msgspec
 
 from resilient.control import events
 from resilient.control.events import Message as Message
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import ErrorInfo, ResumePoint, StateCopy
+from resilient.control.model import ResumePoint, Worker
 from resilient.errors import ResilientError
 
 MAX_MESSAGE_BYTES = 160_000
 """A SEQPACKET socket refuses 220 kB. Long texts are shortened, so that messages stay well below
 this."""
+
+SELF = Worker("", -1)
+"""The name by which a worker calls itself in its events. The agent replaces any name by that of
+the worker at the other end of the socket, so that no worker can speak for another one."""
 
 
 def checkpoint_name(step: int) -> str:
@@ -40,106 +44,8 @@ class UnknownEvent(WireError):
 # ---------------------------------------------------------------- worker -> agent
 
 
-class Ready(Message, frozen=True):
-    """The worker has reached the train function, and waits for its first generation.
-
-    Attributes:
-        persisted_step: the newest step with a complete checkpoint, or None.
-        parallel: the parallelism that the train function asks for. None: it needs no mesh.
-    """
-
-    persisted_step: int | None = None
-    parallel: Parallel | None = None
-
-
-class Joined(Message, frozen=True):
-    """The worker has created the process groups of the generation.
-
-    can_rehearse: a spare could run this train function with a fake process group.
-    """
-
-    generation: int
-    can_rehearse: bool = True
-
-
-class SetUp(Message, frozen=True):
-    """The ranks have come to `job.protect` again. Only rank 0 says this, before `Restored`.
-
-    seconds: the time since the call of the train function.
-    """
-
-    generation: int
-    seconds: float
-
-
-class Restored(Message, frozen=True):
-    """The worker has restored the state, and trains."""
-
-    generation: int
-
-
-class Stepped(Message, frozen=True):
-    """The worker has committed its first step of the generation.
-
-    step: the number of committed steps.
-    """
-
-    generation: int
-    step: int
-
-
-class LeftAfterAbort(Message, frozen=True):
-    """The worker has left the train function because the generation was aborted.
-
-    state_copies: the copies of the state that the worker has.
-    """
-
-    generation: int
-    step: int
-    state_copies: tuple[StateCopy, ...]
-    persisted_step: int | None = None
-
-
-class Failed(Message, frozen=True):
-    """The train function has raised an error.
-
-    in_collective: a collective has failed, so the cause is probably another rank.
-    """
-
-    generation: int
-    step: int
-    error: ErrorInfo
-    in_collective: bool
-    state_copies: tuple[StateCopy, ...]
-    persisted_step: int | None = None
-
-
-class Finished(Message, frozen=True):
-    """The train function has returned."""
-
-    generation: int
-    step: int
-    state_copies: tuple[StateCopy, ...]
-    persisted_step: int | None = None
-
-
-class CheckpointOnDisk(Message, frozen=True):
-    """The answer to `WriteCheckpoint` and `FindCheckpoint`.
-
-    step: the newest step with a complete checkpoint. None: there is no such step, another worker
-    completes the checkpoint, or `note` says what has failed.
-    """
-
-    step: int | None
-    note: str = ""
-    attempt: int = 0
-
-
-class DrainRequest(Message, frozen=True):
-    """The worker itself has received SIGTERM or SIGINT. Slurm, for example, signals every
-    process."""
-
-    signum: int
+class CannotRehearse(Message, frozen=True):
+    """A spare could not run this train function with a fake process group."""
 
 
 class CollectiveFound(Message, frozen=True):
@@ -214,29 +120,15 @@ class Abort(Message, frozen=True):
     reason: str
 
 
-class WriteCheckpoint(Message, frozen=True):
-    """Write a checkpoint. See events.Persist."""
-
-    step: int
-    sharding_id: int = 0
-    shards: tuple[int, ...] = (0,)
-    attempt: int = 0
-    from_memory: bool = False
-
-
 class LeaveRandom(Message, frozen=True):
     """Write the small state of a rank whose process has ended.
 
-    It becomes a part of the checkpoint for which `WriteCheckpoint` follows. The progress page of
+    It becomes a part of the checkpoint for which `Persist` follows. The progress page of
     the ended process is attached, as with `Start`.
     """
 
     step: int
     rank: int
-
-
-class FindCheckpoint(Message, frozen=True):
-    """Answer with `CheckpointOnDisk`, after a search for the newest complete checkpoint."""
 
 
 class FindCollective(Message, frozen=True):
@@ -277,16 +169,16 @@ class EndScript(Message, frozen=True):
 
 
 FromWorker = Union[
-    Ready,
-    Joined,
-    SetUp,
-    Restored,
-    Stepped,
-    LeftAfterAbort,
-    Failed,
-    Finished,
-    CheckpointOnDisk,
-    DrainRequest,
+    events.WorkerReady,
+    events.WorkerJoined,
+    events.WorkerRestored,
+    events.WorkerStepped,
+    events.WorkerInterrupted,
+    events.WorkerFailed,
+    events.WorkerFinished,
+    events.Persisted,
+    events.DrainRequested,
+    CannotRehearse,
     Imported,
     CollectiveFound,
 ]
@@ -295,8 +187,8 @@ FromAgent = Union[
     Donate,
     Abort,
     LeaveRandom,
-    WriteCheckpoint,
-    FindCheckpoint,
+    events.Persist,
+    events.ScanCheckpoints,
     FindCollective,
     MayPersist,
     ReturnFromMain,

@@ -30,11 +30,11 @@ import msgspec
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from resilient.control.events import Persist
 from resilient.control.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.ipc.node_memory import MemoryCheckpoint
 from resilient.ipc.page import Activity, Page
-from resilient.ipc.wire import WriteCheckpoint
 from resilient.state import rank_shards, shard_checks
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.committed import EVERYTHING, NOTHING, PARAMETERS, CommittedState, KnownWrites
@@ -1048,7 +1048,7 @@ class Protected:
 
     def persist_last(
         self,
-        order: WriteCheckpoint,
+        order: Persist,
         request: DiskRequest,
         is_stale: Callable[[], bool] = lambda: False,
     ) -> None:
@@ -1102,7 +1102,7 @@ class Protected:
             self._memory_checkpoints.wait_for_writer(timeout_s)
 
     def _last_shards(
-        self, order: WriteCheckpoint, request: DiskRequest
+        self, order: Persist, request: DiskRequest
     ) -> Iterator[tuple[DiskRequest, StateSnapshot]]:
         """Yield the request and the part for each shard that `persist_last` must write.
 

@@ -25,7 +25,6 @@ from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
 from resilient.frameworks import accelerate
 from resilient.gradients.pipeline import Pipeline
-from resilient.ipc import wire
 from resilient.ipc.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
 from resilient.state.fills import Fills
@@ -231,7 +230,7 @@ class TrainCall:
         steps.sections.agree()
         generation = self.generation_context.generation
         if generation and self.generation_context.rank == 0:  # it has waited for the other ranks
-            context.client.send(wire.SetUp(generation, time.monotonic() - self._began_s))
+            steps.set_up_s = time.monotonic() - self._began_s
         generators = context.random_state.read()
         self._end_fills(objects, mesh)
         step = self._restore_and_compare(objects, mesh)

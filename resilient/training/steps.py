@@ -49,6 +49,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from resilient import imports
+from resilient.control import events as ev
 from resilient.control.model import Mismatch
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
@@ -133,6 +134,7 @@ class Steps:
     Attributes:
         is_protected: the script has called `job.protect`.
         has_committed: a step was committed in this call.
+        set_up_s: see `events.WorkerRestored`.
         pending: the sources of the protected batches that the loop has received in this step.
         with_untrained_batch: those of the first two steps that have requested a further batch
             before any backward pass.
@@ -148,6 +150,7 @@ class Steps:
         self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
     ) -> None:
         self.phase = StepPhase.BUILDING
+        self.set_up_s: float | None = None
         self.is_protected = self.has_committed = False
         self.pending: set[object] = set()
         self.with_untrained_batch: set[int] = set()
@@ -302,7 +305,8 @@ class Steps:
         if self.phase is StepPhase.BUILDING:  # else the script has read a batch before `protect`
             self._move(StepPhase.STEPPING)
         self._context.page.act(Activity.TRAINING)
-        self._context.client.send(wire.Restored(self._generation_context.generation))
+        generation = self._generation_context.generation
+        self._context.client.send(ev.WorkerRestored(wire.SELF, generation, self.set_up_s))
 
     def close(self) -> None:
         """Remove all hooks, because the call of the train function is over."""
@@ -535,7 +539,8 @@ class Steps:
         self._connections.update()
         if not self.has_committed:
             self.has_committed = True
-            context.client.send(wire.Stepped(self._generation_context.generation, step))
+            generation = self._generation_context.generation
+            context.client.send(ev.WorkerStepped(wire.SELF, generation, step))
             if self._generation_context.local_rank == 0:
                 context.client.send(wire.Imported(*imports.report()))
         for call in self.after_commit:

@@ -27,6 +27,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
+from resilient.control import events as ev
 from resilient.devices import nccl
 from resilient.errors import Interrupted
 from resilient.ipc import wire
@@ -62,8 +63,8 @@ Order = (
     | wire.ReturnFromMain
     | wire.EndScript
     | wire.LeaveRandom
-    | wire.WriteCheckpoint
-    | wire.FindCheckpoint
+    | ev.Persist
+    | ev.ScanCheckpoints
     | wire.Import
 )
 
@@ -301,7 +302,7 @@ class AgentClient:
     def _request_drain(self, signum: int) -> None:
         """Ask the agent to drain the job."""
         with suppress(OSError):
-            self.send(wire.DrainRequest(signum))
+            self.send(ev.DrainRequested(signum))
 
     # ------------------------------------------------------------ the control thread
 

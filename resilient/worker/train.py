@@ -30,6 +30,7 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 import torch
 
 from resilient.check.records import read_trial
+from resilient.control import events as ev
 from resilient.control.mesh.layout import MeshLayout, choose
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import (
@@ -524,7 +525,7 @@ class _Worker:
             self._enter(*taken_over)
         else:
             parallel = self._context.parallel
-            client.send(wire.Ready(persisted_step=self._persisted_step(), parallel=parallel))
+            client.send(ev.WorkerReady(wire.SELF, self._persisted_step(), parallel))
         while True:
             order, predecessor = client.next_order()
             if isinstance(order, wire.Start):
@@ -533,9 +534,9 @@ class _Worker:
                 self._donate(order)
             elif isinstance(order, wire.LeaveRandom):
                 self._write_random_state(order, predecessor)
-            elif isinstance(order, wire.WriteCheckpoint):
+            elif isinstance(order, ev.Persist):
                 self._persist(order)
-            elif isinstance(order, wire.FindCheckpoint):
+            elif isinstance(order, ev.ScanCheckpoints):
                 self._report_checkpoint()
             elif isinstance(order, wire.Import):
                 import_all(order.modules, stop=client.has_order)
@@ -631,8 +632,9 @@ class _Worker:
         if start.resume_point.step and is_new:
             context.fill_record = fills.fetch_record(store)
         client.page.act(Activity.BUILDING)
-        can_rehearse = device.type == "cpu" and self._init_process_group and start.mesh is None
-        client.send(wire.Joined(start.generation, can_rehearse))
+        if device.type != "cpu" or not self._init_process_group or start.mesh is not None:
+            client.send(wire.CannotRehearse())
+        client.send(ev.WorkerJoined(wire.SELF, start.generation))
         generation_context = GenerationContext(
             start.generation,
             start.rank,
@@ -731,12 +733,12 @@ class _Worker:
         report: wire.Message
         if call is not None and isinstance(call.steps.mismatch, Mismatch):
             info = ErrorInfo("", "", mismatch=call.steps.mismatch)
-            report = wire.Failed(
-                start.generation, context.step, info, False, (), self._persisted_step()
+            report = ev.WorkerFailed(
+                wire.SELF, start.generation, context.step, info, False, (), self._persisted_step()
             )
         elif client.is_aborted(start.generation):
-            report = wire.LeftAfterAbort(
-                start.generation, context.step, state_copies, self._persisted_step()
+            report = ev.WorkerInterrupted(
+                wire.SELF, start.generation, context.step, state_copies, self._persisted_step()
             )
         else:
             failure.strip_own_frames(error)
@@ -746,7 +748,8 @@ class _Worker:
             )
             if not in_collective:
                 self._error = error
-            report = wire.Failed(
+            report = ev.WorkerFailed(
+                wire.SELF,
                 start.generation,
                 context.step,
                 failure.describe(
@@ -786,7 +789,9 @@ class _Worker:
         read any more, and the process groups cannot be destroyed.
         """
         step, persisted = self._context.step, self._persisted_step()
-        self._client.send(wire.Failed(start.generation, step, info, False, (), persisted))
+        self._client.send(
+            ev.WorkerFailed(wire.SELF, start.generation, step, info, False, (), persisted)
+        )
         failure.strip_own_frames(error)
         write("".join(traceback.format_exception(error)).rstrip())
         self._exit(f"the device is lost ({info.harm.value})")
@@ -832,7 +837,9 @@ class _Worker:
         state_copies = context.protected.state_copies()
         persisted = self._persisted_step()
         client.page.act(Activity.FINISHED)
-        client.send(wire.Finished(start.generation, context.step, state_copies, persisted))
+        client.send(
+            ev.WorkerFinished(wire.SELF, start.generation, context.step, state_copies, persisted)
+        )
 
     # ------------------------------------------------------------ checkpoints on disk
 
@@ -859,7 +866,7 @@ class _Worker:
             self._find_checkpoint()
         except Exception as error:
             note = f"{type(error).__name__}: {error}"
-        self._client.send(wire.CheckpointOnDisk(self._persisted_step(), note))
+        self._client.send(ev.Persisted(wire.SELF, self._persisted_step(), note))
 
     def _persisted_step(self) -> int | None:
         """Return the step of the newest complete checkpoint that is known."""
@@ -883,12 +890,12 @@ class _Worker:
         if page is not None:
             page.close()
 
-    def _persist(self, order: wire.WriteCheckpoint) -> None:
+    def _persist(self, order: ev.Persist) -> None:
         """Write a checkpoint, or this worker's shard of it."""
         client, checkpoints = self._client, self._context.checkpoints
         if checkpoints is None:
             note = "the job has no checkpoint directory"
-            client.send(wire.CheckpointOnDisk(None, note, order.attempt))
+            client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
             return
         client.page.act(Activity.PERSISTING)
         try:
@@ -903,11 +910,11 @@ class _Worker:
         except Exception as error:
             if not client.has_order():  # else the leader has already decided what comes next
                 note = f"{type(error).__name__}: {error}"
-                client.send(wire.CheckpointOnDisk(None, note, order.attempt))
+                client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
         else:
             # The worker that writes the first shard also completes the checkpoint.
             step = order.step if 0 in order.shards else None
-            client.send(wire.CheckpointOnDisk(step, "", order.attempt))
+            client.send(ev.Persisted(wire.SELF, step, "", order.attempt))
         client.page.act(Activity.WAITING)
 
 

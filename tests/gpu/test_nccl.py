@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from resilient.control import events as ev
 from resilient.ipc import wire
 from tests.components.worker.harness import Agent
 from tests.gpu.conftest import Figure, needs_gpus
@@ -32,6 +33,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from resilient.control import events as ev
 from resilient.ipc import wire
 from resilient.devices import groups
 from resilient.devices import nccl
@@ -41,7 +43,7 @@ OUT = Path(os.environ["OUT"])
 link = AgentClient.from_environment()
 link.open()
 nccl.set_up()
-link.send(wire.Ready())
+link.send(ev.WorkerReady(wire.SELF))
 while True:
     order, _ = link.next_order()
     if not isinstance(order, wire.Start):
@@ -54,19 +56,19 @@ while True:
     ones = torch.ones(1 << 20, device=device)
     dist.all_reduce(ones)
     assert ones[0].item() == world_size
-    link.send(wire.Joined(generation))
+    link.send(ev.WorkerJoined(wire.SELF, generation))
     if order.rank == 0:
         dist.all_reduce(ones)
         (OUT / f"blocked-{generation}").touch()
         torch.accelerator.synchronize()
     link.wait_abort(generation, 60.0)
-    link.send(wire.LeftAfterAbort(generation, 0, ()))
+    link.send(ev.WorkerInterrupted(wire.SELF, generation, 0, ()))
     del ones
     groups.leave()
     link.leave()
     torch.accelerator.empty_cache()
     free, total = torch.cuda.mem_get_info(device)
-    link.send(wire.CheckpointOnDisk(total - free, str(threading.active_count())))
+    link.send(ev.Persisted(wire.SELF, total - free, str(threading.active_count())))
 """
 
 
@@ -84,7 +86,7 @@ def test_abort_destroy_and_make_again(tmp_path: Path, warm: WarmServer, figure: 
             def joined(generation: int = generation) -> bool:
                 ended = [worker for worker in ranks if worker.status is not None]
                 assert not ended, ended[0].log.read_text()
-                return all(worker.of(wire.Joined, generation) for worker in ranks)
+                return all(worker.of(ev.WorkerJoined, generation) for worker in ranks)
 
             blocked = tmp_path / f"blocked-{generation}"
             agent.wait(joined, "a communicator", FIRST_WAIT_S)
@@ -92,13 +94,13 @@ def test_abort_destroy_and_make_again(tmp_path: Path, warm: WarmServer, figure: 
             if generation == NUM_GENERATIONS - 1:
                 wait_until(lambda: _unfinished(agent, ranks[0]) == "all_reduce", "the record")
                 assert _unfinished(agent, ranks[1]) == ""
-            made_s.append(ranks[0].time_of(wire.Joined, generation))
+            made_s.append(ranks[0].time_of(ev.WorkerJoined, generation))
             told_s = agent.abort(generation)
-            agent.wait_all(wire.LeftAfterAbort, generation, ranks)
-            left_s.append(ranks[0].time_of(wire.LeftAfterAbort, generation) - told_s)
+            agent.wait_all(ev.WorkerInterrupted, generation, ranks)
+            left_s.append(ranks[0].time_of(ev.WorkerInterrupted, generation) - told_s)
             agent.wait(
                 lambda generation=generation: all(
-                    len(worker.of(wire.CheckpointOnDisk)) == generation + 1 for worker in ranks
+                    len(worker.of(ev.Persisted)) == generation + 1 for worker in ranks
                 ),
                 "the communicator's end",
             )
@@ -106,8 +108,8 @@ def test_abort_destroy_and_make_again(tmp_path: Path, warm: WarmServer, figure: 
         assert [worker.status for worker in ranks] == [0, 0]
         assert [worker.pid for worker in ranks] == pids
     for worker in ranks:
-        used = [said.step for said in worker.of(wire.CheckpointOnDisk)]
-        threads = [int(said.note) for said in worker.of(wire.CheckpointOnDisk)]
+        used = [said.step for said in worker.of(ev.Persisted)]
+        threads = [int(said.note) for said in worker.of(ev.Persisted)]
         assert used[-1] <= used[1] + SPARE_BYTES, f"memory of the device: {used}"
         assert threads[-1] <= threads[1], threads
     figure("abort to out of the blocked collective, median of 20", _ms(left_s), "ms")

@@ -146,7 +146,7 @@ class WorkerPool:
             ev.TerminateWorker: self._terminate,
             ev.KillWorker: self._kill,
             ev.Persist: self._persist,
-            ev.ScanCheckpoints: lambda effect: self._send(effect.worker, wire.FindCheckpoint()),
+            ev.ScanCheckpoints: lambda effect: self._send(effect.worker, effect),
             ev.Close: self._close_workers,
             ev.Stop: self._stop_workers,
         }
@@ -391,10 +391,7 @@ class WorkerPool:
         if 0 in effect.shards:
             for rank, page in self.rank_pages.orphaned(effect.step):
                 self._send(effect.worker, wire.LeaveRandom(effect.step, rank), (page.fd,))
-        order = wire.WriteCheckpoint(
-            effect.step, effect.sharding_id, effect.shards, effect.attempt, effect.from_memory
-        )
-        self._send(effect.worker, order)
+        self._send(effect.worker, effect)
         if process := self.processes.get(effect.worker):
             process.unanswered_attempt = effect.attempt
 
@@ -447,8 +444,8 @@ class WorkerPool:
         """
         left = process.left
         assert left is not None
-        report = wire.LeftAfterAbort(generation, left.step, left.state_copies, left.persisted_step)
-        self._see(_report_of(process.worker, report))
+        known = left.step, left.state_copies, left.persisted_step
+        self._see(ev.WorkerInterrupted(process.worker, generation, *known))
 
     def _dump_stacks(self, effect: ev.DumpStacks) -> None:
         """Read the stacks of these workers. Further effects wait until this is done."""
@@ -573,70 +570,78 @@ class WorkerPool:
             self.loop.remove_reader(process.socket)
 
     def _on_message(self, process: WorkerProcess, message: wire.FromWorker) -> None:
-        worker = process.worker
-        if isinstance(message, wire.Ready):
-            process.ready = True
-            if not self.managed:
-                self.managed = True
-                self.zygote.always_kill_groups()
-                may_send = message.parallel is not None and self.options.rendezvous.has_peers
-                if self.options.checkpoint_every or may_send:
-                    self.writer.start()
-            self._see(ev.WorkerReady(worker, message.persisted_step, message.parallel))
-            if (self._imports or self._rehearsal) and not self._is_member(worker):
-                process.send(wire.Import(self._imports, self._rehearsal))
-        elif isinstance(message, wire.Joined):
-            process.unanswered_attempt = None  # it has joined a generation, so it writes no more
-            self._see(ev.WorkerJoined(worker, message.generation))
-            if self._rehearses and not message.can_rehearse:
+        """Note what the message means for this node. If it is an event, pass it on."""
+        match message:
+            case ev.WorkerReady():
+                self._on_ready(process, message)
+            case ev.WorkerJoined():
+                process.unanswered_attempt = None  # it has joined a generation, and writes no more
+                self._see(message)
+            case ev.WorkerRestored():
+                self.rank_pages.restored(process.worker)
+                self._see(message)
+            case ev.WorkerStepped():
+                self._see(message)
+                if self._rehearses and message.generation > self._aborted_generation:
+                    self._begin_rehearsals()
+            case ev.WorkerInterrupted() | ev.WorkerFailed() | ev.WorkerFinished():
+                self._on_left(process, message)
+            case ev.Persisted():
+                if message.attempt == process.unanswered_attempt:
+                    process.unanswered_attempt = None
+                self._see(message)
+            # If all workers of an unmodified script are restarted, one of them may just have
+            # reached a train function. It then takes the SIGTERM of this agent for a request to
+            # stop the job.
+            case ev.DrainRequested() if process.worker not in self._terminated:
+                self._see(ev.DrainRequested(message.signum))  # a worker cannot force the end
+            case wire.CannotRehearse() if self._rehearses:
                 self._rehearses = False
                 self._say(
                     "--rehearse has no effect, because it does not support GPUs, parallel=, FSDP2 "
                     "or init_process_group=False"
                 )
-        elif isinstance(message, wire.SetUp):
-            process.set_up = message
-        elif isinstance(message, wire.Restored):
-            self.rank_pages.restored(worker)
-            set_up, generation = process.set_up, message.generation
-            set_up_s = set_up.seconds if set_up and set_up.generation == generation else None
-            self._see(ev.WorkerRestored(worker, generation, set_up_s))
-        elif isinstance(message, wire.Stepped):
-            self._see(ev.WorkerStepped(worker, message.generation, message.step))
-            if self._rehearses and message.generation > self._aborted_generation:
-                self._begin_rehearsals()
-        elif isinstance(message, wire.CheckpointOnDisk):
-            if message.attempt == process.unanswered_attempt:
-                process.unanswered_attempt = None
-            self._see(ev.Persisted(worker, message.step, message.note, message.attempt))
-        elif isinstance(message, wire.CollectiveFound):
-            process.collective = message.name
-        elif isinstance(message, wire.DrainRequest):
-            # If all workers of an unmodified script are restarted, one of them may just have
-            # reached a train function. It then takes the SIGTERM of this agent for a request to
-            # stop the job.
-            if worker not in self._terminated:
-                self._see(ev.DrainRequested(message.signum))
-        elif isinstance(message, wire.Imported):
-            self._imports = max(self._imports, message.modules, key=len)
-            self._tell_spares(wire.Import(message.modules))
-            known = tuple(m for m in message.modules if m.partition(".")[0] in IMPORTED_AHEAD)
-            if self.options.launch.forks and len(known) >= MIN_MODULES:
-                self.loop.call_later(
-                    IMPORT_DELAY_S, self._import_for_later_workers, known, message.environment
-                )
-        else:
-            process.left = message
-            self._report_memory_checkpoints()
-            if isinstance(message, wire.Failed) and message.error.reentered:
-                self._check_reentry_error(message.error)
-            report = _report_of(worker, message)
-            # A train function that has returned may have changed the model after the checkpoint of
-            # its last step. Only the worker knows this, so the leader must ask the worker to write
-            # this step.
-            if not isinstance(report, ev.WorkerFinished):
-                report = replace(report, persisted_step=self._newest_on_disk(report.persisted_step))
-            self._see(report)
+            case wire.CollectiveFound():
+                process.collective = message.name
+            case wire.Imported():
+                self._on_imported(message)
+
+    def _on_ready(self, process: WorkerProcess, ready: ev.WorkerReady) -> None:
+        process.ready = True
+        if not self.managed:
+            self.managed = True
+            self.zygote.always_kill_groups()
+            may_send = ready.parallel is not None and self.options.rendezvous.has_peers
+            if self.options.checkpoint_every or may_send:
+                self.writer.start()
+        self._see(ready)
+        if (self._imports or self._rehearsal) and not self._is_member(process.worker):
+            process.send(wire.Import(self._imports, self._rehearsal))
+
+    def _on_left(
+        self,
+        process: WorkerProcess,
+        left: ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished,
+    ) -> None:
+        process.left = left
+        self._report_memory_checkpoints()
+        if isinstance(left, ev.WorkerFailed) and left.error.reentered:
+            self._check_reentry_error(left.error)
+        # A train function that has returned may have changed the model after the checkpoint of its
+        # last step. Only the worker knows this, so the leader must ask the worker to write this
+        # step.
+        if not isinstance(left, ev.WorkerFinished):
+            left = replace(left, persisted_step=self._newest_on_disk(left.persisted_step))
+        self._see(left)
+
+    def _on_imported(self, imported: wire.Imported) -> None:
+        self._imports = max(self._imports, imported.modules, key=len)
+        self._tell_spares(wire.Import(imported.modules))
+        known = tuple(m for m in imported.modules if m.partition(".")[0] in IMPORTED_AHEAD)
+        if self.options.launch.forks and len(known) >= MIN_MODULES:
+            self.loop.call_later(
+                IMPORT_DELAY_S, self._import_for_later_workers, known, imported.environment
+            )
 
     def _tell_spares(self, order: wire.Import) -> None:
         for process in self.processes.values():
@@ -840,22 +845,3 @@ def _exited(process: WorkerProcess, status: int, note: str) -> ev.WorkerExited:
         error=diagnostics.read_error_file(process.logs.error_file) if status > 0 else None,
         optimizer_steps=reading.ticks if reading.generation < 0 else None,
     )
-
-
-def _report_of(
-    worker: Worker, message: wire.LeftAfterAbort | wire.Failed | wire.Finished
-) -> ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished:
-    """Return the event for a worker's report that it has left the train function."""
-    known = (message.generation, message.step)
-    persisted_step = message.persisted_step
-    if isinstance(message, wire.Failed):
-        return ev.WorkerFailed(
-            worker,
-            *known,
-            error=message.error,
-            in_collective=message.in_collective,
-            state_copies=message.state_copies,
-            persisted_step=persisted_step,
-        )
-    event = ev.WorkerFinished if isinstance(message, wire.Finished) else ev.WorkerInterrupted
-    return event(worker, *known, state_copies=message.state_copies, persisted_step=persisted_step)

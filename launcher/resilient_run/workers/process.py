@@ -17,6 +17,9 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
+from resilient.control import events as ev
 from resilient.control.model import Slot, Worker
 from resilient.ipc import wire
 from resilient.ipc.page import Page
@@ -39,8 +42,7 @@ class WorkerProcess:
         is_silent: its end of the socket is closed, so no message can come any more.
         left: its report when it last left the train function.
         collective: its answer to the last `wire.FindCollective`; None until it has answered.
-        set_up: its last message about the set-up of the script.
-        unanswered_attempt: the attempt of a `wire.WriteCheckpoint` that it has not answered.
+        unanswered_attempt: the attempt of a `Persist` that it has not answered.
         num_frozen_polls: how many consecutive polls have found it stopped in that attempt.
     """
 
@@ -54,9 +56,8 @@ class WorkerProcess:
     ready: bool = False
     observed: bool = True
     is_silent: bool = False
-    left: wire.LeftAfterAbort | wire.Failed | wire.Finished | None = None
+    left: ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished | None = None
     collective: str | None = None
-    set_up: wire.SetUp | None = None
     unanswered_attempt: int | None = None
     num_frozen_polls: int = 0
 
@@ -72,6 +73,8 @@ class WorkerProcess:
     def receive(self) -> wire.FromWorker | None:
         """Return the next message, or None if there is none now.
 
+        An event always gets the name of this worker, whatever name the worker has put into it.
+
         Raises:
             WireError: the worker has sent something that is not a message.
         """
@@ -82,7 +85,8 @@ class WorkerProcess:
         if not data:
             self.is_silent = True
             return None
-        return wire.decode_from_worker(data)
+        message = wire.decode_from_worker(data)
+        return replace(message, worker=self.worker) if hasattr(message, "worker") else message
 
     def kill(self, signum: int = signal.SIGKILL) -> None:
         """Send a signal to the worker alone. The zygote kills what a dead worker has left

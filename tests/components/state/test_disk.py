@@ -28,10 +28,11 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 
 from resilient import cli
+from resilient.control.events import Persist
 from resilient.control.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
 from resilient.ipc.node_memory import NodeMemory
-from resilient.ipc.wire import WriteCheckpoint
+from resilient.ipc.wire import SELF
 from resilient.state import checkpoint_reader, checkpoint_writer
 from resilient.state.checkpoint_files import DiskRequest, step_dir
 from resilient.state.parts import Placement
@@ -563,7 +564,7 @@ def test_persist_when_asked(tmp_path):
     notes = []
     ranks[1]._note = notes.append
     ranks[2].release()
-    ranks[1].persist_last(WriteCheckpoint(3), DiskRequest(str(tmp_path)))
+    ranks[1].persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
     assert checkpoint_writer.newest_complete(tmp_path) == 3
     for rank in (0, 1):
         late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
@@ -575,7 +576,7 @@ def test_persist_when_asked(tmp_path):
     begin(late, ResumePoint(ResumeKind.DISK, 3), 2, 3)
     assert len(notes) == 1 and "rank 2" in notes[0], "it left none: said, and seeded"
     with pytest.raises(CheckpointMissing):
-        ranks[1].persist_last(WriteCheckpoint(9), DiskRequest(str(tmp_path)))
+        ranks[1].persist_last(Persist(SELF, 9), DiskRequest(str(tmp_path)))
 
 
 def test_a_rank_that_never_comes(tmp_path):

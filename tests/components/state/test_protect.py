@@ -21,11 +21,12 @@ from torch.optim.lr_scheduler import (
 )
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
+from resilient.control.events import Persist
 from resilient.control.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.ipc.node_memory import NodeMemory
 from resilient.ipc.page import Page
-from resilient.ipc.wire import WriteCheckpoint
+from resilient.ipc.wire import SELF
 from resilient.state import checkpoint_writer
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.committed import KnownWrites
@@ -909,7 +910,7 @@ def test_a_process_without_a_state_writes_the_memory_checkpoint_to_disk(tmp_path
     expected, generator = run.model.hidden.weight.clone(), torch.get_rng_state()
     run.half_step()
     assert protected.state_copies() == (StateCopy(4, "memory"),)
-    protected.persist_last(WriteCheckpoint(4), DiskRequest(str(tmp_path)))
+    protected.persist_last(Persist(SELF, 4), DiskRequest(str(tmp_path)))
     new = Protected(checkpoint_directory=str(tmp_path))
     again = Run(new, BUILDS["AdamW"], ResumePoint(ResumeKind.DISK, 4))
     assert torch.equal(again.model.hidden.weight, expected)
@@ -1007,7 +1008,7 @@ def test_the_last_checkpoint_has_the_weights_with_which_the_function_has_ended(t
         model.weight.fill_(7.0)
     protected.end_function()
     assert page.read().persisted_step is None
-    protected.persist_last(WriteCheckpoint(3), DiskRequest(str(tmp_path)))
+    protected.persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
     snapshot = checkpoint_writer.load(tmp_path, 3)
     assert (snapshot.parameters["model.weight"] == 7).all()
     assert page.read().persisted_step == 3

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import torch.distributed as dist
 
-from resilient.ipc import wire
+from resilient.control import events as ev
 from resilient.torch_private import gloo
 from tests.components.worker.harness import Agent, Worker
 from tests.components.worker.ranks import run_ranks
@@ -26,6 +26,7 @@ OUT_S = 3.0
 WORKER = """
 import os, signal, sys, time
 import torch, torch.distributed as dist
+from resilient.control import events as ev
 from resilient.ipc import wire
 from resilient.errors import Interrupted
 from resilient.torch_private import gloo
@@ -34,7 +35,7 @@ from resilient.worker.agent_client import AgentClient
 
 client = AgentClient.from_environment()
 client.open()
-client.send(wire.Ready())
+client.send(ev.WorkerReady(wire.SELF))
 start, _ = client.next_order()
 mode = os.environ["MODE"]
 gloo.leave_lost_operations(client.is_aborting)
@@ -78,7 +79,7 @@ try:
         store = StoppingStore(dist.TCPStore(start.store_host, start.store_port, is_master=False))
         dist.init_process_group("gloo", store=store, rank=2, world_size=4)
     join()
-    client.send(wire.Joined(0))
+    client.send(ev.WorkerJoined(wire.SELF, 0))
     where = "new group"
     if mode == "new group":
         if start.rank == 2:
@@ -89,7 +90,7 @@ try:
         dist.all_reduce(torch.ones(1000))
     if start.rank == 2:
         stop()
-    client.send(wire.Stepped(0, 5))
+    client.send(ev.WorkerStepped(wire.SELF, 0, 5))
     while True:
         dist.all_reduce(torch.ones(1000))
 except (RuntimeError, Interrupted):
@@ -99,7 +100,7 @@ except (RuntimeError, Interrupted):
     while client._num_rounds < rounds + 10:
         time.sleep(0.001)
     grown = len(os.listdir("/proc/self/fd")) > len(open_fds) + 5
-    client.send(wire.CheckpointOnDisk(0 if seen else 1, "grown" if grown else where))
+    client.send(ev.Persisted(wire.SELF, 0 if seen else 1, "grown" if grown else where))
     groups.leave()
     client.leave()
 start, _ = client.next_order()  # the same process makes the next generation's groups
@@ -107,7 +108,7 @@ client.enter(start.generation, (start.store_host, start.store_port), start.world
 join()
 total = torch.ones(1)
 dist.all_reduce(total)
-client.send(wire.Stepped(1, int(total)))
+client.send(ev.WorkerStepped(wire.SELF, 1, int(total)))
 groups.leave()
 client.next_order()
 """
@@ -130,19 +131,17 @@ def test_blocked_threads_come_out_and_form_a_new_world(
         agent.start(0, workers)
         agent.wait(lambda: is_stopped(workers[2]), "rank 2 to stop itself")
         if mode in ("collective", "lost operation"):
-            agent.wait_all(wire.Stepped, 0, others)
+            agent.wait_all(ev.WorkerStepped, 0, others)
         agent.wait(lambda: all(is_waiting(worker) for worker in others), "the others to block")
         told_s = agent.abort(0, *others)
-        agent.wait(
-            lambda: all(w.of(wire.CheckpointOnDisk) for w in others), "the others to come out"
-        )
+        agent.wait(lambda: all(w.of(ev.Persisted) for w in others), "the others to come out")
         for worker in others:
             out_s, answer = worker.messages[-1]
             assert answer.step == 0, "it came out before the abort: nothing was shown"
             assert out_s - told_s < OUT_S, (worker.told(), answer)
             assert answer.note != "grown", "it still connects to itself, which delays the end"
         agent.start(1, others)
-        assert [said.step for said in agent.wait_all(wire.Stepped, 1, others)] == [3, 3, 3]
+        assert [said.step for said in agent.wait_all(ev.WorkerStepped, 1, others)] == [3, 3, 3]
         agent.kill(workers[2])
         agent.close()
 
@@ -150,24 +149,25 @@ def test_blocked_threads_come_out_and_form_a_new_world(
 BUSY = """
 import os, time
 import torch, torch.distributed as dist
+from resilient.control import events as ev
 from resilient.ipc import wire
 from resilient.devices import groups
 from resilient.worker.agent_client import AgentClient
 
 client = AgentClient.from_environment()
 client.open()
-client.send(wire.Ready())
+client.send(ev.WorkerReady(wire.SELF))
 start, _ = client.next_order()
 client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
 store = groups.connect(start.store_host, start.store_port, lambda: None)
 groups.join(store, start.rank, start.world_size, torch.device("cpu"))
 dist.all_reduce(torch.ones(1000))
 num_before = len(os.listdir("/proc/self/fd"))
-client.send(wire.Stepped(0, 1))
+client.send(ev.WorkerStepped(wire.SELF, 0, 1))
 # The train function computes something, and does not notice the abort.
 while client._num_rounds < 50:
     time.sleep(0.001)
-client.send(wire.CheckpointOnDisk(len(os.listdir("/proc/self/fd")) - num_before, ""))
+client.send(ev.Persisted(wire.SELF, len(os.listdir("/proc/self/fd")) - num_before, ""))
 client.abort_connections()
 groups.leave()
 client.leave()
@@ -183,9 +183,9 @@ def test_a_busy_train_function_does_not_use_up_the_descriptors(
     with Agent(tmp_path, warm) as agent:
         workers = agent.launch(script, 2)
         agent.start(0, workers)
-        agent.wait_all(wire.Stepped, 0, workers)
+        agent.wait_all(ev.WorkerStepped, 0, workers)
         agent.abort(0, *workers)
-        agent.wait(lambda: all(w.of(wire.CheckpointOnDisk) for w in workers), "the ranks to leave")
+        agent.wait(lambda: all(w.of(ev.Persisted) for w in workers), "the ranks to leave")
         assert [w.messages[-1][1].step < 20 for w in workers] == [True, True]
         agent.close()
 

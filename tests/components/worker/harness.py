@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from resilient.control import events as ev
 from resilient.control.model import ResumeKind, ResumePoint
 from resilient.ipc import wire
 from resilient.ipc.node_memory import NodeMemory
@@ -68,7 +69,7 @@ class Worker:
     def told(self) -> str:
         """Describe the last messages and the errors of the worker, for the output of a failure."""
         said = [type(message).__name__ for _, message in self.messages[-8:]]
-        errors = [m.error.text for _, m in self.messages if isinstance(m, wire.Failed)]
+        errors = [m.error.text for _, m in self.messages if isinstance(m, ev.WorkerFailed)]
         return "\n".join(
             [f"pid {self.pid} rank {self.rank} status {self.status} said {said}", *errors]
         )
@@ -107,7 +108,7 @@ class Agent:
         """Start workers that run the script, and wait until they reach the train function."""
         started = [self._launch(script, environment) for _ in range(count)]
         for worker in started:
-            self.wait(lambda worker=worker: worker.of(wire.Ready), f"ready: {worker.told()}")
+            self.wait(lambda worker=worker: worker.of(ev.WorkerReady), f"ready: {worker.told()}")
         return started
 
     def _launch(self, script: Path, environment: dict[str, str]) -> Worker:

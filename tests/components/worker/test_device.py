@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch.distributed import DistBackendError
 
+from resilient.control import events as ev
 from resilient.control.model import DEVICE_LOST_EXIT_CODE, Harm
 from resilient.devices import device
-from resilient.ipc import wire
 from tests.components.worker.harness import Agent
 from tests.components.worker.test_train import (
     STEPS,
@@ -139,7 +139,7 @@ def test_a_process_that_lost_its_device_is_replaced(tmp_path, warm: WarmServer, 
         workers = agent.launch(TOY, 5, OUT=str(tmp_path))
         ranks, spare = workers[:4], workers[4]
         agent.start(0, ranks, injections=["lose-device:rank=1,step=5"])
-        (failed,) = agent.wait_all(wire.Failed, 0, [ranks[1]])
+        (failed,) = agent.wait_all(ev.WorkerFailed, 0, [ranks[1]])
         assert failed.error.harm is Harm.CONTEXT and failed.error.ends_process
         assert failed.state_copies == () and not failed.in_collective
         agent.abort(0, ranks[0], *ranks[2:])
@@ -161,7 +161,7 @@ def test_out_of_memory_is_told_and_the_same_process_goes_on(
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path))
         agent.start(0, ranks, injections=["out-of-memory:rank=1,step=5"])
-        (failed,) = agent.wait_all(wire.Failed, 0, [ranks[1]])
+        (failed,) = agent.wait_all(ev.WorkerFailed, 0, [ranks[1]])
         assert failed.error.harm is Harm.MEMORY and not failed.error.ends_process
         assert failed.error.type_name == "torch.OutOfMemoryError" and failed.step == 5
         agent.abort(0)

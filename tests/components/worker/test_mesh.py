@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from resilient.control import events as ev
 from resilient.control.mesh.layout import MeshLayout, choose
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import ResumeKind, ResumePoint, StateCopy
@@ -26,7 +27,6 @@ from resilient.devices.mesh import is_averaged_by_fsdp
 from resilient.errors import ConfigError
 from resilient.gradients.averaging import _without_common_parameters
 from resilient.gradients.weights import LossWeights
-from resilient.ipc import wire
 from tests.components.worker.harness import BEGINNING, Agent, Worker
 from tests.components.worker.mesh_results import compare
 from tests.components.worker.ranks import run_ranks
@@ -118,7 +118,7 @@ class Job:
         def struck() -> bool:
             self._check()
             return any(
-                worker.status is not None or worker.of(wire.Failed, self.generation)
+                worker.status is not None or worker.of(ev.WorkerFailed, self.generation)
                 for worker in ranks
             )
 
@@ -141,7 +141,7 @@ class Job:
 
     def _check(self) -> None:
         """No error but those that were asked for."""
-        failed = [f for worker in self.ranks for f in worker.of(wire.Failed, self.generation)]
+        failed = [f for worker in self.ranks for f in worker.of(ev.WorkerFailed, self.generation)]
         for failure in failed:
             if not failure.in_collective and "struck" not in failure.error.text:
                 raise AssertionError(failure.error.text)
@@ -149,7 +149,7 @@ class Job:
     def _report(self, worker: Worker):
         reports = [
             message
-            for kind in (wire.LeftAfterAbort, wire.Failed)
+            for kind in (ev.WorkerInterrupted, ev.WorkerFailed)
             for message in worker.of(kind, self.generation)
         ]
         return reports[0] if reports else None
@@ -157,7 +157,7 @@ class Job:
     def finish(self) -> None:
         def finished() -> bool:
             self._check()
-            return all(worker.of(wire.Finished, self.generation) for worker in self.ranks)
+            return all(worker.of(ev.WorkerFinished, self.generation) for worker in self.ranks)
 
         self.agent.wait(finished, "the end")
         self.agent.close()

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 import pytest
 import torch
 
+from resilient.control import events as ev
 from resilient.control.model import DEVICE_LOST_EXIT_CODE
 from resilient.devices import groups, nccl
 from resilient.errors import ConfigError, DeviceFault
-from resilient.ipc import wire
 from tests.components.worker.harness import Agent
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
@@ -189,9 +189,9 @@ def test_a_process_whose_abort_hangs_ends(tmp_path, warm: WarmServer) -> None:
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(script, 2)
         agent.start(0, ranks)
-        agent.wait_all(wire.Stepped, 0, ranks)
+        agent.wait_all(ev.WorkerStepped, 0, ranks)
         agent.abort(0)
-        agent.wait_all(wire.LeftAfterAbort, 0, ranks)
+        agent.wait_all(ev.WorkerInterrupted, 0, ranks)
         agent.wait(lambda: ranks[1].status is not None, "its end")
         assert ranks[1].status == DEVICE_LOST_EXIT_CODE
         assert "could not be aborted" in ranks[1].log.read_text()
@@ -250,7 +250,7 @@ def test_a_rank_that_raises_reports_though_its_device_waits_for_a_peer(
     with Agent(tmp_path, warm) as agent:
         (rank,) = agent.launch(script)
         agent.start(0, [rank])
-        (failed,) = agent.wait_all(wire.Failed, 0, [rank])
+        (failed,) = agent.wait_all(ev.WorkerFailed, 0, [rank])
         assert failed.error.type_name == "builtins.ValueError", failed.error.text
         agent.kill(rank)
         agent.close()

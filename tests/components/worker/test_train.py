@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from resilient.control import events as ev
 from resilient.control.model import StateCopy
 from resilient.ipc import wire
 from resilient.worker.train import CHECKPOINT_VARIABLE
@@ -34,14 +35,20 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory, warm: WarmServer) -> str:
     with Agent(directory, warm) as agent:
         workers = agent.launch(TOY, 4, OUT=str(directory))
         agent.start(0, workers)
-        reports = agent.wait_all(wire.Finished, 0, workers)
+        reports = agent.wait_all(ev.WorkerFinished, 0, workers)
         assert [report.step for report in reports] == [STEPS] * 4
         for worker in workers:
-            kinds = [type(message) for _, message in worker.messages]
-            if wire.Imported in kinds:  # one worker of a node reports what the spares may need
-                kinds.remove(wire.Imported)
-            assert kinds == [wire.Ready, wire.Joined, wire.Restored, wire.Stepped, wire.Finished]
-            assert worker.of(wire.Stepped)[0].step == 1
+            kinds = [
+                type(message) for _, message in worker.messages if isinstance(message, ev.Event)
+            ]
+            assert kinds == [
+                ev.WorkerReady,
+                ev.WorkerJoined,
+                ev.WorkerRestored,
+                ev.WorkerStepped,
+                ev.WorkerFinished,
+            ]
+            assert worker.of(ev.WorkerStepped)[0].step == 1
         agent.close()
     finals = lines(directory, "final")
     assert len(finals) == 4 and len({final[2] for final in finals}) == 1
@@ -52,7 +59,7 @@ def finish(
     agent: Agent, generation: int, ranks: list[Worker], directory: Path, expected: str
 ) -> None:
     """Waits until all have finished, closes, and compares the parameters."""
-    agent.wait_all(wire.Finished, generation, ranks)
+    agent.wait_all(ev.WorkerFinished, generation, ranks)
     agent.close()
     finals = {final[0]: final[1:] for final in lines(directory, "final")}
     assert finals == {str(rank): [str(STEPS), expected] for rank in range(len(ranks))}
@@ -61,7 +68,7 @@ def finish(
     )
 
 
-def resume_point_of(reports: list[wire.LeftAfterAbort], ranks: list[Worker], new: list[Worker]):
+def resume_point_of(reports: list[ev.WorkerInterrupted], ranks: list[Worker], new: list[Worker]):
     """As the coordinator does: the newest step that somebody holds, and who does."""
     steps = {state_copy.step for report in reports for state_copy in report.state_copies}
     step = max(steps)
@@ -81,18 +88,18 @@ def test_a_waiting_worker_looks_at_the_disk_when_it_is_asked(
     with Agent(tmp_path, warm) as agent:
         environment = {"OUT": str(tmp_path), CHECKPOINT_VARIABLE: f"{directory},0"}
         rank, spare = agent.launch(TOY, 2, **environment)
-        assert spare.of(wire.Ready)[0].persisted_step is None
-        agent.tell(wire.FindCheckpoint(), spare)
-        agent.wait(lambda: spare.of(wire.CheckpointOnDisk), "an answer")
-        assert spare.of(wire.CheckpointOnDisk)[0].step is None
+        assert spare.of(ev.WorkerReady)[0].persisted_step is None
+        agent.tell(ev.ScanCheckpoints(wire.SELF), spare)
+        agent.wait(lambda: spare.of(ev.Persisted), "an answer")
+        assert spare.of(ev.Persisted)[0].step is None
         agent.start(0, [rank])
-        agent.wait_all(wire.Finished, 0, [rank])
-        agent.tell(wire.WriteCheckpoint(STEPS), rank)
-        agent.wait(lambda: rank.of(wire.CheckpointOnDisk), "a checkpoint")
-        assert rank.of(wire.CheckpointOnDisk)[0].step == STEPS
-        agent.tell(wire.FindCheckpoint(), spare)
-        agent.wait(lambda: len(spare.of(wire.CheckpointOnDisk)) == 2, "another answer")
-        assert spare.of(wire.CheckpointOnDisk)[1].step == STEPS
+        agent.wait_all(ev.WorkerFinished, 0, [rank])
+        agent.tell(ev.Persist(wire.SELF, STEPS), rank)
+        agent.wait(lambda: rank.of(ev.Persisted), "a checkpoint")
+        assert rank.of(ev.Persisted)[0].step == STEPS
+        agent.tell(ev.ScanCheckpoints(wire.SELF), spare)
+        agent.wait(lambda: len(spare.of(ev.Persisted)) == 2, "another answer")
+        assert spare.of(ev.Persisted)[1].step == STEPS
         agent.close()
 
 
@@ -110,12 +117,12 @@ def test_a_killed_rank_is_replaced(tmp_path: Path, warm: WarmServer, unbroken: s
         new = [ranks[0], ranks[1], spare, ranks[3]]
         agent.start(1, new, resume_point_of(reports, survivors, new), predecessors={2: victim.page})
         finish(agent, 1, new, tmp_path, unbroken)
-        assert spare.of(wire.Restored, 1)
+        assert spare.of(ev.WorkerRestored, 1)
 
 
 def answers(agent: Agent, generation: int, ranks: list[Worker]) -> list:
     """The one report of each: Interrupted, Failed or Finished."""
-    kinds = (wire.LeftAfterAbort, wire.Failed, wire.Finished)
+    kinds = (ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
 
     def of(worker: Worker) -> list:
         return [report for kind in kinds for report in worker.of(kind, generation)]
@@ -132,7 +139,7 @@ def test_an_exception_is_reported_and_the_same_process_goes_on(
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="raise")
         agent.start(0, ranks)
-        (failed,) = agent.wait_all(wire.Failed, 0, [ranks[1]])
+        (failed,) = agent.wait_all(ev.WorkerFailed, 0, [ranks[1]])
         agent.abort(0)
         reports = answers(agent, 0, ranks)
         assert failed.error.type_name == "builtins.ValueError"
@@ -148,10 +155,10 @@ def test_an_error_that_ends_the_job_is_raised_out_of_main(tmp_path: Path, warm: 
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="raise-always")
         agent.start(0, ranks)
-        agent.wait_all(wire.Failed, 0, [ranks[1]])
+        agent.wait_all(ev.WorkerFailed, 0, [ranks[1]])
         agent.abort(0)
         reports = answers(agent, 0, ranks)
-        assert [type(report) for report in reports].count(wire.Failed) == 1, reports
+        assert [type(report) for report in reports].count(ev.WorkerFailed) == 1, reports
         agent.tell(wire.EndScript(1, "the same error again"))
         agent.wait(lambda: not agent.alive, "the end of all")
         assert [worker.status for worker in ranks] == [1, 1, 1, 1]
@@ -170,7 +177,7 @@ def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbrok
         agent.wait(lambda: lines(tmp_path, "swallowed"), "an error to be swallowed")
         agent.abort(0)
         reports = answers(agent, 0, ranks[:3])
-        assert all(isinstance(report, wire.LeftAfterAbort) for report in reports), reports
+        assert all(isinstance(report, ev.WorkerInterrupted) for report in reports), reports
         new = [*ranks[:3], workers[4]]
         resume_point = resume_point_of(reports, ranks[:3], new)
         agent.start(1, new, resume_point, predecessors={3: ranks[3].page})
@@ -198,7 +205,7 @@ def test_a_second_fault_during_recovery(
         agent.wait(lambda: workers[4].page.read().fault_ns, "the injection to strike")
         agent.abort(1, *survivors)
         again = answers(agent, 1, survivors)
-        assert all(isinstance(report, wire.LeftAfterAbort) for report in again), again
+        assert all(isinstance(report, ev.WorkerInterrupted) for report in again), again
         # One that was a step behind may not have got the cut's step yet; who had it has it still.
         held, holds = (
             [
@@ -226,7 +233,7 @@ def test_an_abort_before_the_entry_is_honoured(
         for worker in ranks:
             os.kill(worker.pid, signal.SIGCONT)
         reports = answers(agent, 0, ranks)
-        assert all(isinstance(report, wire.LeftAfterAbort) for report in reports), reports
+        assert all(isinstance(report, ev.WorkerInterrupted) for report in reports), reports
         assert all(report.state_copies == () and report.step == 0 for report in reports)
         agent.start(1, ranks)
         finish(agent, 1, ranks, tmp_path, unbroken)
@@ -259,7 +266,7 @@ def test_an_abort_gives_a_rank_some_time_to_connect(tmp_path: Path, warm: WarmSe
         agent.start(0, [rank])
         wait_until(lambda: "connecting" in rank.log.read_text(), "it connects", rank.log.read_text)
         agent.abort(0)
-        assert isinstance(answers(agent, 0, [rank])[0], wire.LeftAfterAbort)
+        assert isinstance(answers(agent, 0, [rank])[0], ev.WorkerInterrupted)
         assert int(rank.log.read_text().partition("rounds:")[2].split()[0]) > 100
 
 
@@ -275,7 +282,7 @@ def test_a_fault_after_the_loop_repeats_the_last_step(
         agent.wait(lambda: len(lines(tmp_path, "final")) == 3, "three ranks return")
         agent.abort(0)
         reports = answers(agent, 0, ranks)
-        assert all(isinstance(report, wire.LeftAfterAbort) for report in reports), reports
+        assert all(isinstance(report, ev.WorkerInterrupted) for report in reports), reports
         resume_point = resume_point_of(reports, ranks, ranks)
         assert resume_point.step == STEPS - 1
         agent.start(1, ranks, resume_point)
@@ -287,13 +294,13 @@ def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer) -> N
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="own-batches wait-at-end")
         agent.start(0, ranks)
         done = [ranks[0], ranks[2], ranks[3]]
-        agent.wait_all(wire.Finished, 0, done)
+        agent.wait_all(ev.WorkerFinished, 0, done)
         agent.abort(0)
         reports = answers(agent, 0, ranks)
-        assert isinstance(reports[1], wire.LeftAfterAbort)
+        assert isinstance(reports[1], ev.WorkerInterrupted)
         assert {report.step for report in reports} == {STEPS}
         agent.start(1, ranks, resume_point_of(reports, ranks, ranks))
-        agent.wait_all(wire.Finished, 1, ranks)
+        agent.wait_all(ev.WorkerFinished, 1, ranks)
         agent.close()
         finals = [final[1:] for final in lines(tmp_path, "final")]
         assert finals == [[str(STEPS), finals[0][1]]] * 7, "three before the abort, four after it"
@@ -305,12 +312,12 @@ def test_a_signal_asks_to_drain_even_inside_a_collective(tmp_path: Path, warm: W
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="stop-after-restore")
         agent.start(0, ranks)
-        agent.wait_all(wire.Restored, 0, ranks)
+        agent.wait_all(ev.WorkerRestored, 0, ranks)
         for worker in (ranks[0], ranks[1]):
             agent.kill(worker, signal.SIGTERM if worker is ranks[0] else signal.SIGINT)
-            agent.wait(lambda worker=worker: worker.of(wire.DrainRequest), "a request to drain")
-        assert ranks[0].of(wire.DrainRequest) == [wire.DrainRequest(signal.SIGTERM)]
-        assert ranks[1].of(wire.DrainRequest) == [wire.DrainRequest(signal.SIGINT)]
+            agent.wait(lambda worker=worker: worker.of(ev.DrainRequested), "a request to drain")
+        assert ranks[0].of(ev.DrainRequested) == [ev.DrainRequested(signal.SIGTERM)]
+        assert ranks[1].of(ev.DrainRequested) == [ev.DrainRequested(signal.SIGINT)]
         agent.abort(0, ranks[0], ranks[1], ranks[3])
         answers(agent, 0, [ranks[0], ranks[1], ranks[3]])
         agent.tell(wire.EndScript(75, "drained"), ranks[0], ranks[1], ranks[3])
@@ -335,7 +342,7 @@ def test_modules_that_main_initialises_itself(tmp_path: Path, warm: WarmServer) 
                 agent.abort(generation)
                 reports = answers(agent, generation, ranks)
                 agent.start(generation + 1, ranks, resume_point_of(reports, ranks, ranks))
-            agent.wait_all(wire.Finished, num_aborts, ranks)
+            agent.wait_all(ev.WorkerFinished, num_aborts, ranks)
             agent.close()
             results.append({tuple(final[1:]) for final in lines(directory, "final")})
     assert len(results[0]) == 1 and results[0] == results[1]
@@ -380,7 +387,7 @@ def test_nothing_grows_over_many_generations(
 
         for generation in range(num_generations):
             agent.start(generation, ranks, *([resume_point] if resume_point else []))
-            agent.wait_all(wire.Stepped, generation, ranks)
+            agent.wait_all(ev.WorkerStepped, generation, ranks)
             if 4 <= generation < 12:
                 wait_connected(agent, ranks)
                 seen.append([resources(worker) for worker in ranks])

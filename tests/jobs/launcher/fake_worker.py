@@ -16,6 +16,7 @@ import socket
 import sys
 import time
 
+from resilient.control import events as ev
 from resilient.control.model import ErrorInfo, StateCopy
 from resilient.ipc import wire
 from resilient.ipc.page import Activity, Page
@@ -37,9 +38,9 @@ def show(**what: object) -> None:
 
 
 def report(
-    kind: type[wire.LeftAfterAbort] | type[wire.Finished], generation: int, step: int
+    kind: type[ev.WorkerInterrupted] | type[ev.WorkerFinished], generation: int, step: int
 ) -> None:
-    tell(kind(generation=generation, step=step, state_copies=(StateCopy(step),)))
+    tell(kind(wire.SELF, generation=generation, step=step, state_copies=(StateCopy(step),)))
 
 
 def run(start: wire.Start, fds: list[int]) -> None:
@@ -51,20 +52,22 @@ def run(start: wire.Start, fds: list[int]) -> None:
         environment=start.environment,
     )  # fmt: skip
     page.enter(start.generation)
-    tell(wire.Joined(start.generation))
+    tell(ev.WorkerJoined(wire.SELF, start.generation))
     step = start.resume_point.step
     page.set_step(step)
-    tell(wire.Restored(start.generation))
+    tell(ev.WorkerRestored(wire.SELF, start.generation))
     page.act(Activity.TRAINING)
     stepped = False
     while True:
         if os.path.exists("finish"):
-            report(wire.Finished, start.generation, step)
+            report(ev.WorkerFinished, start.generation, step)
             return
         if os.path.exists(f"raise-{start.rank}"):
             with open(f"raise-{start.rank}") as file:
                 error = ErrorInfo(file.read(), "script.py:1 in f", "a traceback\n")
-            tell(wire.Failed(start.generation, step, error, False, (StateCopy(step),)))
+            tell(
+                ev.WorkerFailed(wire.SELF, start.generation, step, error, False, (StateCopy(step),))
+            )
             return
         if os.path.exists(f"hang-{start.rank}"):
             os.unlink(f"hang-{start.rank}")
@@ -77,7 +80,7 @@ def run(start: wire.Start, fds: list[int]) -> None:
                 continue
             show(told=type(message).__name__, rank=start.rank)
             if isinstance(message, wire.Abort):
-                report(wire.LeftAfterAbort, start.generation, step)
+                report(ev.WorkerInterrupted, start.generation, step)
                 return
         page.progress()
         if step == LAST_STEP:
@@ -86,13 +89,13 @@ def run(start: wire.Start, fds: list[int]) -> None:
         page.keep(step, f"state of rank {start.rank}".encode())
         page.commit(step)
         if not stepped:
-            tell(wire.Stepped(start.generation, step))
+            tell(ev.WorkerStepped(wire.SELF, start.generation, step))
             stepped = True
 
 
-signal.signal(signal.SIGTERM, lambda signum, frame: tell(wire.DrainRequest(signum)))
+signal.signal(signal.SIGTERM, lambda signum, frame: tell(ev.DrainRequested(signum)))
 show(up=os.getpid(), **ranks_at_start)
-tell(wire.Ready())
+tell(ev.WorkerReady(wire.SELF))
 while True:
     data, fds, _, _ = socket.recv_fds(channel, 200_000, 4)
     message = wire.decode_from_agent(data)
@@ -100,10 +103,12 @@ while True:
         run(message, fds)
         continue
     show(told=type(message).__name__)
-    if isinstance(message, wire.WriteCheckpoint):
+    if isinstance(message, ev.Persist):
         full = os.path.exists("disk-full")
         tell(
-            wire.CheckpointOnDisk(None, "no space") if full else wire.CheckpointOnDisk(message.step)
+            ev.Persisted(wire.SELF, None, "no space")
+            if full
+            else ev.Persisted(wire.SELF, message.step)
         )
     elif isinstance(message, wire.ReturnFromMain):
         sys.exit(0)

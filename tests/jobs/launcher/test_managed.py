@@ -161,7 +161,7 @@ def test_asked_to_stop_drains(launch: Launcher) -> None:
     assert run.wait() == 75, run.stderr
     told = [line["told"] for line in lines(run, "told")]
     assert told.count("Abort") == 2
-    assert told.count("WriteCheckpoint") == 1
+    assert told.count("Persist") == 1
     assert told.count("EndScript") == 2
     exited = {tuple(r["event"]["worker"]): r["event"]["status"] for r in run.events("WorkerExited")}
     assert list(exited.values()).count(75) == 2
@@ -176,10 +176,11 @@ def test_a_worker_that_was_sent_sigterm_asks_for_the_drain(launch: Launcher) -> 
 
 REACHES_MAIN_TOO_LATE = """
 import os, signal, socket, time
+from resilient.control import events as ev
 from resilient.ipc import wire
 agent = socket.socket(fileno=int(os.environ["RESILIENT_WORKER_FDS"].split(",")[0]))
 def ask_for_drain(signum, frame):
-    agent.send(wire.encode(wire.DrainRequest(signum)))
+    agent.send(wire.encode(ev.DrainRequested(signum)))
     os._exit(0)
 signal.signal(signal.SIGTERM, ask_for_drain)
 open("up" + os.environ["RANK"], "w").close()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import socket
 from typing import Any, get_args
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -26,6 +28,7 @@ from resilient.control.model import (
     Worker,
 )
 from resilient.ipc import wire
+from resilient_run.workers.process import WorkerProcess
 from tests.unit.control.test_coordinator import EXAMPLES
 
 STATE_COPIES = (StateCopy(40, "live"), StateCopy(39, "copy"))
@@ -33,19 +36,22 @@ ERROR = ErrorInfo("builtins.ValueError", "train.py:7 in main", "Traceback ...")
 RESUME_POINT = ResumePoint.in_memory(40, (0, 2))
 
 FROM_WORKER: list[wire.Message] = [
-    wire.Ready(persisted_step=3),
-    wire.Ready(parallel=Parallel(tensor=(2, 1), shard_data=True, step_s=((1, 4, 2, 0.25),))),
-    wire.Ready(),
-    wire.Joined(1),
-    wire.SetUp(1, 0.5),
-    wire.Restored(1),
-    wire.Stepped(1, 41),
-    wire.LeftAfterAbort(1, 40, STATE_COPIES, 30),
-    wire.Failed(1, 40, ERROR, True, STATE_COPIES),
-    wire.Finished(1, 40, ()),
-    wire.CheckpointOnDisk(40),
-    wire.CheckpointOnDisk(None, "disk full"),
-    wire.DrainRequest(15),
+    ev.WorkerReady(wire.SELF, persisted_step=3),
+    ev.WorkerReady(
+        wire.SELF, parallel=Parallel(tensor=(2, 1), shard_data=True, step_s=((1, 4, 2, 0.25),))
+    ),
+    ev.WorkerReady(wire.SELF),
+    ev.WorkerJoined(wire.SELF, 1),
+    wire.CannotRehearse(),
+    ev.WorkerRestored(wire.SELF, 1, 0.5),
+    ev.WorkerRestored(wire.SELF, 1),
+    ev.WorkerStepped(wire.SELF, 1, 41),
+    ev.WorkerInterrupted(wire.SELF, 1, 40, STATE_COPIES, 30),
+    ev.WorkerFailed(wire.SELF, 1, 40, ERROR, True, STATE_COPIES),
+    ev.WorkerFinished(wire.SELF, 1, 40, ()),
+    ev.Persisted(wire.SELF, 40),
+    ev.Persisted(wire.SELF, None, "disk full"),
+    ev.DrainRequested(15),
     wire.CollectiveFound("all_reduce"),
     wire.Imported(("transformers", "transformers.models")),
 ]
@@ -57,8 +63,8 @@ FROM_AGENT: list[wire.Message] = [
     wire.Donate(1, 0, "127.0.0.1", 29500, RESUME_POINT),
     wire.Abort(1, "rank 2 was killed by signal 9"),
     wire.LeaveRandom(40, 2),
-    wire.WriteCheckpoint(40),
-    wire.FindCheckpoint(),
+    ev.Persist(wire.SELF, 40),
+    ev.ScanCheckpoints(wire.SELF),
     wire.FindCollective(),
     wire.MayPersist(False),
     wire.Import(("transformers",)),
@@ -106,13 +112,27 @@ def test_no_bytes_raise_anything_but_a_wire_error(
             pass
 
 
+def test_a_worker_cannot_speak_for_another_one() -> None:
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        process = WorkerProcess(Worker("n0", 3), None, Mock(), Mock(), ours)
+        theirs.send(wire.encode(ev.WorkerJoined(Worker("n1", 7), 1)))
+        assert process.receive() == ev.WorkerJoined(Worker("n0", 3), 1)
+
+
+JOINED = {"type": "WorkerJoined", "worker": ["", -1]}
+INTERRUPTED = {**JOINED, "type": "WorkerInterrupted", "generation": 1, "step": 2}
+
+
 @pytest.mark.parametrize(
     "fields",
     [
-        {"type": "Joined"},
-        {"type": "Joined", "generation": "1"},
-        {"type": "Joined", "generation": 1.5},
-        {"type": "LeftAfterAbort", "generation": 1, "step": 2, "state_copies": [{"step": "x"}]},
+        JOINED,
+        {**JOINED, "generation": "1"},
+        {**JOINED, "generation": 1.5},
+        {**JOINED, "generation": 1, "worker": "n0"},
+        {**INTERRUPTED, "state_copies": [{"step": "x"}]},
+        {"type": "NodeLeft", "node": "n1"},
         {"type": "Nothing"},
         {"generation": 1},
         [1, 2],
