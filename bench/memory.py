@@ -22,7 +22,7 @@ from pathlib import Path
 import psutil
 from common import WORKLOAD, command_of, environment
 
-from resilient.control.events import WorkerReady
+from resilient.control.events import StartWorker, WorkerReady
 from resilient.report import find_journal, read_journal
 
 NUM_RANKS = 4
@@ -90,11 +90,11 @@ def spare_ready(logs: Path) -> bool:
     """Return whether a worker that was started without a slot has reported that it is ready."""
     spares, ready = set(), set()
     for record in read_journal(find_journal(str(logs))).records:
-        for effect in record.effects_of("StartWorker"):
-            if effect["slot"] is None:
-                spares.add(tuple(effect["worker"]))
+        for effect in record.effects:
+            if isinstance(effect, StartWorker) and effect.slot is None:
+                spares.add(effect.worker)
         if isinstance(record.event, WorkerReady):
-            ready.add(tuple(record.event.worker))
+            ready.add(record.event.worker)
     return bool(spares & ready)
 
 

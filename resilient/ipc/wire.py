@@ -10,7 +10,7 @@ Nothing is pickled.
 
 from __future__ import annotations
 
-from typing import Any, Union
+from typing import Union
 
 import msgspec
 
@@ -35,10 +35,6 @@ def checkpoint_name(step: int) -> str:
 
 class WireError(ResilientError):
     """The bytes are not a valid message."""
-
-
-class UnknownEvent(WireError):
-    """The journal has an event whose type this release does not know."""
 
 
 # ---------------------------------------------------------------- worker -> agent
@@ -227,23 +223,3 @@ def decode_from_agent(data: bytes) -> FromAgent:
         return _from_agent.decode(data)
     except (msgspec.DecodeError, msgspec.ValidationError) as error:
         raise WireError(f"not a message from an agent: {error}") from None
-
-
-# ---------------------------------------------------------------- journal
-
-_EVENT_TYPES = {cls.__name__ for cls in events.Event.__args__}
-
-
-def event_from_json(value: dict[str, Any]) -> events.Event:
-    """Return the event that has these JSON values. Unknown fields are ignored.
-
-    Raises:
-        UnknownEvent: this release does not know the type of the event.
-        WireError: the content does not fit the type.
-    """
-    if (name := value.get("type", "")) not in _EVENT_TYPES:
-        raise UnknownEvent(f"unknown event {name!r}")
-    try:
-        return msgspec.convert(value, events.Event)  # type: ignore[no-any-return]
-    except msgspec.ValidationError as error:
-        raise WireError(f"bad {name}: {error}") from None

@@ -1,8 +1,7 @@
 """The report of a job, made from its journal.
 
 `journal` reads the lines, `summary` computes numbers from them, and `text` writes the numbers as
-text. `cli` has the commands. The functions of `resilient.control` say which fault was the root
-cause, here and in the agent.
+text. `cli` has the commands `report` and `status`, and `replay` repeats the decisions.
 
     from resilient.report import find_journal, read_journal, summarize, summary_text
     print(summary_text(summarize(read_journal(find_journal("logs")))))

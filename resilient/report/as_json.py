@@ -26,7 +26,7 @@ def summary_to_json(summary: Summary) -> dict[str, Any]:
         "lost_s": summary.lost_s,
         "effective_training_time_ratio": summary.effective_ratio,
         "lost_by_phase_s": summary.lost_by_phase,
-        "start_unix_s": summary.journal.header.get("start_unix_s"),
+        "start_unix_s": summary.journal.header.start_unix_s,
         "elapsed_s": summary.elapsed_s,
         "generations": [
             {

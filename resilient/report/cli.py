@@ -119,7 +119,7 @@ def _status(arguments: argparse.Namespace) -> int:
 
 def _summary_until_now(journal: Journal, now: dict[str, Any]) -> Summary:
     """Return the summary of a running job, with the time and the step that its agent reports."""
-    summary = summarize(journal, journal.header.get("now", 0.0) + now["since_s"])
+    summary = summarize(journal, journal.header.now_s + now["since_s"])
     # The journal has only the steps after which something has happened.
     return replace(summary, num_steps=max([summary.num_steps, *now["steps"].values()]))
 

@@ -1,4 +1,8 @@
-"""Reads the journal of a job: a header, and a record for each decision of the coordinator.
+"""The lines of a journal, and how to find and read it.
+
+A journal has a `Header`, and then a `Record` for each decision of the coordinator. Each line is one
+of these structs as JSON. A record has the facts that the coordinator has established, such as the
+faults and their root cause. So no reader has to derive them from the events.
 
 The agent appends each line with one write, and can be killed at any byte. So only the last line can
 be incomplete, and it is ignored. The report says how many other lines are damaged.
@@ -6,57 +10,112 @@ be incomplete, and it is ignored. The report says how many other lines are damag
 
 from __future__ import annotations
 
-import json
 import os
 import stat
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass, field
-from typing import Any, BinaryIO
+from dataclasses import dataclass
+from typing import BinaryIO
 
-from resilient.control.events import Event
+import msgspec
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from resilient.control.cluster.log import Published
+from resilient.control.events import Decision, Effect, Event, Message
+from resilient.control.job.failover import FailoverInputs
+from resilient.control.model import Config, Fault, Phase, Wait
 from resilient.errors import ConfigError
-from resilient.ipc import wire
 
 FILE_NAME = "journal.jsonl"
-VERSION = 3
-IN_BUCKET = "InBucket"
-"""The type of the record with the newest step in the object storage. It contains no decision."""
-GAVE_UP = "GaveUp"
-"""The type of the record of an agent that has ended without a decision of the coordinator."""
+VERSION = 4
 MAX_LINE_BYTES = 64 * 2**20
 """No file in a log directory has a longer line, unless it is damaged."""
 UNREADABLE = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 """Exceptions that damaged JSON raises, when it is decoded or when a value in it is used."""
 
 
-@dataclass(frozen=True)
-class Record:
-    """One decision.
+class Header(Struct, frozen=True):
+    """The first line of a journal.
 
     Attributes:
-        now_s: time of the decision, on the monotonic clock of the agent.
-        event: the event. None: its type is unknown, because a newer release wrote it, or its
-            content is damaged.
-        phase: value of the coordinator's phase after the decision, such as "running".
-        effects: the effects of the decision, as JSON objects with a "type".
-        reason: the reason of the decision, as text.
-        line: number of the line in the file. The header is line 1.
-        event_json: the event as a JSON object with a "type"; empty if it is not an object.
-        unread: what is wrong with the content of an event whose type is known; "" if nothing is.
+        start_unix_s, now_s: the start of the agent, since the epoch and on its monotonic clock.
+        script: the name of the script without its directory.
     """
 
-    now_s: float
-    event: Event | None
-    phase: str
-    effects: tuple[dict[str, Any], ...] = ()
-    reason: str = ""
-    line: int = 0
-    event_json: dict[str, Any] = field(default_factory=dict)
-    unread: str = ""
+    version: int
+    config: Config
+    start_unix_s: float
+    now_s: float = field(name="now")
+    argv: tuple[str, ...] = ()
+    script: str = ""
 
-    def effects_of(self, *names: str) -> list[dict[str, Any]]:
-        """The effects of these types, in order."""
-        return [effect for effect in self.effects if effect.get("type") in names]
+
+class TookOver(Message, frozen=True):
+    """A new leader continues the work of another one. Its first state follows from `inputs`.
+
+    Attributes:
+        reported: the inputs without the last plan.
+        published: the last plan with its archive, in MessagePack. JSON could not hold the archive,
+            because it allows only texts as keys.
+    """
+
+    term: int
+    reported: FailoverInputs
+    published: bytes
+
+    @classmethod
+    def of(cls, term: int, inputs: FailoverInputs) -> TookOver:
+        return cls(term, replace(inputs, published=None), msgspec.msgpack.encode(inputs.published))
+
+    def __post_init__(self) -> None:
+        _ = self.inputs  # a damaged plan must make the line unreadable, and not fail in a reader
+
+    @property
+    def inputs(self) -> FailoverInputs:
+        return replace(self.reported, published=_published.decode(self.published))
+
+
+class InBucket(Message, frozen=True):
+    """This step is the newest one in the object storage. No decision depends on it."""
+
+    step: int
+
+
+class GaveUp(Message, frozen=True):
+    """The agent ends without a decision of the coordinator. The record has the reason."""
+
+
+class Record(Struct, frozen=True, omit_defaults=True):
+    """An event, and the `Decision` that followed. Fields with their default are not written.
+
+    Attributes:
+        now_s: the time of the event, on the monotonic clock of the agent.
+        phase: the phase after the event. None: the coordinator has no part in this record.
+    """
+
+    now_s: float = field(name="now")
+    event: Event | TookOver | InBucket | GaveUp
+    phase: Phase | None
+    effects: tuple[Effect, ...]
+    reason: str = ""
+    faults: tuple[Fault, ...] = ()
+    cause: Fault | None = None
+    wait: Wait | None = None
+
+    @classmethod
+    def of(cls, now_s: float, event: Event, decision: Decision) -> Record:
+        facts = decision.faults, decision.cause, decision.wait
+        return cls(now_s, event, decision.state.phase, decision.effects, decision.reason, *facts)
+
+
+class _Versioned(Struct):
+    """The part of the header that is the same in all versions."""
+
+    version: int
+
+
+_published = msgspec.msgpack.Decoder(Published | None)
+_record = msgspec.json.Decoder(Record)
 
 
 @dataclass(frozen=True)
@@ -64,15 +123,15 @@ class Journal:
     """The journal of a job.
 
     Attributes:
-        header: the first line, with the configuration, the command line and the time of the start.
         records: the records in their order.
-        num_unreadable: number of damaged lines, without the last one.
+        damaged_lines: the numbers of the lines that cannot be read, without an incomplete last
+            line. The header is line 1.
     """
 
-    path: str = ""
-    header: dict[str, Any] = field(default_factory=dict)
+    path: str
+    header: Header
     records: tuple[Record, ...] = ()
-    num_unreadable: int = 0
+    damaged_lines: tuple[int, ...] = ()
 
 
 def find_journal(directory: str) -> str:
@@ -177,25 +236,10 @@ def read_journal(path: str, unwritten: bytes = b"") -> Journal:
     torn = lines.pop()  # empty after a complete last line
     if not lines and torn:
         lines, torn = [torn], b""  # a header without its newline: complete or not, json tells
-    try:
-        header = json.loads(lines[0]) if lines else None
-    except UNREADABLE:
-        header = None
-    if not isinstance(header, dict) or "version" not in header:
-        raise ConfigError(f"{path!r} is not a journal: its first line says nothing of a version")
-    version = header["version"]
-    if type(version) is not int or version != VERSION:
-        raise ConfigError(
-            f"{path!r} is a journal of version {version!r}; this release reads {VERSION}"
-        )
-    records, num_unreadable = [], 0
-    for number, line in enumerate(lines[1:], start=2):
-        record = parse_record(line, number)
-        if record is None:
-            num_unreadable += 1
-        else:
-            records.append(record)
-    return Journal(path, header, tuple(records), num_unreadable)
+    header = parse_header(lines[0] if lines else b"", path)
+    parsed = list(map(parse_record, lines[1:]))
+    damaged = (number for number, record in enumerate(parsed, start=2) if record is None)
+    return Journal(path, header, tuple(filter(None, parsed)), tuple(damaged))
 
 
 def _neither(path: str) -> str:
@@ -205,23 +249,22 @@ def _neither(path: str) -> str:
     )
 
 
-def parse_record(line: bytes, number: int) -> Record | None:
+def parse_header(line: bytes, path: str) -> Header:
+    """Return the first line of a journal. Raise ConfigError if it is not one of this version."""
+    try:
+        version = msgspec.json.decode(line, type=_Versioned).version
+        if version == VERSION:
+            return msgspec.json.decode(line, type=Header)
+    except (msgspec.DecodeError, *UNREADABLE) as error:
+        raise ConfigError(
+            f"{path!r} is not a journal: its first line is damaged: {error}"
+        ) from None
+    raise ConfigError(f"{path!r} is a journal of version {version}; this release reads {VERSION}")
+
+
+def parse_record(line: bytes) -> Record | None:
     """Return a line of the journal as a record, or None if the line is damaged."""
     try:
-        value = json.loads(line)
-        now_s = float(value["now"])
-        event_value = value["event"]
-        phase = str(value["phase"])
-        effects = tuple(effect for effect in value.get("effects", ()) if isinstance(effect, dict))
-        reason = str(value.get("reason", ""))
-    except UNREADABLE:
+        return _record.decode(line)
+    except (msgspec.DecodeError, *UNREADABLE):
         return None
-    event, unread = None, ""
-    try:
-        event = wire.event_from_json(event_value)
-    except wire.UnknownEvent:
-        pass
-    except (wire.WireError, TypeError, ValueError, AttributeError) as error:
-        unread = str(error)
-    event_json = event_value if isinstance(event_value, dict) else {}
-    return Record(now_s, event, phase, effects, reason, number, event_json, unread)

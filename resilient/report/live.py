@@ -8,13 +8,22 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from resilient.control.model import Config
 from resilient.report.as_json import summary_to_json
-from resilient.report.journal import GrowingFile, Journal, parse_record
+from resilient.report.journal import (
+    VERSION,
+    GrowingFile,
+    Header,
+    Journal,
+    parse_header,
+    parse_record,
+)
 from resilient.report.metrics import Curve, LoggedValues
 from resilient.report.summary import Summarizer, Summary
 
@@ -35,21 +44,20 @@ class Follower:
         self.curve = Curve(name)
         self._journal = GrowingFile(journal)
         self._logged = LoggedValues(os.path.dirname(journal))
-        self._header: dict[str, Any] = {}
+        self._header: Header | None = None
         self._summarizer = Summarizer()
 
     def read(self, now_s: float) -> Summary:
         """Return the summary at this time of the agent's monotonic clock."""
         for line in self._journal.new_lines():
-            if not self._header:
-                self._header = json.loads(line)
-                continue
-            record = parse_record(line, 0)
-            if record is not None:
+            if self._header is None:
+                self._header = parse_header(line, self._journal.path)
+            elif record := parse_record(line):
                 self._summarizer.read(record)
         for logged in self._logged.new_lines():
             self.curve.add(*logged)
-        return self._summarizer.summary(Journal(self._journal.path, self._header), now_s)
+        header = self._header or Header(VERSION, Config(), time.time(), now_s)  # it has not begun
+        return self._summarizer.summary(Journal(self._journal.path, header), now_s)
 
 
 def page_data(summary: Summary, curve: Curve) -> dict[str, Any]:
@@ -62,7 +70,7 @@ def page_data(summary: Summary, curve: Curve) -> dict[str, Any]:
         meshes=summary.meshes[-1:],
     )
     return {
-        "title": str(summary.journal.header.get("script", "")),
+        "title": summary.journal.header.script,
         **summary_to_json(newest),
         "lost_by_phase_s": summary.lost_by_phase,
         "num_recoveries": len(summary.recoveries),

@@ -1,231 +1,183 @@
-"""Repeats the decisions of a real job with the current code, and shows where they differ.
+"""The command `resilient replay`, which repeats the decisions of a real job with the current code.
 
 A journal contains every event of a job, its time, and the decision that followed. The coordinator
 is a pure function: the same events give the same decisions, unless the code has changed since. So a
 replay shows how a change of the code would have changed the decisions in a real job.
 
-The phase and the effects of each decision are compared. Texts for people (reason, note) are not. A
-field that only one of the two releases has cannot be compared. It does not count as a difference,
-but the user is told about it. After a difference, the replay continues from the new state. But the
-recorded events are reactions to the old decisions, so later differences may only be consequences of
-the first one.
+The phase and the effects of each decision are compared. Texts for people (reason, note) are not.
+After a difference, the replay continues from the new state. But the recorded events are reactions
+to the old decisions, so later differences may only be consequences of the first one.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+import argparse
+import itertools
+from collections.abc import Iterator
+from contextlib import suppress
 from enum import Enum
-from typing import Any
 
-import msgspec
+from msgspec import Struct
+from msgspec.structs import asdict
 
-from resilient.control.events import Event
-from resilient.control.job import coordinator, failover
-from resilient.control.model import Config, Plan
+from resilient.control.job import coordinator
+from resilient.control.model import Plan
+from resilient.errors import ConfigError
+from resilient.report.journal import (
+    GaveUp,
+    InBucket,
+    Journal,
+    Record,
+    TookOver,
+    find_journal,
+    read_journal,
+)
+from resilient.report.text import counted
+from resilient.stderr import printable
 
 TEXTS = frozenset({"reason", "note"})
 """Fields with texts for people. If only these differ, the decision is the same."""
 
+SHOWN_DIFFERENCES = 10
 MAX_TEXT = 60  # number of characters of a text that `brief` shows
 MAX_ITEMS = 8  # number of elements of a list that `brief` shows
-RAISED = "raised an error"
-"""The phase of a `Difference` if the current code raises an error instead of deciding."""
 
 
-@dataclass(frozen=True)
-class Recorded:
-    """One line of a journal.
-
-    Attributes:
-        line: its number in the file.
-        now_s: the time of the event, on the clock of the recorded job.
-        phase: the value of the phase after the decision.
-        effects: as JSON values, each with a "type".
-        inputs: if a new leader took over at this line, what it had read then. None: the line is an
-            event.
-    """
-
-    line: int
-    now_s: float
-    event: Event
-    phase: str
-    effects: tuple[Mapping[str, Any], ...]
-    inputs: failover.FailoverInputs | None = None
-
-
-@dataclass(frozen=True)
-class Difference:
-    """A recorded event for which the current code takes another decision.
-
-    Attributes:
-        phase, effects: the new decision.
-        where: the first difference, with both values.
-        reason: the reason of the new decision, for people.
-    """
-
-    recorded: Recorded
-    phase: str
-    effects: tuple[Mapping[str, Any], ...]
-    where: str
-    reason: str
+def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    parser = commands.add_parser(
+        "replay",
+        help="repeat the decisions of a real job from its journal, and show the differences",
+        description="Read the events of a job from its journal, decide again with this release of "
+        "resilient, and show where the decisions differ.",
+        epilog="Exit code: 0 if every decision is the same, 1 if some differ, 2 if the command "
+        "line or the journal is wrong.",
+    )
+    parser.add_argument(
+        "journal", metavar="JOURNAL", help="a journal, or the log directory of a job"
+    )
+    parser.add_argument(
+        "--all",
+        action="store_true",
+        help=f"show every difference (default: the first {SHOWN_DIFFERENCES})",
+    )
+    parser.set_defaults(command=_replay)
 
 
-@dataclass(frozen=True)
-class Replayed:
-    """The result of a replay.
+def _replay(arguments: argparse.Namespace) -> int:
+    path = find_journal(arguments.journal)
+    journal = read_journal(path)
+    differences = replay(journal)
+    num_decisions = sum(record.phase is not None for record in journal.records)
+    if not num_decisions:
+        why = (
+            " that this release can read"
+            if journal.damaged_lines
+            else ", because the job had not begun"
+        )
+        raise ConfigError(f"{path!r} has no decision{why}")
+    lines = [f"journal: {path}"] if path != arguments.journal else []  # the newest in the directory
+    if damaged := journal.damaged_lines:
+        lines.append(f"note: damaged lines, which are left out: {len(damaged)}: {brief(damaged)}")
+    shown = list(differences.values())[: None if arguments.all else SHOWN_DIFFERENCES]
+    lines += shown
+    if len(differences) > len(shown):
+        lines.append(f"... and {len(differences) - len(shown)} more (--all shows them)")
+    result = "this release decides the same"
+    if differences:
+        result = f"{len(differences)} differ in this release, the first at line {min(differences)}"
+    if len(differences) > 1:
+        result += ". The others may follow from the first one"
+    with suppress(BrokenPipeError):  # the exit code does not depend on the reader
+        print(printable("\n".join([*lines, f"{counted(num_decisions, 'decision')}: {result}"])))
+    return 1 if differences else 0
 
-    Attributes:
-        differences: in the order of the records.
-        of_one: how often each field was found in only one of the two releases, by names such as
-            "PublishPlan.plan".
-    """
 
-    differences: tuple[Difference, ...]
-    of_one: Counter[str]
+def replay(journal: Journal) -> dict[int, str]:
+    """Give the recorded events to `coordinator.step`, with their times.
 
-
-def replay(config: Config, records: Iterable[Recorded]) -> Replayed:
-    """Give the recorded events to `coordinator.step`, with their times, and return the differences.
+    Returns:
+        For the number of each line whose decision differs, a text with the event, both decisions
+        and their first difference.
 
     Raises:
         ConfigError: the configuration is not possible with the current code.
     """
+    config, damaged = journal.header.config, set(journal.damaged_lines)
     state = coordinator.initial(config)
-    differences: list[Difference] = []
-    of_one: Counter[str] = Counter()
-    for recorded in records:
-        if recorded.inputs is not None:
-            state = recorded.inputs.resume(config, recorded.now_s).state
+    differences = {}
+    numbers = (number for number in itertools.count(2) if number not in damaged)
+    for number, record in zip(numbers, journal.records, strict=False):
+        event = record.event
+        if isinstance(event, TookOver):
+            state = event.inputs.resume(config, record.now_s).state
+        if isinstance(event, TookOver | InBucket | GaveUp):
             continue
         try:
-            decision = coordinator.step(state, recorded.event, recorded.now_s)
+            decision = coordinator.step(state, event, record.now_s)
         except Exception as error:  # an error on a real job is the most important difference
-            where = f"phase: {recorded.phase} then, {type(error).__name__}: {error} today"
-            differences.append(Difference(recorded, RAISED, (), where, ""))
-            continue
-        state = decision.state
-        effects = tuple(map(msgspec.to_builtins, decision.effects))
-        for then, today in zip(recorded.effects, effects, strict=False):
-            of_one.update(fields_of_one(then, today))
-        found = _first_difference(
-            {"phase": recorded.phase, "effects": recorded.effects},
-            {"phase": state.phase.value, "effects": effects},
-        )
-        if found is not None:
-            differences.append(
-                Difference(recorded, state.phase.value, effects, found, decision.reason)
-            )
-    return Replayed(tuple(differences), of_one)
+            today = f"today: raised an error\n    {type(error).__name__}: {error}"
+        else:
+            state = decision.state
+            today = _difference_text(record, Record.of(record.now_s, event, decision))
+        if today:
+            at_s = record.now_s - journal.records[0].now_s
+            head = f"line {number}, at {at_s:.3f} s: {brief(event)}"
+            differences[number] = f"{head}\n  then:  {_decision_text(record)}\n  {today}"
+    return differences
 
 
-def fields_of_one(then: Mapping[str, Any], today: Mapping[str, Any]) -> set[str]:
-    """Return the fields that only one of the two releases has, such as "PublishPlan.plan".
-
-    If the types differ, the result is empty, because these are different events or effects.
-
-    Args:
-        then: an event or effect from the journal.
-        today: the same one, as the current code writes it.
-    """
-    if then.get("type") != today.get("type"):
-        return set()
-    return set(_of_one(then, today, str(today.get("type"))))
+def _difference_text(then: Record, today: Record) -> str:
+    """Return today's decision and its first difference from the recorded one, or "" without one."""
+    phases = _differences(then.phase, today.phase, "phase")
+    effects = _differences(then.effects, today.effects, "effects")
+    if where := next(itertools.chain(phases, effects), ""):
+        reason = f"today's reason: {today.reason}"
+        return f"today: {_decision_text(today)}\n  differs in {where}\n  {reason}"
+    return ""
 
 
-def _of_one(then: object, today: object, path: str) -> Iterator[str]:
-    if isinstance(then, Mapping) and isinstance(today, Mapping):
-        yield from (f"{path}.{key}" for key in (then.keys() ^ today.keys()) - TEXTS)
-        for key in then.keys() & today.keys():
-            yield from _of_one(then[key], today[key], f"{path}.{key}")
-    elif isinstance(then, list | tuple) and isinstance(today, list | tuple):
-        for one, other in zip(then, today, strict=False):
-            yield from _of_one(one, other, path)
-
-
-def _first_difference(then: object, today: object, path: str = "") -> str | None:
-    """Return where two JSON values differ first, and how. None if they are equal."""
-    if isinstance(then, Mapping) and isinstance(today, Mapping):
-        if then.get("type") != today.get("type"):
-            return f"{path}.type: {then.get('type')} then, {today.get('type')} today"
-        for key in then:
-            if key in today and key not in TEXTS:
-                found = _first_difference(then[key], today[key], f"{path}.{key}" if path else key)
-                if found is not None:
-                    return found
-        return None
-    if isinstance(then, list | tuple) and isinstance(today, list | tuple):
+def _differences(then: object, today: object, path: str) -> Iterator[str]:
+    """Yield where two values differ, and how."""
+    if isinstance(then, Struct) and type(today) is type(then):
+        for name, value in asdict(then).items():
+            if name not in TEXTS:
+                yield from _differences(value, getattr(today, name), f"{path}.{name}")
+    elif isinstance(then, tuple) and isinstance(today, tuple):
         for index, (one, other) in enumerate(zip(then, today, strict=False)):
-            found = _first_difference(one, other, f"{path}[{index}]")
-            if found is not None:
-                return found
+            yield from _differences(one, other, f"{path}[{index}]")
         if len(then) != len(today):
-            return f"{path}: {len(then)} of them then, {len(today)} today"
-        return None
-    return None if then == today else f"{path}: {brief(then)} then, {brief(today)} today"
+            yield f"{path}: {len(then)} of them then, {len(today)} today"
+    elif then != today:
+        yield f"{path}: {brief(then)} then, {brief(today)} today"
 
 
-# ---------------------------------------------------------------- texts
-
-
-def difference_text(difference: Difference, began_s: float) -> str:
-    """Return several lines with the event, both decisions, and the first difference.
-
-    Args:
-        began_s: when the job began.
-    """
-    recorded = difference.recorded
-    head = f"line {recorded.line}, at {recorded.now_s - began_s:.3f} s: {brief(recorded.event)}"
-    lines = [head, f"  then:  {recorded.phase}", *_effect_lines(recorded.effects)]
-    lines += [f"  today: {difference.phase}", *_effect_lines(difference.effects)]
-    lines += [f"  differs in {difference.where}"]
-    if difference.reason:
-        lines += [f"  today's reason: {difference.reason}"]
-    return "\n".join(lines)
-
-
-def _effect_lines(effects: Iterable[Mapping[str, Any]]) -> list[str]:
-    return [f"    > {brief(effect)}" for effect in effects] or ["    > nothing"]
+def _decision_text(record: Record) -> str:
+    """Return the phase, and a line for each effect."""
+    effects = [brief(effect) for effect in record.effects] or ["nothing"]
+    return "\n    > ".join([brief(record.phase), *effects])
 
 
 def brief(value: object) -> str:
-    """Return a value as one short line.
-
-    The value is an event (a struct), or a value from a journal (a mapping with a "type").
-    """
-    if isinstance(value, msgspec.Struct):
-        return _named(type(value).__name__, msgspec.structs.asdict(value))
-    if isinstance(value, Mapping) and {"generation", "runs", "resume_point"} <= value.keys():
-        try:
-            return _plan(msgspec.convert(value, Plan))
-        except msgspec.ValidationError:
-            pass  # the journal may contain anything, so show an unknown value as it is
-    if isinstance(value, Mapping):
-        fields = {str(key): item for key, item in value.items() if key != "type"}
-        return _named(str(value.get("type", "")), fields)
-    if isinstance(value, list | tuple):
-        if len(value) == 2 and isinstance(value[0], str) and isinstance(value[1], int):
-            return f"{value[0]}/{value[1]}"
-        more = [f"... {len(value) - MAX_ITEMS} more"] * (len(value) > MAX_ITEMS)
-        return f"[{', '.join([*map(brief, value[:MAX_ITEMS]), *more])}]"
-    if isinstance(value, Enum):
-        return str(value.value)
-    if isinstance(value, str):
-        text = " ".join(value.split())
-        return text if len(text) <= MAX_TEXT else f"{text[:MAX_TEXT]}..."
-    return str(value)
+    """Return an event, an effect or one of their fields as one short line."""
+    match value:
+        case Plan():
+            return _plan_text(value)
+        case Struct():
+            filled = (pair for pair in asdict(value).items() if pair[1] not in (None, "", ()))
+            fields = ", ".join(f"{name}={brief(item)}" for name, item in filled)
+            return f"{type(value).__name__}({fields})"
+        case (str(node), int(number)):  # a worker or a slot
+            return f"{node}/{number}"
+        case tuple():
+            more = [f"... {len(value) - MAX_ITEMS} more"] * (len(value) > MAX_ITEMS)
+            return f"[{', '.join([*map(brief, value[:MAX_ITEMS]), *more])}]"
+        case Enum():
+            return str(value.value)
+    text = " ".join(str(value).split())
+    return text if len(text) <= MAX_TEXT else f"{text[:MAX_TEXT]}..."
 
 
-def _named(name: str, fields: Mapping[str, object]) -> str:
-    """Return a text like `name(key=value)`. Empty fields are left out."""
-    shown = [
-        f"{key}={brief(item)}" for key, item in fields.items() if item not in (None, "", (), [])
-    ]
-    return f"{name}({', '.join(shown)})"
-
-
-def _plan(plan: Plan) -> str:
+def _plan_text(plan: Plan) -> str:
     """Return a text like `1[0=a/0 1=a/3] memory 5 from [0]`: the generation, the worker of each
     rank, and the resume point."""
     members, point = plan.members, plan.resume_point

@@ -30,22 +30,14 @@ from __future__ import annotations
 
 import copy
 import itertools
-import signal
 from dataclasses import dataclass, field, replace
-from typing import Any
-
-import msgspec
-from msgspec import structs
 
 from resilient.control import events as ev
-from resilient.control.job import hangs
+from resilient.control.job.failover import FailoverInputs
 from resilient.control.job.placement import in_words
 from resilient.control.job.policy import root_cause
-from resilient.control.model import NEEDS_RANK, Fault, FaultKind, Outcome, Plan, RankStack, Worker
-from resilient.report.journal import GAVE_UP, IN_BUCKET, Journal, Record
-
-TOOK_OVER = "TookOver"
-"""The type of the first record of a leader that continues the work of another one."""
+from resilient.control.model import NEEDS_RANK, Fault, FaultKind, Outcome, Phase, Plan, Slot, Worker
+from resilient.report.journal import GaveUp, InBucket, Journal, Record, TookOver
 
 
 @dataclass(frozen=True)
@@ -240,22 +232,10 @@ class Summary:
 
 @dataclass
 class _RecoveryFaults:
-    """The faults between two plans, and the stacks that were read because of them.
+    """The faults between two plans, and the root cause that the coordinator has named."""
 
-    Attributes:
-        workers: the workers by rank.
-    """
-
-    workers: dict[int, Worker]
     faults: list[Fault] = field(default_factory=list)
-    stacks: list[RankStack] = field(default_factory=list)
-
-    @property
-    def cause(self) -> Fault | None:
-        cause = root_cause(self.faults)
-        if cause is None or cause.kind is not FaultKind.HUNG:
-            return cause
-        return hangs.explain(cause, self.stacks, self.workers)
+    cause: Fault | None = None
 
 
 @dataclass
@@ -266,6 +246,7 @@ class _Open:
     step: int
     generation: int
     old_world_size: int
+    first_step: tuple[float, int] | None
     attempts: list[_RecoveryFaults]
     collecting_s: float | None = None
     started_s: float | None = None
@@ -275,17 +256,19 @@ class _Open:
     next_generation: int | None = None
     resume_step: int | None = None
     world_size: int | None = None
-    first_step: tuple[float, int] | None = None
+
+    @property
+    def has_faults(self) -> bool:
+        return any(attempt.faults for attempt in self.attempts)
 
 
 class Summarizer:
     """Reads the records one after another, and keeps the numbers so far."""
 
     def __init__(self) -> None:
-        self.first_s: float | None = None  # the time of the first record, and of the newest one
-        self.last_s = 0.0
+        self.last_s = 0.0  # the time of the newest record
         self.phase = ""
-        self.ranks: dict[Worker, int] = {}
+        self.plan: Plan | None = None
         self.killed: set[Worker] = set()
         self.managed = False
         self.generation = -1
@@ -301,214 +284,126 @@ class Summarizer:
         self.num_steps = 0
         self.usual_step_s: float | None = None
         self.num_spare_deaths = 0
-        self.excluded: set[tuple[Any, ...]] = set()
+        self.excluded: set[Slot] = set()
         self.drained_by: int | None = None
         self.persisted_step: int | None = None
         self.bucket_step: int | None = None
         self.health: dict[str, None] = {}  # in order, each once
         self.outcome: Outcome | None = None
         self.reason = ""
-        self.finish_cause: dict[str, Any] | None = None
+        self.finish_cause: Fault | None = None
         self.has_given_up = False  # the agent has ended the job, and no rank is the cause
 
     def read(self, record: Record) -> None:
         """Take in the next record."""
-        if record.event_json.get("type") == IN_BUCKET:
-            step = record.event_json.get("step")
-            self.bucket_step = step if isinstance(step, int) else None
-            return
-        if record.event_json.get("type") == GAVE_UP:
-            # The agent first records the end of its workers, so the coordinator may have ended the
-            # job already. But these deaths are only the result of the reason in this record.
-            if self.outcome in (None, Outcome.UNRECOVERABLE):
-                self._end(record.now_s)
-                self.outcome, self.reason = Outcome.UNRECOVERABLE, record.reason
-                self.has_given_up = True
-            return
-        self.first_s = record.now_s if self.first_s is None else self.first_s
-        self.last_s, self.phase = record.now_s, record.phase
-        if record.event_json.get("type") == TOOK_OVER:
-            self._take_over(record)
-        elif isinstance(record.event, ev.Alike):  # the first of many that said the same
-            record = replace(record, event=record.event.event)
-        for fault in self._faults(record):
-            self._add(fault, record.now_s)
-        self._count(record.event, record.now_s)
+        now_s = record.now_s
+        event = record.event.event if isinstance(record.event, ev.Alike) else record.event
+        if record.phase is not None:
+            self.last_s, self.phase = now_s, record.phase.value
+        if self.ended_s is None:
+            self._add_faults(record)
+        self._note(event, record)
+        self._count_steps(event, now_s)
         for effect in record.effects:
             self._apply(effect, record)
-        self._advance(record)
-        is_left = any(effect.get("type") == "AbortGeneration" for effect in record.effects)
+        self._advance(event, record)
+        is_left = any(isinstance(effect, ev.AbortGeneration) for effect in record.effects)
         if is_left and self.open is None and self.ended_s is None:
-            self._begin(record.now_s, self.num_steps)  # for others, that stand by
+            self._begin(now_s)  # for others, that stand by
 
     # ------------------------------------------------------------ faults
 
-    def _faults(self, record: Record) -> list[Fault]:
-        """Return the faults that this event reports, while a generation is running."""
-        event, now_s = record.event, record.now_s
-        if self.generation < 0 or self.ended_s is not None:
-            return []
-        if isinstance(event, ev.WorkerExited):
-            return self._exited(event, now_s)
-        if isinstance(event, ev.WorkerFailed) and event.generation == self.generation:
-            worker, mismatch = event.worker, event.error.mismatch
-            if self._is_corrupted:
-                return []  # every rank reports the same mismatch
-            if mismatch is not None:
-                wrong = (w for w, rank in self.ranks.items() if rank in mismatch.wrong_ranks)
-                worker = next(wrong, worker)
-            fault = self._fault(event.kind, worker, event.step, now_s)
-            return [structs.replace(fault, error=event.error)]
-        if isinstance(event, ev.WorkersHung) and event.generation == self.generation:
-            return [
-                structs.replace(
-                    self._fault(FaultKind.HUNG, worker, event.step, now_s),
-                    began_s=event.began_s,
-                    note=event.note,
-                )
-                for worker in event.workers
-            ]
-        if isinstance(event, ev.WorkerSlow) and event.replace and record.phase == "stopping":
-            fault = self._fault(FaultKind.SLOW, event.worker, self.num_steps, now_s)
-            return [structs.replace(fault, status=-signal.SIGKILL, note=event.note)]
-        if isinstance(event, ev.NodeLeft):
-            return [
-                structs.replace(
-                    self._fault(FaultKind.NODE_LOST, worker, self.num_steps, now_s),
-                    note=event.note,
-                )
-                for worker in sorted(self.ranks)
-                if worker.node == event.node
-            ]
-        return []
+    def _add_faults(self, record: Record) -> None:
+        """Add the faults of a decision to the recovery, which begins with the first one."""
+        for fault in filter(self._is_shown, record.faults):
+            recovery = self.open or self._begin(record.now_s)
+            if not recovery.has_faults:
+                # If a signal has ended the generation, its step was not known at that time.
+                recovery.step = max(recovery.step, fault.step)
+            recovery.attempts[-1].faults.append(fault)
+        if record.cause is not None and self.open is not None:
+            self.open.attempts[-1].cause = record.cause
 
-    @property
-    def _is_corrupted(self) -> bool:
-        """Whether the ranks of this generation have found that their states differ."""
-        faults = self.open.attempts[-1].faults if self.open is not None else ()
-        kind = FaultKind.CORRUPTED
-        return any(fault.kind is kind and fault.generation == self.generation for fault in faults)
+    def _is_shown(self, fault: Fault) -> bool:
+        """Return whether a fault has hit a rank, and no order of the leader has caused it."""
+        if fault.kind is FaultKind.COLLECTIVE and self.open is not None:
+            return self.open.has_faults  # otherwise a scale-up has interrupted the collective
+        is_ordered = fault.kind is FaultKind.DIED and fault.worker in self.killed
+        return fault.rank is not None and not is_ordered
 
-    def _exited(self, event: ev.WorkerExited, now_s: float) -> list[Fault]:
-        if event.worker not in self.ranks:
-            self.num_spare_deaths += event.worker not in self.killed and event.status != NEEDS_RANK
-            return []
-        if event.worker in self.killed:
-            return []  # the agent has killed it
-        if event.status == 0 and not self.managed:
-            return []  # an unmodified script has ended
-        fault = self._fault(FaultKind.DIED, event.worker, event.step, now_s)
-        return [
-            structs.replace(
-                fault,
-                began_s=event.began_s,
-                status=event.status,
-                note=event.note,
-                error=event.error,
-            )
-        ]
-
-    def _fault(self, kind: FaultKind, worker: Worker, step: int, now_s: float) -> Fault:
-        return Fault(kind, worker, self.ranks.get(worker), self.generation, step, seen_s=now_s)
-
-    def _add(self, fault: Fault, now_s: float) -> None:
-        if self.open is None:
-            self._begin(now_s, fault.step)
-        elif fault.kind is FaultKind.COLLECTIVE and not any(a.faults for a in self.open.attempts):
-            return  # the end of the generation has interrupted this collective
-        assert self.open is not None
-        if not any(attempt.faults for attempt in self.open.attempts):
-            # If a signal has ended the generation, its step was not known at that time.
-            self.open.step = max(self.open.step, fault.step)
-        self.open.attempts[-1].faults.append(fault)
-
-    def _begin(self, now_s: float, step: int) -> None:
-        step = max(step, self.num_steps)
-        attempts = [self._attempt()]
-        self.open = _Open(now_s, step, self.generation, self.world_size, attempts)
-        self.open.first_step = self.first_step
-
-    def _attempt(self) -> _RecoveryFaults:
-        return _RecoveryFaults({rank: worker for worker, rank in self.ranks.items()})
+    def _begin(self, now_s: float) -> _Open:
+        known = self.num_steps, self.generation, self.world_size, self.first_step
+        self.open = _Open(now_s, *known, [_RecoveryFaults()])
+        return self.open
 
     # ------------------------------------------------------------ progress
 
-    def _take_over(self, record: Record) -> None:
-        """Begin with the state of a new leader. The journal of another node has what was before."""
-        plan = record.event_json.get("plan")
-        try:
-            if plan is not None:
-                self._enter(msgspec.convert(plan, Plan), record.now_s)
-            for joined in record.event_json["inventories"]:
-                self.managed |= joined["managed"]
-                steps = [report["step"] for report in joined["workers"]]
-                self.num_steps = max([self.num_steps, *steps])
-        except (KeyError, TypeError, ValueError):
-            pass  # another release has written this record
+    def _note(self, event: ev.Message, record: Record) -> None:
+        """Note what an event says about the job, apart from its steps."""
+        match event:
+            case TookOver():
+                self._take_over(event.inputs, record.now_s)
+            case InBucket():
+                self.bucket_step = event.step
+            # The agent first records the end of its workers, so the coordinator may have ended the
+            # job already. But these deaths are only the result of the reason in this record.
+            case GaveUp() if self.outcome in (None, Outcome.UNRECOVERABLE):
+                self._end(record.now_s)
+                self.outcome, self.reason = Outcome.UNRECOVERABLE, record.reason
+                self.has_given_up = True
+            case ev.WorkerReady():
+                self.managed = True
+            case ev.WorkerExited() if self.plan is not None and self.ended_s is None:
+                is_expected = event.worker in self.killed or event.status == NEEDS_RANK
+                self.num_spare_deaths += self.plan.rank_of(event.worker) is None and not is_expected
+            case ev.PaceMeasured():
+                self.usual_step_s = event.usual_step_s
+            case ev.DrainRequested():
+                self.drained_by = event.signum
+            case ev.WorkerSlow():
+                self.health[event.note] = None
+            case ev.HealthNoted():
+                where = event.node if event.slot is None else f"{event.node}, slot {event.slot}"
+                self.health[f"{event.verdict}: {where}: {event.text}"] = None
 
-    def _count(self, event: ev.Event | None, now_s: float) -> None:
-        if isinstance(event, ev.WorkerReady):
-            self.managed = True
-        elif isinstance(event, ev.PaceMeasured):
-            self.usual_step_s = event.usual_step_s
-        elif isinstance(event, ev.DrainRequested):
-            self.drained_by = event.signum
-        elif isinstance(event, ev.StacksRead):
-            if self.open is not None and event.generation == self.generation:
-                self.open.attempts[-1].stacks += event.stacks
-        elif isinstance(event, ev.WorkerSlow):
-            self.health[event.note] = None
-        elif isinstance(event, ev.HealthNoted):
-            where = event.node if event.slot is None else f"{event.node}, slot {event.slot}"
-            self.health[f"{event.verdict}: {where}: {event.text}"] = None
-        step = getattr(event, "step", None)
+    def _take_over(self, inputs: FailoverInputs, now_s: float) -> None:
+        """Begin with the state of a new leader. The journal of another node has what was before."""
+        if inputs.published is not None:
+            self._enter(inputs.published.plan, now_s)
+        for joined in inputs.inventories:
+            self.managed |= joined.managed
+            self.num_steps = max([self.num_steps, *(report.step for report in joined.workers)])
+
+    def _count_steps(self, event: ev.Message, now_s: float) -> None:
+        """Note the newest committed step and the newest step on disk."""
+        on_disk = getattr(event, "persisted_step", None)
+        if isinstance(event, ev.Persisted):
+            on_disk = event.step
+        elif not isinstance(event, InBucket):
+            self.num_steps = max(self.num_steps, getattr(event, "step", 0))
+        if on_disk is not None:
+            self.persisted_step = max(on_disk, self.persisted_step or 0)
         if isinstance(event, ev.WorkerStepped) and event.generation == self.generation:
             self.first_step = self.first_step or (now_s, event.step)
-        if isinstance(event, ev.Persisted):
-            if step is not None:
-                self.persisted_step = max(step, self.persisted_step or 0)
-        elif isinstance(step, int):
-            self.num_steps = max(self.num_steps, step)
         if isinstance(event, ev.WorkerExited) and not self.managed:
             self.num_steps = max(self.num_steps, event.optimizer_steps or 0)
-        persisted = getattr(event, "persisted_step", None)
-        if isinstance(persisted, int):
-            self.persisted_step = max(persisted, self.persisted_step or 0)
 
-    def _apply(self, effect: dict[str, Any], record: Record) -> None:
-        name = effect.get("type")
-        if name == "PublishPlan":
-            self._enter(msgspec.convert(effect["plan"], Plan), record.now_s)
-        elif name == "AnnouncePlan" and self.entered_s is None:
-            self._launch(msgspec.convert(effect["plan"], Plan), record.now_s)
-        elif name == "KillWorker":
-            self._kill(_worker(effect["worker"]), effect.get("reason", ""), record)
-        elif name == "TerminateWorker" and self.entered_s is None:
-            self.killed.add(_worker(effect["worker"]))
-        elif name == "ExcludeSlot":
-            self.excluded.add(tuple(effect["slot"]))
-        elif name in ("Close", "Stop"):
-            self._end(record.now_s)
-        elif name == "Finish":
-            self._end(record.now_s)
-            self.outcome = Outcome(effect["outcome"])
-            self.reason = effect.get("reason") or record.reason
-            self.finish_cause = effect.get("root_cause")
-
-    def _kill(self, worker: Worker, reason: str, record: Record) -> None:
-        """Note a hang if the agent kills a rank that does not leave its generation."""
-        self.killed.add(worker)
-        if self.open is None or worker not in self.ranks or record.phase != "stopping":
-            return
-        faults = self.open.attempts[-1].faults
-        for index, fault in enumerate(faults):
-            if fault.worker == worker and fault.kind is FaultKind.HUNG:
-                faults[index] = structs.replace(fault, status=-signal.SIGKILL)
-                return
-        if self._is_corrupted or any(fault.worker == worker for fault in faults):
-            return  # this rank has another fault
-        fault = self._fault(FaultKind.HUNG, worker, self.num_steps, record.now_s)
-        self._add(structs.replace(fault, status=-signal.SIGKILL, note=reason), record.now_s)
+    def _apply(self, effect: ev.Effect, record: Record) -> None:
+        match effect:
+            case ev.PublishPlan():
+                self._enter(effect.plan, record.now_s)
+            case ev.AnnouncePlan() if self.entered_s is None:
+                self._launch(effect.plan, record.now_s)
+            case ev.KillWorker() | ev.TerminateWorker():
+                self.killed.add(effect.worker)
+            case ev.ExcludeSlot():
+                self.excluded.add(effect.slot)
+            case ev.Close() | ev.Stop():
+                self._end(record.now_s)
+            case ev.Finish():
+                self._end(record.now_s)
+                self.outcome, self.finish_cause = effect.outcome, effect.root_cause
+                self.reason = effect.reason or record.reason
 
     def _enter(self, plan: Plan, now_s: float) -> None:
         self._note_generation(plan, now_s)
@@ -527,7 +422,7 @@ class Summarizer:
             # The steps of a lost node are unknown. The other nodes had the same number of steps.
             self.open.step = max(self.open.step, plan.resume_point.step)
             self.open.world_size = self.world_size
-            self.open.attempts.append(self._attempt())
+            self.open.attempts.append(_RecoveryFaults())
 
     def _launch(self, plan: Plan, now_s: float) -> None:
         """Note the start of the workers before any train function was called."""
@@ -540,17 +435,16 @@ class Summarizer:
         self._note_generation(plan, now_s)
 
     def _note_generation(self, plan: Plan, now_s: float) -> None:
-        self.generation, self.world_size = plan.generation, plan.world_size
-        self.ranks = {member.worker: member.rank for member in plan.members}
+        self.plan, self.generation, self.world_size = plan, plan.generation, plan.world_size
         entered = Generation(self.generation, self.world_size, now_s)
         self.generations.setdefault(self.generation, entered)
 
-    def _advance(self, record: Record) -> None:
+    def _advance(self, event: ev.Message, record: Record) -> None:
         """Note the next phase of the recovery, or its end."""
-        recovery, event = self.open, record.event
+        recovery = self.open
         if recovery is None:
             return
-        if record.phase == "collecting" and (
+        if record.phase is Phase.COLLECTING and (
             recovery.collecting_s is None or recovery.started_s is not None
         ):
             recovery.collecting_s, recovery.started_s = record.now_s, None
@@ -589,8 +483,9 @@ class Summarizer:
     def _close(self, ended_s: float | None, restart: bool = False) -> None:
         assert self.open is not None
         began_s = self.open.first_seen_s
-        if any(attempt.faults for attempt in self.open.attempts):
-            self.recoveries.append(_recovery(self.open, ended_s, restart))
+        if self.open.has_faults:
+            since_s = self.generations[self.open.generation].began_s
+            self.recoveries.append(_recovery(self.open, since_s, ended_s, restart))
             began_s = self.recoveries[-1].began_s
         elif self.open.world_size is not None:  # else the job was over
             self.scale_ups.append(_scale_up(self.open, ended_s))
@@ -615,12 +510,9 @@ class Summarizer:
             reader._close(None)
         recoveries = list(reader.recoveries)
         training_s = startup_s = None
-        ended_s = reader.ended_s
+        began_s, ended_s = journal.header.now_s, reader.ended_s
         if ended_s is None:
-            ended_s = reader.last_s if now_s is None else max(now_s, reader.last_s)
-        began_s = journal.header.get("now", reader.first_s)
-        if began_s is None:
-            began_s = ended_s  # nothing is known
+            ended_s = max(began_s, reader.last_s, now_s or 0.0)
         if reader.entered_s is not None:
             startup_s = reader.entered_s - began_s
             training_s = ended_s - reader.entered_s
@@ -669,19 +561,22 @@ def summarize(journal: Journal, now_s: float | None = None) -> Summary:
     return reader.summary(journal, now_s)
 
 
-def _recovery(opened: _Open, ended_s: float | None, restart: bool) -> Recovery:
+def _recovery(opened: _Open, since_s: float, ended_s: float | None, restart: bool) -> Recovery:
+    """Return the numbers of a recovery. since_s: when the generation began that it has ended."""
     causes, collateral = [], []
     for attempt in opened.attempts:
-        cause = attempt.cause
-        if cause is not None:
-            causes.append(cause)
-            # The sentence about a hang names the ranks that have waited because of it.
-            reported = (FaultKind.HUNG,) if cause.hang else ()
-            collateral += [f for f in attempt.faults if f != cause and f.kind not in reported]
-    began_s = opened.first_seen_s
-    if causes[0].began_s is not None:
+        if not attempt.faults:
+            continue
+        # The coordinator names no cause before every rank has reported. It may never get so far.
+        cause = attempt.cause or root_cause(attempt.faults)
+        assert cause is not None
+        causes.append(cause)
+        collateral += [fault for fault in attempt.faults if not _is_part_of(fault, cause)]
+    began_s, detect_s = opened.first_seen_s, None
+    # An earlier time is from the clock of another node, and cannot be compared.
+    if causes[0].began_s is not None and causes[0].began_s >= since_s:
         began_s = min(began_s, causes[0].began_s)
-    detect_s = None if causes[0].began_s is None else opened.first_seen_s - began_s
+        detect_s = opened.first_seen_s - began_s
     resume_step = opened.resume_step
     return Recovery(
         causes=tuple(causes),
@@ -697,6 +592,17 @@ def _recovery(opened: _Open, ended_s: float | None, restart: bool) -> Recovery:
         num_redone=0 if resume_step is None else max(0, opened.step - resume_step),
         restart=restart,
     )
+
+
+def _is_part_of(fault: Fault, cause: Fault) -> bool:
+    """Return whether the text of the root cause includes this fault.
+
+    The sentence about a hang names the ranks that have waited. And a rank that hangs gets a second
+    fault when it is killed.
+    """
+    if fault.kind is cause.kind is FaultKind.HUNG:
+        return bool(cause.hang) or fault.worker == cause.worker
+    return fault == cause
 
 
 def _scale_up(opened: _Open, ended_s: float | None) -> ScaleUp:
@@ -743,23 +649,9 @@ def _end_cause(
     """
     if reader.has_given_up or reader.outcome in (None, Outcome.DONE, Outcome.DRAINED):
         return None, ()
-    cause: Fault | None = None
-    collateral: tuple[Fault, ...] = ()
-    if recoveries and recoveries[-1].ended_s is None:
-        failed = recoveries.pop()
-        cause, collateral = failed.causes[-1], failed.collateral
-    if reader.finish_cause is not None:
-        try:
-            named = msgspec.convert(reader.finish_cause, Fault)
-        except msgspec.ValidationError:
-            named = None  # a newer release has written it
-        if named is not None and (cause is None or named.worker != cause.worker):
-            collateral = (cause, *collateral) if cause is not None else collateral
-            cause = named
-    worker = cause.worker if cause is not None else None
-    return cause, tuple(fault for fault in collateral if fault.worker != worker)
-
-
-def _worker(value: Any) -> Worker:
-    """Return a worker from its JSON form [node, number]."""
-    return Worker(str(value[0]), int(value[1]))
+    if not recoveries or recoveries[-1].ended_s is not None:
+        return reader.finish_cause, ()
+    failed = recoveries.pop()
+    cause = reader.finish_cause or failed.causes[-1]
+    others = (failed.causes[-1], *failed.collateral)
+    return cause, tuple(fault for fault in others if fault.worker != cause.worker)

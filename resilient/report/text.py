@@ -308,8 +308,8 @@ def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
         )
     if summary.num_spare_deaths:
         lines.append(f"spares that died: {summary.num_spare_deaths}")
-    if summary.journal.num_unreadable:
-        lines.append(f"damaged lines in the journal: {summary.journal.num_unreadable}")
+    if summary.journal.damaged_lines:
+        lines.append(f"damaged lines in the journal: {len(summary.journal.damaged_lines)}")
     ratio = summary.effective_ratio
     if ratio is not None:
         lines.append(f"time lost {summary.lost_s:.2f} s; effective training time ratio {ratio:.3f}")

@@ -40,7 +40,7 @@ from resilient.rendezvous import (
 from resilient_run.agent.stores import Stores
 
 OnDecision = Callable[[JobState, ev.Event, ev.Decision, float], None]
-TookOver = Callable[[JobState, failover.FailoverInputs, float], None]
+OnTakeOver = Callable[[JobState, failover.FailoverInputs, float], None]
 
 
 class Leading:
@@ -64,7 +64,7 @@ class Leading:
         stores: Stores,
         *,
         on_decision: OnDecision,
-        took_over: TookOver,
+        took_over: OnTakeOver,
         stopped: Callable[[], None],
         fail: Callable[[Exception], None],
     ) -> None:

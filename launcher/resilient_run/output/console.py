@@ -22,11 +22,13 @@ from resilient.control.job.resume_point import lost_text
 from resilient.control.model import (
     ErrorInfo,
     Fault,
+    FaultKind,
     JobState,
     Outcome,
     Phase,
     Plan,
     ResumeKind,
+    WaitKind,
     Worker,
 )
 from resilient.control.ranks import describe, from_ranks, from_spans, iterate
@@ -40,6 +42,7 @@ from resilient_run.output.nonblocking_stderr import NonblockingStream
 
 PROGRAM = "resilient-run"
 _SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED)  # not printed for each worker
+_RAISED_BY_THE_SCRIPT = (FaultKind.RAISED, FaultKind.DEVICE)
 _LONG_SET_UP_S = 1.0
 _PHASES = {"forming": "starting", "collecting": "waiting for ranks", "closed": "ending"}
 
@@ -68,7 +71,8 @@ class Console:
         self._num_rows = 0  # of the terminal, while the progress line has the last one
         self._is_closed = False
         self._timer = StepTimer()
-        self._recovering_since_s: float | None = None
+        self._aborted: tuple[int, float] | None = None  # until the next step: generation, and time
+        self._cause: Fault | None = None  # the root cause, until the next plan
         self._set_up_s = 0.0  # of the newest recovery
         self._has_told_set_up = False
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
@@ -86,37 +90,48 @@ class Console:
         if isinstance(event, ev.Alike):
             event = event.event
         after = decision.state
-        was, phase = before.phase, after.phase
-        if isinstance(event, ev.WorkerExited) and event.note and phase is not Phase.CLOSED:
+        if isinstance(event, ev.WorkerExited) and event.note and after.phase is not Phase.CLOSED:
             self.say(f"{_who(before.plan, event.worker)}: {event.note.splitlines()[0]}")
-        failed = event if isinstance(event, ev.WorkerFailed) and not event.in_collective else None
-        if failed is not None and failed.error.mismatch is not None:
-            failed = None  # the script has raised no error
-        newest = max(after.committed_step, step)
-        if phase is Phase.STOPPING and was is not Phase.STOPPING:
-            self._recovering_since_s, self._error = now_s, None
-            if failed is None:
-                self.say(f"step {newest}: " * after.managed + decision.reason)
-        # For a ConfigError, print only the final line, which says what to change.
-        if failed is not None and failed.error.type_name != CONFIG_ERROR:
-            self._tell_error(_who(before.plan, failed.worker), failed.error, newest)
-        if isinstance(event, ev.WorkerRestored) and event.set_up_s is not None:
-            self._set_up_s = event.set_up_s
-        since_s = self._recovering_since_s
-        if isinstance(event, ev.WorkerStepped) and since_s is not None and not before.stepped:
-            took_ms = 1000 * (now_s - since_s)
-            self.say(f"step {event.step - 1} is committed, {took_ms:.0f} ms later")
-            self._tell_set_up(now_s - since_s)
-            self._recovering_since_s = None
-            self._show_traceback()
+        self._tell_faults(before, decision, now_s, max(after.committed_step, step))
+        self._tell_recovered(event, now_s)
         has_written = (after.persisted_step or 0) >= after.committed_step
-        is_over = was is Phase.COLLECTING and phase is Phase.CLOSED
+        is_over = before.phase is Phase.COLLECTING and after.phase is Phase.CLOSED
         if is_over and after.outcome is Outcome.DONE and not has_written:
             self.say(decision.reason)
-        if after.min_nodes_deadline_s is not None and before.min_nodes_deadline_s is None:
+        if decision.wait is not None and decision.wait.kind is WaitKind.NODES:
             self.say(decision.reason)
+        self._cause = decision.cause or self._cause
         for effect in decision.effects:
-            self._tell_effect(before.plan, effect, decision.reason, after.root_cause)
+            self._tell_effect(before.plan, effect, decision.reason)
+
+    def _tell_faults(
+        self, before: JobState, decision: ev.Decision, now_s: float, step: int
+    ) -> None:
+        """Print why the generation is aborted, and the errors that the script has raised."""
+        after = decision.state
+        raised = [fault for fault in decision.faults if fault.kind in _RAISED_BY_THE_SCRIPT]
+        if after.phase is Phase.STOPPING and before.phase is not Phase.STOPPING:
+            generation = after.plan.generation if after.plan else -1
+            self._aborted, self._error = (generation, now_s), None
+            if not raised:
+                self.say(f"step {step}: " * after.managed + decision.reason)
+        for fault in raised:
+            # For a ConfigError, print only the final line, which says what to change.
+            if fault.error is not None and fault.error.type_name != CONFIG_ERROR:
+                self._tell_error(_who(before.plan, fault.worker), fault.error, step)
+
+    def _tell_recovered(self, event: ev.Event, now_s: float) -> None:
+        """Print how long a recovery has taken, if this event is its first committed step."""
+        if isinstance(event, ev.WorkerRestored) and event.set_up_s is not None:
+            self._set_up_s = event.set_up_s
+        if not isinstance(event, ev.WorkerStepped) or self._aborted is None:
+            return
+        generation, since_s = self._aborted
+        if event.generation > generation:
+            self._aborted = None
+            self.say(f"step {event.step - 1} is committed, {1000 * (now_s - since_s):.0f} ms later")
+            self._tell_set_up(now_s - since_s)
+            self._show_traceback()
 
     def _tell_set_up(self, recovery_s: float) -> None:
         """Say how to shorten the set-up of the script, the first time that it is worth it."""
@@ -152,6 +167,7 @@ class Console:
 
     def tell_plan(self, plan: Plan) -> None:
         """Print that this node enters a generation, if another node has decided it."""
+        self._cause = None
         if plan.generation == 0:
             self.say(f"{plan.world_size} ranks on {plan.num_nodes} nodes start")
         else:
@@ -160,34 +176,31 @@ class Console:
                 f"continue from step {plan.resume_point.step}"
             )
 
-    def _tell_effect(
-        self, last: Plan | None, effect: ev.Effect, reason: str, cause: Fault | None
-    ) -> None:
-        if isinstance(effect, ev.PublishPlan) and effect.plan.generation > 0:
-            plan = effect.plan
-            source = {ResumeKind.INITIAL: "the beginning", ResumeKind.DISK: "disk"}.get(
-                plan.resume_point.kind
-            )
-            lost = list(iterate(from_spans(plan.resume_point.lost)))
-            num_shards = plan.resume_point.num_shards
-            note = f"; in memory {lost_text(lost, num_shards)}" if lost else ""
-            after = f", after {fault_text(cause)}" if cause is not None else ""
-            if cause is not None and cause.hang:  # the text would make the next line too long
-                self.say(f"{cause.hang}, at step {cause.step}")
-                after = ""
-            ranks = f"{plan.world_size} ranks continue"
-            if plan.world_size == 1:
-                ranks = "1 rank continues"
-            if plan.in_new_processes:
-                ranks += " in new processes"
-            self.say(
-                f"generation {plan.generation}{after}: {ranks} from step "
-                f"{plan.resume_point.step} (from {source or _memory_of(plan, last)}{note})"
-            )
-        elif (
-            isinstance(effect, ev.PublishPlan) and effect.plan.resume_point.kind is ResumeKind.DISK
-        ):
-            self.say(f"continuing from step {effect.plan.resume_point.step}, from disk")
+    def _tell_published(self, plan: Plan, last: Plan | None) -> None:
+        """Print from where a generation continues, and after which root cause."""
+        point, cause, self._cause = plan.resume_point, self._cause, None
+        if plan.generation == 0:
+            if point.kind is ResumeKind.DISK:
+                self.say(f"continuing from step {point.step}, from disk")
+            return
+        source = {ResumeKind.INITIAL: "the beginning", ResumeKind.DISK: "disk"}.get(point.kind)
+        lost = list(iterate(from_spans(point.lost)))
+        note = f"; in memory {lost_text(lost, point.num_shards)}" if lost else ""
+        after = f", after {fault_text(cause)}" if cause is not None else ""
+        if cause is not None and cause.hang:  # the text would make the next line too long
+            self.say(f"{cause.hang}, at step {cause.step}")
+            after = ""
+        ranks = "1 rank continues" if plan.world_size == 1 else f"{plan.world_size} ranks continue"
+        if plan.in_new_processes:
+            ranks += " in new processes"
+        self.say(
+            f"generation {plan.generation}{after}: {ranks} from step {point.step} "
+            f"(from {source or _memory_of(plan, last)}{note})"
+        )
+
+    def _tell_effect(self, last: Plan | None, effect: ev.Effect, reason: str) -> None:
+        if isinstance(effect, ev.PublishPlan):
+            self._tell_published(effect.plan, last)
         elif isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
             what = "{} ends" if effect.after_s else "killing {}"
             self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")

@@ -21,11 +21,9 @@ import msgspec
 from resilient.control.events import Decision, Event
 from resilient.control.job.failover import FailoverInputs
 from resilient.control.model import Config, JobState
-from resilient.report import failover_record
-from resilient.report.journal import FILE_NAME, GAVE_UP, IN_BUCKET, VERSION
+from resilient.report.journal import FILE_NAME, VERSION, GaveUp, Header, InBucket, Record, TookOver
 
 MAX_UNWRITTEN_BYTES = 16 << 20
-_encode = msgspec.json.encode
 
 
 class JournalWriter:
@@ -46,62 +44,30 @@ class JournalWriter:
         self._has_logged = False
 
     def begin(
-        self,
-        config: Config,
-        argv: Sequence[str],
-        now_s: float,
-        unix_s: float,
-        script: str = "",
+        self, config: Config, argv: Sequence[str], now_s: float, unix_s: float, script: str = ""
     ) -> None:
         """Write the first line. script: the name of the script without its directory."""
-        self._write(
-            {
-                "version": VERSION,
-                "config": config,
-                "start_unix_s": unix_s,
-                "now": now_s,
-                "argv": list(argv),
-                "script": script,
-            }
-        )
+        self._write(Header(VERSION, config, unix_s, now_s, tuple(argv), script))
 
     def add(self, now_s: float, event: Event, decision: Decision) -> None:
-        self._write(
-            {
-                "now": now_s,
-                "event": event,
-                "phase": decision.state.phase.value,
-                "effects": decision.effects,
-                "reason": decision.reason,
-            }
-        )
+        self._write(Record.of(now_s, event, decision))
 
     def add_failover(
         self, now_s: float, inputs: FailoverInputs, term: int, state: JobState
     ) -> None:
         """Write what a new leader knows of the job when it takes over from another leader."""
-        self._write(
-            {
-                "now": now_s,
-                "event": failover_record.to_json(inputs, term),
-                "phase": state.phase.value,
-                "effects": [],
-                "reason": f"took over, term {term}",
-            }
-        )
+        self._write(Record(now_s, TookOver.of(term, inputs), state.phase, ()))
 
     def add_bucket_step(self, now_s: float, step: int) -> None:
-        """Write which step is the newest one in the object storage. No decision depends on it."""
-        event = {"type": IN_BUCKET, "step": step}
-        self._write({"now": now_s, "event": event, "phase": "", "effects": [], "reason": ""})
+        """Write which step is the newest one in the object storage."""
+        self._write(Record(now_s, InBucket(step), None, ()))
 
     def add_giving_up(self, now_s: float, reason: str) -> None:
         """Write why the agent ends without a decision. Otherwise the job would seem to run."""
-        event = {"type": GAVE_UP}
-        self._write({"now": now_s, "event": event, "phase": "", "effects": [], "reason": reason})
+        self._write(Record(now_s, GaveUp(), None, (), reason))
 
-    def _write(self, line: dict[str, object]) -> None:
-        data = _encode(line) + b"\n"
+    def _write(self, line: Header | Record) -> None:
+        data = msgspec.json.encode(line) + b"\n"
         if len(self.unwritten) <= MAX_UNWRITTEN_BYTES:  # only a full disk loses lines
             self.unwritten += data
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-import io
 import os
 import pty
 import socket
@@ -16,8 +15,11 @@ from pathlib import Path
 import pyte
 import pytest
 
+from resilient.control import events as ev
+from resilient.control.model import Wait, WaitKind
 from resilient_run.output.console import Console
 from resilient_run.output.status import SOCKET_NAME, StatusServer
+from tests.unit.report.journals import Job
 
 STATUS = {
     "steps": {0: 41, 1: 42}, "total_steps": 1262, "loss": 0.25, "since_s": 1.0, "world_size": 2,
@@ -61,12 +63,34 @@ def _read_to_the_end(terminal: int) -> str:
         data += more
 
 
-def test_nothing_is_drawn_elsewhere() -> None:
-    stream = io.StringIO()
-    console = Console(stream)
+def test_a_recovery_is_told_from_the_decisions(tmp_path: Path, capfd) -> None:
+    job, console = Job(tmp_path / "journal.jsonl", num_ranks=2, num_spares=0), Console()
+    job.on_decision = lambda *told: console.tell(*told, step=0)
+    job.ready_all(1.0)
+    job.enter(1.0, joined_s=1.1, restored_s=1.2)
+    job.die(3.0, rank=1, step=0)
+    job.feed(3.0, ev.WorkerStepped(job.worker(0), 0, 1))  # late, so the recovery goes on
+    job.interrupt(3.1, 0, 1)  # the cause is decided now, and the plan later
+    job.ready_all(3.2)
+    job.enter(3.2, joined_s=3.3, restored_s=3.4)
+    job.step_all(3.5, 2)
+    waits = ev.Decision(job.state, reason="too few", wait=Wait(WaitKind.NODES, "nodes", None))
+    console.tell(job.state, ev.TimePassed(), waits, 4.0, 0)
+    console.close()
+    assert capfd.readouterr().err.replace("resilient-run: ", "").splitlines() == [
+        "step 0: rank 1 was killed by signal 9",
+        "generation 1, after rank 1 died (SIGKILL): 2 ranks continue from step 1 (from the memory "
+        "of rank 0)",
+        "step 1 is committed, 500 ms later",
+        "too few",
+    ]
+
+
+def test_nothing_is_drawn_elsewhere(capfd) -> None:
+    console = Console()
     console.show(STATUS)
     console.close()
-    assert stream.getvalue() == ""
+    assert capfd.readouterr().err == ""
 
 
 @pytest.mark.security

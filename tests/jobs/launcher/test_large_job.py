@@ -41,7 +41,8 @@ def start(num_nodes: int, directory: Path) -> tuple[int, int]:
                 events.append(leader.Local(ev.StoreOpened(effect.generation, "host", 1)))
     journal.close()
     read = read_journal(journal.path)
-    assert sum(len(its.effects_of("StartWorker")) for its in read.records) == NUM_SLOTS * num_nodes
+    effects = [type(effect) for record in read.records for effect in record.effects]
+    assert effects.count(ev.StartWorker) == NUM_SLOTS * num_nodes
     assert summarize(read).world_size == NUM_SLOTS * num_nodes
     return Path(journal.path).stat().st_size, num_written
 

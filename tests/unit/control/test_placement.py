@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import random
 from collections.abc import Callable
@@ -29,7 +28,6 @@ from resilient.control.model import (
     WorkerReport,
 )
 from resilient.control.ranks import iterate
-from resilient.ipc import wire
 from resilient.rendezvous import codec
 from tests.scenarios.scenario import Scenario, show_effect, show_slot
 
@@ -594,7 +592,7 @@ def test_what_happened_can_be_decided_again() -> None:
     world = stages_on_four_nodes()
     state, effects = coordinator.initial(world.config), []
     for now_s, event in world.events:
-        read = wire.event_from_json(json.loads(json.dumps(msgspec.to_builtins(event))))
+        read = msgspec.json.decode(msgspec.json.encode(event), type=ev.Event)
         decision = coordinator.step(state, read, now_s)
         state = decision.state
         effects += decision.effects

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import socket
 from typing import Any, get_args
 from unittest.mock import Mock
@@ -19,6 +18,7 @@ from resilient.control.model import (
     Fault,
     FaultKind,
     Outcome,
+    Phase,
     Plan,
     RankRun,
     ResumeKind,
@@ -28,6 +28,7 @@ from resilient.control.model import (
     Worker,
 )
 from resilient.ipc import wire
+from resilient.report.journal import Record, parse_record
 from resilient_run.workers.process import WorkerProcess
 from tests.unit.control.test_coordinator import EXAMPLES
 
@@ -164,29 +165,14 @@ def test_the_order_to_start_does_not_grow_with_the_ranks() -> None:
 
 
 @pytest.mark.parametrize("event", EXAMPLES.values(), ids=lambda event: type(event).__name__)
-def test_an_event_goes_through_json_and_comes_back(event: ev.Event) -> None:
-    line = json.dumps(msgspec.to_builtins(event))
-    back = wire.event_from_json(json.loads(line))
+def test_an_event_goes_through_the_journal_and_comes_back(event: ev.Event) -> None:
+    record = parse_record(msgspec.json.encode(Record(0.0, event, Phase.RUNNING, ())))
+    assert record is not None
+    back = record.event
     assert back == event and type(back) is type(event)
     for name in ("worker", "slot"):
         if hasattr(event, name):
             assert type(getattr(back, name)) is type(getattr(event, name))
-
-
-@pytest.mark.parametrize(
-    "value",
-    [
-        {},
-        {"type": "Nothing"},
-        {"type": "WorkerJoined", "worker": ["n0", 1]},
-        {"type": "WorkerJoined", "worker": ["n0", "1"], "generation": 1},
-        {"type": "WorkerJoined", "worker": "n0", "generation": 1},
-    ],
-    ids=str,
-)
-def test_a_wrong_event_is_refused(value: dict[str, Any]) -> None:
-    with pytest.raises(wire.WireError):
-        wire.event_from_json(value)
 
 
 PLAN = Plan(1, (RankRun("n0", 0, 0, 1),), ("127.0.0.1", 1), RESUME_POINT)
@@ -212,8 +198,8 @@ EFFECTS: list[ev.Effect] = [
 
 @pytest.mark.parametrize("effect", EFFECTS, ids=lambda effect: type(effect).__name__)
 def test_every_effect_can_be_written_to_the_journal(effect: ev.Effect) -> None:
-    value = json.loads(json.dumps(msgspec.to_builtins(effect)))
-    assert value["type"] == type(effect).__name__
+    record = Record(0.0, ev.TimePassed(), Phase.RUNNING, (effect,))
+    assert parse_record(msgspec.json.encode(record)) == record
 
 
 def test_every_effect_is_tried() -> None:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,13 +15,15 @@ from resilient.control import events as ev
 from resilient.control.job import coordinator
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import Config, ErrorInfo, JobState, Phase, StateCopy, Worker
+from resilient.report.journal import VERSION, Header, Record
 
 NODE = "a"
 ROOT = Path(__file__).resolve().parents[3]
+HEADER = Header(VERSION, Config(), start_unix_s=1.0, now_s=0.0, argv=("resilient-run",))
 
 
-def line(value: dict[str, Any]) -> bytes:
-    return json.dumps(value).encode() + b"\n"
+def line(value: object) -> bytes:
+    return msgspec.json.encode(value) + b"\n"
 
 
 def code_without_a_reader(arguments: Sequence[str]) -> int:
@@ -50,24 +51,18 @@ class Job:
         self.path = path
         self.num_ranks = num_ranks
         self.parallel: Parallel | None = None
+        self.on_decision: Callable[..., None] = lambda *_: None
         self.state: JobState = coordinator.initial(Config(**config))
-        header = {"version": 3, "config": {}, "start_unix_s": 1.0, "argv": ["resilient-run"]}
-        path.write_bytes(line(header))
+        path.write_bytes(line(msgspec.structs.replace(HEADER, config=Config(**config))))
         self.feed(0.0, ev.NodeJoined(NODE, num_ranks))
         self.feed(0.1, ev.StoreOpened(self.state.num_restarts, "127.0.0.1", 1000))
 
     def feed(self, now_s: float, event: ev.Event) -> tuple[ev.Effect, ...]:
         decision = coordinator.step(self.state, event, now_s)
+        self.on_decision(self.state, event, decision, now_s)
         self.state = decision.state
-        record = {
-            "now": now_s,
-            "event": msgspec.to_builtins(event),
-            "phase": self.state.phase.value,
-            "effects": [msgspec.to_builtins(effect) for effect in decision.effects],
-            "reason": decision.reason,
-        }
         with self.path.open("ab") as file:
-            file.write(line(record))
+            file.write(line(Record.of(now_s, event, decision)))
         return decision.effects
 
     @property

@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import msgspec
 import pytest
 
 from resilient.control import events as ev
 from resilient.control.cluster import leader
 from resilient.control.job import failover
-from resilient.control.model import Config, Outcome, Status, Worker, WorkerReport
-from resilient.ipc.wire import WireError
-from resilient.report import failover_record
+from resilient.control.model import Config, Outcome, Phase, Status, Worker, WorkerReport
+from resilient.report.journal import Record, TookOver, parse_record
 from tests.components.rendezvous.test_codec import archive, plan, seeds
 from tests.simulation.run import run
 
@@ -33,11 +33,19 @@ def told() -> failover.FailoverInputs:
     )
 
 
+def read_back(
+    inputs: failover.FailoverInputs, change: dict[str, Any]
+) -> failover.FailoverInputs | None:
+    """Write the line, change values in its event, and return the inputs that are read from it."""
+    line = json.loads(msgspec.json.encode(Record(0.0, TookOver.of(4, inputs), Phase.RUNNING, ())))
+    for name, value in change.items():
+        (line["event"] if name == "published" else line["event"]["reported"])[name] = value
+    record = parse_record(json.dumps(line).encode())
+    return record.event.inputs if record and isinstance(record.event, TookOver) else None
+
+
 def test_it_comes_back() -> None:
-    line = json.loads(json.dumps(failover_record.to_json(told(), 4)))
-    assert line["type"] == "TookOver" and line["term"] == 4
-    assert line["plan"]["generation"] == 7
-    assert failover_record.from_json(line) == told()
+    assert read_back(told(), {}) == told()
 
 
 @pytest.mark.parametrize("seed", seeds(12, 3))
@@ -57,8 +65,7 @@ def test_every_failover_of_a_simulated_cluster_is_resumed_the_same(
     run(seed)
     assert seen
     for config, now_s, state, given in seen:
-        line = json.loads(json.dumps(failover_record.to_json(given, 1)))
-        back = failover_record.from_json(line)
+        back = read_back(given, {})
         assert back == given
         assert back.resume(config, now_s).state == state
 
@@ -75,8 +82,7 @@ def test_every_failover_of_a_simulated_cluster_is_resumed_the_same(
     ],
 )
 def test_what_is_none_is_refused(change: dict[str, Any]) -> None:
-    with pytest.raises(WireError):
-        failover_record.from_json({**failover_record.to_json(told(), 4), **change})
+    assert read_back(told(), change) is None
 
 
 def test_who_begins_a_job_takes_nothing_over() -> None:

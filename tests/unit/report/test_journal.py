@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 
 import pytest
 
 from resilient.control import events as ev
+from resilient.control.model import FaultKind, Phase
 from resilient.errors import ConfigError
 from resilient.report import find_journal, read_journal, summarize, summary_text
-from tests.unit.report.journals import Job, line
+from tests.unit.report.journals import HEADER, Job, line
 
 
 def written(path: Path) -> bytes:
@@ -27,10 +29,22 @@ def test_every_record_is_typed(tmp_path: Path) -> None:
     num_lines = written(path).count(b"\n")
     journal = read_journal(str(path))
     assert len(journal.records) == num_lines - 1
-    assert journal.num_unreadable == 0
+    assert journal.damaged_lines == ()
     assert journal.records[0].event == ev.NodeJoined("a", 4)
-    assert all(record.event is not None for record in journal.records)
-    assert journal.header["argv"] == ["resilient-run"]
+    assert journal.header == HEADER
+
+
+def test_a_line_has_the_faults_and_the_cause_of_its_decision_if_there_are_any(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "journal.jsonl"
+    lines = [json.loads(text) for text in written(path).splitlines()[1:]]
+    assert [its["event"]["type"] for its in lines if "faults" in its] == ["WorkerExited"]
+    assert [its["event"]["type"] for its in lines if "cause" in its] == ["WorkerInterrupted"]
+    assert all("effects" in its for its in lines)
+    died, *_, decided = read_journal(str(path)).records[-4:]
+    assert [(fault.kind, fault.rank) for fault in died.faults] == [(FaultKind.DIED, 2)]
+    assert (decided.cause, decided.phase) == (died.faults[0], Phase.RESTORING)
 
 
 def test_cut_at_any_byte(tmp_path: Path) -> None:
@@ -44,13 +58,13 @@ def test_cut_at_any_byte(tmp_path: Path) -> None:
         path.write_bytes(data[:cut])
         journal = read_journal(str(path))
         assert len(journal.records) == data[:cut].count(b"\n") - 1, cut
-        assert journal.num_unreadable == 0
+        assert journal.damaged_lines == ()
         assert summary_text(summarize(journal))
 
 
 def test_cut_inside_the_header(tmp_path: Path) -> None:
     path = tmp_path / "journal.jsonl"
-    header = line({"version": 3})
+    header = line(HEADER)
     for cut in range(len(header) - 1):
         path.write_bytes(header[:cut])
         with pytest.raises(ConfigError, match="not a journal"):
@@ -65,10 +79,8 @@ def test_a_line_in_the_middle_that_does_not_read_is_counted(tmp_path: Path) -> N
     lines = data.splitlines(keepends=True)
     path.write_bytes(b"".join([*lines[:4], b"\x00\xff{\n", *lines[4:]]))
     journal = read_journal(str(path))
-    assert journal.num_unreadable == 1
+    assert journal.damaged_lines == (5,)
     assert len(journal.records) == len(lines) - 1
-    numbers = [record.line for record in journal.records]
-    assert numbers == [2, 3, 4, *range(6, len(lines) + 2)], "those of the file, without line 5"
     assert "damaged lines in the journal: 1" in summary_text(summarize(journal))
 
 
@@ -77,44 +89,36 @@ def test_a_damaged_end_of_any_size_is_not_read(tmp_path: Path) -> None:
     num_lines = written(path).count(b"\n")
     os.truncate(path, 1 << 40)  # sparse
     journal = read_journal(str(path))
-    assert (len(journal.records), journal.num_unreadable) == (num_lines - 1, 1)
+    assert (len(journal.records), len(journal.damaged_lines)) == (num_lines - 1, 1)
     path.write_bytes(b"")
     os.truncate(path, 1 << 40)
     with pytest.raises(ConfigError, match="not a journal"):
         read_journal(str(path))
 
 
-def test_an_event_of_a_newer_version_is_passed_over(tmp_path: Path) -> None:
-    path = tmp_path / "journal.jsonl"
-    path.write_bytes(
-        line({"version": 3})
-        + line({"now": 1.0, "event": {"type": "Teleported"}, "phase": "running", "effects": []})
-    )
-    (record,) = read_journal(str(path)).records
-    assert record.event is None
-    assert record.unread == "", "that is no mistake"
-    assert record.phase == "running"
-
-
 @pytest.mark.parametrize(
-    ("event", "says"),
+    "change",
     [
-        ({"type": "WorkerReady", "worker": 5}, "bad WorkerReady: "),
-        ({"type": "Alike", "event": "x"}, ""),
-        ({"type": "Alike"}, ""),
-        ({"type": []}, ""),
-        (None, ""),
-        ("text", ""),
+        {"event": {"type": "Teleported"}},
+        {"event": {"type": "WorkerReady", "worker": 5}},
+        {"event": {"type": "Alike", "event": "x"}},
+        {"event": {"type": "Alike"}},
+        {"event": {"type": []}},
+        {"event": None},
+        {"event": "text"},
+        {"effects": [{}]},
+        {"effects": [{"type": "PublishPlan"}]},
+        {"phase": "other"},
+        {"faults": [{"kind": "died"}]},
     ],
+    ids=str,
 )
-def test_an_event_that_does_not_read(tmp_path: Path, event: object, says: str) -> None:
+def test_a_record_with_a_wrong_value_is_damaged(tmp_path: Path, change: dict[str, object]) -> None:
     path = tmp_path / "journal.jsonl"
-    path.write_bytes(
-        line({"version": 3}) + line({"now": 1.0, "event": event, "phase": "running", "effects": []})
-    )
-    (record,) = read_journal(str(path)).records
-    assert record.event is None
-    assert record.unread.startswith(says)
+    good = {"now": 1.0, "event": {"type": "TimePassed"}, "phase": "running", "effects": []}
+    path.write_bytes(line(HEADER) + line({**good, **change}) + line(good))
+    journal = read_journal(str(path))
+    assert (journal.damaged_lines, len(journal.records)) == ((2,), 1)
 
 
 def test_another_version(tmp_path: Path) -> None:
@@ -128,7 +132,7 @@ def test_the_newest_run_directory_is_found(tmp_path: Path) -> None:
     for age, name in enumerate(["none_new", "none_old"]):
         run = tmp_path / name
         run.mkdir()
-        (run / "journal.jsonl").write_bytes(line({"version": 3}))
+        (run / "journal.jsonl").write_bytes(line(HEADER))
         os.utime(run / "journal.jsonl", (1000 - age, 1000 - age))
     assert find_journal(str(tmp_path)) == str(tmp_path / "none_new" / "journal.jsonl")
     inside = str(tmp_path / "none_old")

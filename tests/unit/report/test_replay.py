@@ -9,16 +9,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import asdict
+from msgspec.structs import replace
 
 from resilient.cli import main
+from resilient.control import events as ev
 from resilient.control.job import coordinator
-from resilient.control.model import Config
+from resilient.control.model import Config, Outcome, Plan, RankRun, ResumeKind, ResumePoint, Worker
 from resilient.errors import ConfigError
 from resilient.report import read_journal
+from resilient.report.journal import VERSION
 from resilient.report.replay import brief
 from tests.simulation.mutants import resume_too_early
-from tests.unit.report.journals import Job, code_without_a_reader, line
+from tests.unit.report.journals import HEADER, Job, code_without_a_reader, line
 from tests.unit.report.record import RECORDED
 
 HOW = f"""today's coordinator decides otherwise than it did in a recorded job. To look at it:
@@ -39,7 +41,6 @@ def journal(tmp_path: Path) -> Path:
     job.enter(3.1, joined_s=3.2, restored_s=3.3)
     job.step_all(3.4, 41)
     job.finish(5.0, 60)
-    change(job.path, 1, lambda header: header.update(config=asdict(Config())))
     return job.path
 
 
@@ -69,7 +70,6 @@ def test_a_recorded_job_is_decided_as_it_was(capsys: pytest.CaptureFixture[str])
     assert code == 0, HOW + out
     assert "decisions: this release decides the same" in out
     assert "note:" not in out, HOW + out
-    assert "not compared" not in out, "every field of today is in it, and no other"
     text = RECORDED.read_text()
     assert '"status":-9,"step":5' in text, "the recorded job has a kill"
     assert text.count('"type":"PublishPlan"') == 2, "and a recovery"
@@ -120,57 +120,24 @@ def test_a_difference_in_the_effects(journal: Path, capsys: pytest.CaptureFixtur
     assert "differs in effects: 0 of them then, 1 today" in capsys.readouterr().out
 
 
-def test_texts_and_fields_of_other_releases_are_no_difference(
-    journal: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_texts_are_no_difference(journal: Path) -> None:
     number = line_of(journal, "WorkerExited")
-    effect = {"type": "AbortGeneration", "workers": [["a", 0], ["a", 1], ["a", 3]], "added": 1}
-    effect["reason"] = "said otherwise"  # and no "generation", as if that had been added since
-    change(journal, number, lambda record: record.update(effects=[effect], reason="in short"))
+    change(journal, number, lambda record: record["effects"][0].update(reason="said otherwise"))
+    change(journal, number, lambda record: record.update(reason="in short"))
     assert main(["replay", str(journal)]) == 0
-    out = capsys.readouterr().out.splitlines()
-    assert out[0] == (
-        "note: these fields exist in only one of the two releases, and are not compared: "
-        "AbortGeneration.added (once), AbortGeneration.generation (once)"
-    )
-    assert out[1].endswith("this release decides the same")
 
 
-def test_what_is_missing_everywhere_is_counted(
-    journal: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """An effect without its content, an event with more or less than it has today."""
-    for nth in range(2):
-        change(
-            journal,
-            line_of(journal, "PublishPlan", nth),
-            lambda record: [effect.pop("plan", None) for effect in record["effects"]],
-        )
+def test_another_effect_is_a_difference(journal: Path, capsys: pytest.CaptureFixture[str]) -> None:
     number = line_of(journal, "WorkerExited")
-    change(journal, number, lambda record: record["event"].update(mood="bad"))
-    change(journal, number, lambda record: record["event"].pop("note", None))
-    assert main(["replay", str(journal)]) == 0
-    note = capsys.readouterr().out.splitlines()[0]
-    assert note.startswith(
-        "note: these fields exist in only one of the two releases, and are not compared: "
-    )
-    assert "PublishPlan.plan (2 times)" in note
-    assert "WorkerExited.mood (once)" in note
-
-
-def test_an_effect_without_a_type_is_a_difference(
-    journal: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    number = line_of(journal, "WorkerExited")
-    change(journal, number, lambda record: record.update(effects=[{}]))
+    change(journal, number, lambda record: record.update(effects=[ev.OpenStore(7)]))
     assert main(["replay", str(journal)]) == 1
-    assert "effects[0].type: None then, AbortGeneration today" in capsys.readouterr().out
+    assert "effects[0]: OpenStore(generation=7) then, AbortGeneration(" in capsys.readouterr().out
 
 
 def test_the_first_ten_or_all(journal: Path, capsys: pytest.CaptureFixture[str]) -> None:
     num_records = len(journal.read_text().splitlines()) - 1
     for number in range(2, 2 + num_records):
-        change(journal, number, lambda record: record.update(phase="other"))
+        change(journal, number, lambda record: record.update(phase="collecting"))
     assert main(["replay", str(journal)]) == 1
     out = capsys.readouterr().out
     assert out.count("differs in phase") == 10
@@ -195,39 +162,20 @@ def test_a_core_that_fails_is_a_difference(
     monkeypatch.setattr(coordinator, "step", failing)
     assert main(["replay", str(journal)]) == 1
     out = capsys.readouterr().out
-    assert "  today: raised an error" in out
-    assert "  differs in phase: stopping then, KeyError: 'no such thing' today" in out
+    assert "  then:  stopping\n" in out
+    assert "  today: raised an error\n    KeyError: 'no such thing'\n" in out
 
 
-# ---------------------------------------------------------------- other releases, other files
+# ---------------------------------------------------------------- other files
 
 
-def test_configuration_of_another_release(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_configuration_is_that_of_the_job(tmp_path: Path) -> None:
     job = Job(tmp_path / "journal.jsonl", num_spares=0)
     job.start()
     job.die(3.0, rank=1, step=40)
-    config = {"num_spares": 0, "num_moons": 2}
-    change(job.path, 1, lambda header: header.update(config=config))
     assert main(["replay", str(job.path)]) == 0
-    out = capsys.readouterr().out.splitlines()
-    assert out[0] == "note: options that this release does not have: num_moons"
-    assert out[1].startswith("note: new options, which have their defaults: grace_s, ")
-    assert len(out) == 3
     change(job.path, 1, lambda header: header["config"].update(num_spares=1))
-    assert main(["replay", str(job.path)]) == 1, "the configuration is the job's own"
-
-
-def test_events_that_are_not_known_are_counted(
-    journal: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    record = {"now": 6.0, "event": {"type": "MoonRose"}, "phase": "closed", "effects": []}
-    with journal.open("ab") as file:
-        file.write(line(record) * 2)
-    assert main(["replay", str(journal)]) == 0
-    out = capsys.readouterr().out
-    assert out.startswith("note: events that this release does not know, and leaves out: 2\n")
+    assert main(["replay", str(job.path)]) == 1
 
 
 def test_events_that_do_not_read_are_told_with_their_lines(
@@ -237,9 +185,7 @@ def test_events_that_do_not_read_are_told_with_their_lines(
     change(journal, number, lambda record: record["event"].update(worker="nobody"))
     assert main(["replay", str(journal)]) == 0
     note, last = capsys.readouterr().out.splitlines()
-    assert note.startswith(
-        f"note: damaged events, which are left out: 1: line {number}, bad WorkerExited: "
-    )
+    assert note == f"note: damaged lines, which are left out: 1: [{number}]"
     assert last == f"{number - 2} decisions: this release decides the same"
 
 
@@ -272,7 +218,7 @@ def test_the_exit_code_is_that_of_the_result_whoever_reads_on(
     journal: Path, every: list[str]
 ) -> None:
     number = line_of(journal, "WorkerExited")
-    change(journal, number, lambda record: record.update(phase="x" * 100_000))
+    change(journal, number, lambda record: record.update(phase="running"))
     assert code_without_a_reader(["replay", str(journal), *every]) == 1
     change(journal, number, lambda record: record.update(phase="stopping"))
     assert code_without_a_reader(["replay", str(journal), *every]) == 0
@@ -289,7 +235,7 @@ def test_torn_and_unreadable_lines(journal: Path, capsys: pytest.CaptureFixture[
     journal.write_bytes(whole + b"}{\n")
     assert main(["replay", str(journal)]) == 0
     out = capsys.readouterr().out
-    assert out.startswith("note: damaged lines, which are left out: 1\n")
+    assert out.startswith("note: damaged lines, which are left out: 1: ")
 
 
 @pytest.mark.parametrize(
@@ -297,19 +243,19 @@ def test_torn_and_unreadable_lines(journal: Path, capsys: pytest.CaptureFixture[
     [
         ({"argv": []}, "is not a journal"),
         ({"version": 99}, "is a journal of version 99"),
-        ({"version": 3}, "does not have the configuration of the job"),
-        ({"version": 3, "config": {"num_spares": "many"}}, "is damaged"),
-        ({"version": 3, "config": {"num_spares": -1}}, "must not be negative"),
+        ({"version": VERSION}, "missing required field `config`"),
+        ({"version": VERSION, "config": {"num_spares": "many"}}, "is damaged"),
+        (replace(HEADER, config=Config(num_spares=-1)), "must not be negative"),
     ],
 )
 def test_bad_files_are_one_line(
-    tmp_path: Path, header: dict[str, Any], says: str, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, header: object, says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "journal.jsonl"
     path.write_bytes(line(header))
     assert main(["replay", str(path)]) == 2
     captured = capsys.readouterr()
-    assert captured.out.replace("note:", "") == "" or "defaults" in captured.out
+    assert captured.out == ""
     assert captured.err.count("\n") == 1
     assert says in captured.err
 
@@ -339,19 +285,16 @@ def test_what_is_no_file_is_told_and_not_waited_for(
 
 
 def test_values_are_shown_in_one_short_line() -> None:
-    assert brief({"type": "Stop", "workers": [["a", 1]], "reason": "", "plan": None}) == (
-        "Stop(workers=[a/1])"
-    )
-    assert brief(list(range(20))) == "[0, 1, 2, 3, 4, 5, 6, 7, ... 12 more]"
+    stop = ev.Stop((Worker("a", 1),), Outcome.DRAINED, "")
+    assert brief(stop) == "Stop(workers=[a/1], outcome=drained)"
+    assert brief(tuple(range(20))) == "[0, 1, 2, 3, 4, 5, 6, 7, ... 12 more]"
     assert brief("one\n two") == "one two"
     assert len(brief("x" * 1000)) < 80
 
 
 def test_a_plan_is_shown_with_its_ranks_and_its_resume_point() -> None:
-    resume_point = {"kind": "memory", "step": 5, "sources": [[0, 0], [2, 2]]}
-    runs = [["a", 0, 0, 3]]
-    plan = {"generation": 4, "runs": runs, "store": ["a", 1], "resume_point": resume_point}
-    shown = brief({"type": "PublishPlan", "plan": plan})
+    plan = Plan(4, (RankRun("a", 0, 0, 3),), ("a", 1), ResumePoint.in_memory(5, (0, 2)))
+    shown = brief(ev.PublishPlan(plan))
     assert shown == "PublishPlan(plan=4[0=a/0 1=a/1 2=a/2] memory 5 from [0, 2])"
-    many = brief({**plan, "runs": runs * 100, "resume_point": {**resume_point, "sources": []}})
+    many = brief(Plan(4, plan.runs * 100, plan.store, ResumePoint(ResumeKind.MEMORY, 5)))
     assert many.endswith("... 292 more] memory 5")

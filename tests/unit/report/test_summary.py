@@ -10,7 +10,7 @@ from resilient.control import events as ev
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import FaultKind, Outcome, Phase, RankStack
 from resilient.report import Journal, Summary, read_journal, summarize, summary_text
-from tests.unit.report.journals import Job
+from tests.unit.report.journals import HEADER, Job, line
 
 
 @pytest.fixture
@@ -80,6 +80,26 @@ def test_detection_of_a_kill_from_outside_is_unknown(job: Job) -> None:
     assert "detect unknown, fence 10" in summary_text(summary_of(job))
 
 
+def test_a_time_from_the_clock_of_another_node_is_not_lost_time(job: Job) -> None:
+    job.start()
+    job.die(3.0, rank=0, step=40, began_s=-5000.0)
+    summary = summary_of(job)
+    assert (summary.recoveries[0].phases.detect_s, summary.lost_s) == (None, 0.0)
+
+
+def test_the_cause_is_the_one_on_which_the_coordinator_has_acted(tmp_path: Path) -> None:
+    """A death usually comes before an error, but this one happens after the cause is decided."""
+    job = Job(tmp_path / "journal.jsonl")
+    job.ready_all(1.0)  # no store is open for the next generation, so the recovery waits
+    job.fail(3.0, 1, 0, "mine.BadSample")
+    for rank in (0, 2, 3):
+        job.interrupt(3.1, rank, 0)
+    assert job.state.phase is Phase.COLLECTING
+    job.die(3.2, rank=2, step=0)
+    (recovery,) = summary_of(job).recoveries
+    assert [fault.rank for fault in (*recovery.causes, *recovery.collateral)] == [1, 2]
+
+
 def test_waiting_for_a_replacement_is_agreeing(tmp_path: Path) -> None:
     job = Job(tmp_path / "journal.jsonl", num_spares=0)
     job.start()
@@ -136,8 +156,8 @@ def test_hung_rank_is_the_one_that_had_to_be_killed(job: Job) -> None:
     assert recovery.phases.detect_s == pytest.approx(2.0)
     assert recovery.total_s == pytest.approx(9.4)
     text = summary_text(summary_of(job))
-    assert "rank 1 hung (stopped), at step 40: 9400 ms" in text
-    assert "ranks 0, 2, 3: waited" in text
+    assert "rank 1 hung (did not leave its generation in time), at step 40: 9400 ms" in text
+    assert text.count("also affected: rank 0: waited\n") == 1
 
 
 def test_a_hang_is_told_with_its_place(job: Job) -> None:
@@ -379,7 +399,7 @@ def test_unmodified_script_succeeds(tmp_path: Path) -> None:
 
 def test_empty_journal(tmp_path: Path) -> None:
     path = tmp_path / "journal.jsonl"
-    path.write_bytes(b'{"version":3}\n')
+    path.write_bytes(line(HEADER))
     summary = summarize(read_journal(str(path)))
     assert summary.num_steps == 0
     assert summary_text(summary).startswith("running")
@@ -387,7 +407,9 @@ def test_empty_journal(tmp_path: Path) -> None:
 
 def test_a_text_of_another_node_looks_like_no_line_of_the_report() -> None:
     reason = "lost\x1b[2J\ndone: 6400 steps"
-    summary = Summary(Journal(), outcome=Outcome.UNRECOVERABLE, reason=reason, health=(reason,))
+    summary = Summary(
+        Journal("", HEADER), outcome=Outcome.UNRECOVERABLE, reason=reason, health=(reason,)
+    )
     lines = summary_text(summary).splitlines()
     assert lines == [
         "health: lost\\x1b[2J",
