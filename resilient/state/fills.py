@@ -158,9 +158,7 @@ class Fills(TorchFunctionMode):
             name = getattr(func.__self__, "__name__", "")
         if name in _WITHOUT_VALUES or self._interception is None:
             return func(*args, **kwargs)
-        if self._watched and not self._has_used_watched:
-            storages = map(_storage_of, _tensors_in((args, kwargs)))
-            self._has_used_watched = any(its in self._watched for its in storages)
+        self._note_use_of_watched(args, kwargs)
         tensor = args[0] if args else kwargs.get("tensor")
         if (name in _FILLS or _pending) and plain_storage(tensor) is not None:
             if name in _VIEWS and (name != "__getitem__" or type(args[1]) is int):
@@ -170,14 +168,12 @@ class Fills(TorchFunctionMode):
                 handle = self._fill if name in _FILLS else _put_off
                 if (result := handle(name, func, tensor, args[1:], options)) is not None:
                     return result
-        for used in _tensors_in((args, kwargs)) if _unread else ():
-            storage = _storage_of(used)
-            for its in list(_unread) if storage is None else [storage]:  # it may wrap any tensor
-                _make_up(its)
-        result = func(*args, **kwargs)
-        if name == "empty" and "out" not in kwargs and _is_large(result) and not result.is_pinned():
-            _unread.add(result.untyped_storage())
-        return result
+        return _run(name, func, args, kwargs)
+
+    def _note_use_of_watched(self, args: Any, kwargs: Any) -> None:
+        if self._watched and not self._has_used_watched:
+            storages = map(_storage_of, _tensors_in((args, kwargs)))
+            self._has_used_watched = any(its in self._watched for its in storages)
 
     def _fill(self, name: str, func: Any, tensor: Tensor, args: Any, kwargs: Any) -> Tensor | None:
         """Put off a fill, or else run and record it. Return None for an unusual one."""
@@ -207,6 +203,18 @@ class Fills(TorchFunctionMode):
         return tensor
 
 
+def _run(name: str, func: Any, args: Any, kwargs: Any) -> Any:
+    """Run a call that is not put off, after making up for the writes to the tensors it uses."""
+    for used in _tensors_in((args, kwargs)) if _unread else ():
+        storage = _storage_of(used)
+        for its in list(_unread) if storage is None else [storage]:  # it may wrap any tensor
+            _make_up(its)
+    result = func(*args, **kwargs)
+    if name == "empty" and "out" not in kwargs and _is_large(result) and not result.is_pinned():
+        _unread.add(result.untyped_storage())
+    return result
+
+
 def _put_off(name: str, func: Any, tensor: Tensor, args: Any, kwargs: Any) -> Tensor | None:
     """Put off a method of a pending tensor and return its result, or return None."""
     needs_graph = torch.is_grad_enabled() and any(
@@ -218,17 +226,25 @@ def _put_off(name: str, func: Any, tensor: Tensor, args: Any, kwargs: Any) -> Te
         return _add_write(tensor, lambda target: func(target, *args, **kwargs))
     if name == "new_zeros" and not kwargs:  # `fully_shard` copies a shard into such a tensor
         return _add_write(tensor.new_empty(*args), Tensor.zero_)
-    if name == "copy_" and args and plain_storage(source := args[0]) is not None:
-        if source.shape == tensor.shape and source.untyped_storage() in _pending:
-            return _add_write(tensor, _copy_of(source))
-        if source.shape == tensor.shape and _covers(tensor) and not source.is_meta:
-            _pending[tensor.untyped_storage()] = ()  # the script loads pretrained weights
+    if name == "copy_" and args:
+        return _put_off_copy(tensor, args[0])
     if name in _CONVERSIONS and "memory_format" not in kwargs and tensor.is_contiguous():
         like = func(sample := tensor.new_empty(0), *args, **kwargs)
         if like is sample:
             return tensor
         if like.is_cuda or (like.is_cpu and tensor.is_cpu):
             return _add_write(like.new_empty(tensor.shape), _copy_of(tensor))
+    return None
+
+
+def _put_off_copy(tensor: Tensor, source: Any) -> Tensor | None:
+    """Put off `tensor.copy_(source)` if the source is pending, too. Otherwise, return None."""
+    if plain_storage(source) is None or source.shape != tensor.shape:
+        return None
+    if source.untyped_storage() in _pending:
+        return _add_write(tensor, _copy_of(source))
+    if _covers(tensor) and not source.is_meta:
+        _pending[tensor.untyped_storage()] = ()  # the script loads pretrained weights
     return None
 
 

@@ -53,12 +53,7 @@ def mark_of(value: Any, is_open: Callable[[Any], bool] = lambda value: True, dep
     if not depth or not is_open(value) or issubclass(kind, OPAQUE):
         return id(value)
     if issubclass(kind, Tensor):
-        version = 0 if value.is_inference() else version_of(value)
-        is_dense = kind is Tensor and value.layout is torch.strided and value.is_contiguous()
-        if not (is_dense and value.is_cpu):
-            return id(value), version
-        sample = value.detach().view(-1)[:: max(1, value.numel() // NUM_SAMPLED)]
-        return id(value), version, repr(sample.tolist())
+        return _mark_of_tensor(value)
     if issubclass(kind, numpy.ndarray):
         return id(value), _sample_of(numpy.asarray(value))
     if kind is numpy.random.Generator:
@@ -80,6 +75,16 @@ def mark_of(value: Any, is_open: Callable[[Any], bool] = lambda value: True, dep
         return [mark_of(item, is_open, depth - 1) for item in some]
     opened = some[:: len(some) // NUM_OPENED]
     return length, list(map(id, some)), [mark_of(item, is_open, depth - 1) for item in opened]
+
+
+def _mark_of_tensor(tensor: Tensor) -> tuple[Any, ...]:
+    """Return the identity and the version of a tensor, and some elements if they are at hand."""
+    version = 0 if tensor.is_inference() else version_of(tensor)
+    is_dense = type(tensor) is Tensor and tensor.layout is torch.strided and tensor.is_contiguous()
+    if not (is_dense and tensor.is_cpu):
+        return id(tensor), version
+    sample = tensor.detach().view(-1)[:: max(1, tensor.numel() // NUM_SAMPLED)]
+    return id(tensor), version, repr(sample.tolist())
 
 
 def items_of(value: Any) -> Any:

@@ -395,16 +395,18 @@ class MemoryCheckpoints:
             self.pace.copy_begins(step)
         if is_time and (begins or not self._role.is_needed):
             self._schedule(step, reports)
-        is_late, soon = step >= self._next, step + max(self._interval // 4, 1)
-        if _IMPOSSIBLE in statuses:
-            self._due = sys.maxsize  # in this generation, on all ranks
-        elif not self._role.is_sharded or not (is_late or self._pending):
-            self._due = self._next
-        elif step == self._first_step or (is_late and self._is_strict and self._has_arrived):
-            self._due = step
-        else:
-            self._due = soon if is_late else min(soon, self._next)
+        # If one rank has no memory, all ranks make no checkpoints in this generation.
+        self._due = sys.maxsize if _IMPOSSIBLE in statuses else self._next_agreement(step)
         return begins
+
+    def _next_agreement(self, step: int) -> int:
+        """Return the step of the next call of `agree`. If it is this step, the training waits."""
+        is_late, soon = step >= self._next, step + max(self._interval // 4, 1)
+        if not self._role.is_sharded or not (is_late or self._pending):
+            return self._next
+        if step == self._first_step or (is_late and self._is_strict and self._has_arrived):
+            return step
+        return soon if is_late else min(soon, self._next)
 
     def _schedule(self, step: int, reports: Sequence[Readiness]) -> None:
         """Choose the step of the next checkpoint."""

@@ -424,14 +424,7 @@ class RankState:
             data: msgspec.msgpack.decode(data, type=_Summary) if data else empty
             for data in set(found)
         }
-        complete = [its.checksums for its in distinct.values() if its.checksums is not None]
-        variants = {item for its in distinct.values() for item in its.buffers.items()}
-        buffers = Counter(key for key, _ in variants)
-        self._differing = self._differing.union(
-            (key for key, num_variants in buffers.items() if num_variants > 1),
-            *(its.differing for its in distinct.values()),
-            (key for its in complete for key, _ in its.items() ^ complete[0].items()),
-        )
+        self._differing |= _differing_in(distinct.values())
         for name, its in modules:
             its.sort(_fields_in(dict.fromkeys(self._differing), name))
         return [distinct[data] for data in found]
@@ -635,6 +628,18 @@ class RankState:
 def is_comparison_due(step: int) -> bool:
     """Return whether the ranks compare their values after this number of steps."""
     return step & (step - 1) == 0 or step % COMPARE_EVERY == 0
+
+
+def _differing_in(summaries: Collection[_Summary]) -> frozenset[str]:
+    """Return the keys of the values that differ between these summaries, or have done so before."""
+    complete = [its.checksums for its in summaries if its.checksums is not None]
+    variants = {item for its in summaries for item in its.buffers.items()}
+    buffers = Counter(key for key, _ in variants)
+    return frozenset[str]().union(
+        (key for key, num_variants in buffers.items() if num_variants > 1),
+        *(its.differing for its in summaries),
+        (key for its in complete for key, _ in its.items() ^ complete[0].items()),
+    )
 
 
 def _changes_since(

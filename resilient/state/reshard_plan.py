@@ -214,13 +214,7 @@ def overlaid(grids: Sequence[Grid]) -> Grid:
             first.splits,
             Holders([sorted({r for ranks in column for r in ranks}) for column in columns]),
         )
-    splits: list[Split] = []
-    for dim, size in enumerate(first.shape):
-        edges = {0, size}
-        for grid in grids:
-            split = grid.splits[dim]
-            edges.update(split.span(index)[1] for index in range(split.parts))
-        splits.append(Edges(tuple(sorted(edges)) if size else (0, 0)))
+    splits = [_overlaid_split(grids, dim) for dim in range(len(first.shape))]
     cells = []
     for spans in product(*([s.span(i) for i in range(s.parts)] for s in splits)):
         ranks: set[int] = set()
@@ -229,6 +223,16 @@ def overlaid(grids: Sequence[Grid]) -> Grid:
                 ranks.update(*(grid.holders.cells[cell] for cell in grid.touched(spans)))
         cells.append(sorted(ranks))
     return Grid(splits, Holders(cells))
+
+
+def _overlaid_split(grids: Sequence[Grid], dim: int) -> Split:
+    """Return the split of a dim that has an edge wherever one of the grids has one."""
+    size = grids[0].shape[dim]
+    edges = {0, size}
+    for grid in grids:
+        split = grid.splits[dim]
+        edges.update(split.span(index)[1] for index in range(split.parts))
+    return Edges(tuple(sorted(edges)) if size else (0, 0))
 
 
 # ---------------------------------------------------------------- boxes

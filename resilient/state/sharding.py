@@ -398,15 +398,10 @@ def _assign(
     return Holders([sorted(ranks) for ranks in owners])
 
 
-def _merge(tables: _Tables) -> Layouts:
-    """Return the sharding that all tables describe together.
-
-    Entries with the same name describe parts, or replicas, of the same tensor. The tables could not
-    show that two different tensors are meant. So the caller must use the names of the whole model.
-    """
+def _entries_by_name(tables: _Tables) -> dict[str, list[tuple[_Tensor, Grid]]]:
+    """Return the entries of each tensor, each with its grid on the ranks that have this table."""
     maps = _Maps()
     found: dict[str, list[tuple[_Tensor, Grid]]] = {}
-    aliases: dict[str, str] = {}
     wholes: dict[tuple[int, tuple[int, ...]], Grid] = {}
     for number, table in enumerate(tables.tables):
         ranks = [rank for rank, (index, _) in enumerate(tables.ranks) if index == number]
@@ -416,8 +411,6 @@ def _merge(tables: _Tables) -> Layouts:
         meshes = [
             list(dict.fromkeys(variant[i] for variant in variants)) for i in range(num_meshes)
         ]
-        for name, alias in table.aliases.items():
-            aliases.setdefault(name, alias)
         for tensor in table.tensors:
             if tensor.mesh < 0:
                 place = number, tensor.shape
@@ -433,9 +426,22 @@ def _merge(tables: _Tables) -> Layouts:
                     only=only,
                 )
             found.setdefault(tensor.name, []).append((tensor, grid))
+    return found
+
+
+def _merge(tables: _Tables) -> Layouts:
+    """Return the sharding that all tables describe together.
+
+    Entries with the same name describe parts, or replicas, of the same tensor. The tables could not
+    show that two different tensors are meant. So the caller must use the names of the whole model.
+    """
+    aliases: dict[str, str] = {}
+    for table in tables.tables:
+        for name, alias in table.aliases.items():
+            aliases.setdefault(name, alias)
     layouts: dict[str, TensorLayout] = {}
     overlaid: dict[tuple[int, ...], Grid] = {}
-    for name, entries in found.items():
+    for name, entries in _entries_by_name(tables).items():
         first = entries[0][0]
         for other, _ in entries[1:]:
             if (other.shape, other.dtype) != (first.shape, first.dtype):

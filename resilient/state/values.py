@@ -117,16 +117,21 @@ class Converter:
             return kind(parts.values())
         if kind in (dict, OrderedDict, Counter):
             return kind(parts)
-        if kind is defaultdict and value.default_factory in _BUILTIN_FACTORIES:
-            return defaultdict(value.default_factory, parts)
-        if kind is defaultdict and isinstance(value.default_factory, type):
-            factory = self._name_of(value.default_factory, path)
-            return {_KIND: "defaultdict", "factory": factory, "value": parts}
-        if kind is defaultdict and is_anchored:
-            return parts  # the object keeps its factory
+        if kind is defaultdict:
+            return self._plain_defaultdict(value, parts, path, is_anchored=is_anchored)
         if is_plain_object(value) or (isinstance(value, tuple) and hasattr(kind, "_fields")):
             return {_KIND: self._name_of(kind, path), "value": parts}
         return value  # `pack` accepts it or names it
+
+    def _plain_defaultdict(self, value: Any, parts: Any, path: str, *, is_anchored: bool) -> Any:
+        """Return the converted items of a defaultdict in a form that also restores its factory."""
+        factory = value.default_factory
+        if factory in _BUILTIN_FACTORIES:
+            return defaultdict(factory, parts)
+        if isinstance(factory, type):
+            return {_KIND: "defaultdict", "factory": self._name_of(factory, path), "value": parts}
+        # An anchored object keeps its factory. `pack` names any other one.
+        return parts if is_anchored else value
 
     def from_plain(self, value: Any, path: str) -> Any:
         """Return the objects for a result of `to_plain`. Dicts in the argument are changed.

@@ -73,10 +73,7 @@ class CarriedVariables:
             tree = ast.parse("".join(linecache.getlines(path)))
         except (SyntaxError, ValueError):  # the file has changed
             return
-        around = [node for node in ast.walk(tree) if _contains(node, line)]
-        function = next((its for its in reversed(around) if isinstance(its, ast.FunctionDef)), None)
-        inside = [] if function is None else around[around.index(function) :]
-        loops = [node for node in inside if isinstance(node, Loop)]
+        function, loops = _loops_around(tree, line)
         if function is None or not loops:
             return
         local = frame.f_locals
@@ -86,22 +83,13 @@ class CarriedVariables:
                 local.pop(name, None)
         live = _Liveness()
         live.before(function.body, frozenset())
+        # An object that an outer loop creates does not exist at `job.protect`.
+        made_late = _stored(loops[0], *(function.body if self._has_loop else ()))
         for loop in loops:
             for name in sorted(live.in_loops.get(loop, frozenset()) & values.keys()):
-                if id(values[name]) in self._ids:
-                    continue
-                first = _first_value(function, name, loop, tree)
-                if name in _stored(loop):
-                    if first and not _MAY_BEGIN_AGAIN.search(first):
-                        self._assigned[name] = first
-                elif self._is_changed(name, values[name], loop):
-                    shown = type(values[name]).__name__.lower() if name == "self" else name
-                    self._changed.add(shown)
-                    if name != "self" and has_tensors(values[name], self._is_open):
-                        self._with_tensors.add(name)
-                    # An object that an outer loop creates does not exist at `job.protect`.
-                    if name in _stored(*loops[:1], *(function.body if self._has_loop else ())):
-                        self._assigned[name] = "None"
+                if id(values[name]) not in self._ids:
+                    first = _first_value(function, name, loop, tree)
+                    self._note_if_carried(name, values[name], first, loop, made_late)
             if not self._place and (self._assigned or self._changed):
                 self._place = f"{path}:{loop.lineno}"
         self._has_loop = True
@@ -109,6 +97,20 @@ class CarriedVariables:
         is_asking = isinstance(loop, ast.For) and line <= (loop.iter.end_lineno or 0)
         if is_asking and (advice := _restarting(loop, live.in_bodies.get(loop, frozenset()))):
             self._counters.add(f"{path}:{loop.lineno}: {advice}")
+
+    def _note_if_carried(
+        self, name: str, value: Any, first: str, loop: Loop, made_late: Names
+    ) -> None:
+        """Note a live variable if the loop sets or changes it. For `first`, see `_first_value`."""
+        if name in _stored(loop):
+            if first and not _MAY_BEGIN_AGAIN.search(first):
+                self._assigned[name] = first
+        elif self._is_changed(name, value, loop):
+            self._changed.add(type(value).__name__.lower() if name == "self" else name)
+            if name != "self" and has_tensors(value, self._is_open):
+                self._with_tensors.add(name)
+            if name in made_late:
+                self._assigned[name] = "None"
 
     def _is_changed(self, name: str, value: Any, loop: Loop) -> bool:
         """Return whether the loop changes an unprotected object in place."""
@@ -202,6 +204,14 @@ class _Liveness:
             live = self.in_bodies[loop] - targets | (frozenset() if is_for else _read(head))
         self._after_jump, self.in_loops[loop] = outer, live
         return live | _read(head)
+
+
+def _loops_around(tree: ast.Module, line: int) -> tuple[ast.FunctionDef | None, list[Loop]]:
+    """Return the innermost function around a line, and its loops around it, outermost first."""
+    around = [node for node in ast.walk(tree) if _contains(node, line)]
+    function = next((its for its in reversed(around) if isinstance(its, ast.FunctionDef)), None)
+    inside = [] if function is None else around[around.index(function) :]
+    return function, [node for node in inside if isinstance(node, Loop)]
 
 
 def _contains(node: ast.AST, line: int) -> bool:

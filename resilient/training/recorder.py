@@ -170,11 +170,7 @@ class Recorder:
                     for path, its in _parts(name, state):
                         yield f"{path} of {names.get(param, param)}", Role.OPTIMIZER, path, its
             elif not isinstance(value, (Fields, Replicated)):  # those belong to the runtime
-                for path, its in _parts(name, value):
-                    if isinstance(its, Tensor) and its.is_floating_point() and its.numel() > 1:
-                        yield path, Role.ARRAY, f"the arrays of {name}", its
-                    else:
-                        yield path, Role.OBJECT, path, its
+                yield from _values_of_object(name, value)
         for param, path in names.items():
             owner = path.partition(".")[0]
             yield path, Role.PARAMETER, f"the parameters of {owner}", param
@@ -208,6 +204,15 @@ def _note_precision(layer: nn.Module | None, args: Any, output: Any) -> None:
         dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else dtype
         is_tf32 = dtype is torch.float32 and device != "cpu"
         _epsilons.add(_TF32_EPSILON if is_tf32 else torch.finfo(dtype).eps)
+
+
+def _values_of_object(name: str, value: Any) -> Iterator[tuple[str, Role, str, Any]]:
+    """Yield the same as `Recorder._values`, for an object that is no module and no optimizer."""
+    for path, its in _parts(name, value):
+        if isinstance(its, Tensor) and its.is_floating_point() and its.numel() > 1:
+            yield path, Role.ARRAY, f"the arrays of {name}", its
+        else:
+            yield path, Role.OBJECT, path, its
 
 
 def _parts(path: str, value: Any, depth: int = 6) -> Iterator[tuple[str, Any]]:

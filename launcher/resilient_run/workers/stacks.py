@@ -68,15 +68,7 @@ async def read(
     now_s = time.monotonic()
     stalls_s = [now_s - process.page.read().progress_ns / 1e9 for process in asked]
     sizes = {process.logs.stacks: size(process.logs.stacks) for process in asked}
-    # A process that is stopped does not answer, and one that is just starting would be killed.
-    answering = [
-        process
-        for process in asked
-        if not diagnostics.is_stopped(process.pid) and _handles_signal(process.pid)
-    ]
-    for process in answering:
-        process.kill(STACKS_SIGNAL)
-    await _wait_written({p.logs.stacks: sizes[p.logs.stacks] for p in answering})
+    await _ask_for_stacks(asked, sizes)
     found = []
     unclear = {}
     for process, stall_s in zip(asked, stalls_s, strict=True):
@@ -97,6 +89,19 @@ async def read(
         replace(stack, function=names[stack.rank], waits=True) if stack.rank in names else stack
         for stack in found
     )
+
+
+async def _ask_for_stacks(processes: list[WorkerProcess], sizes: dict[str, int]) -> None:
+    """Signal the processes, and wait until their files have grown beyond these sizes."""
+    # A process that is stopped does not answer, and one that is just starting would be killed.
+    answering = [
+        process
+        for process in processes
+        if not diagnostics.is_stopped(process.pid) and _handles_signal(process.pid)
+    ]
+    for process in answering:
+        process.kill(STACKS_SIGNAL)
+    await _wait_written({p.logs.stacks: sizes[p.logs.stacks] for p in answering})
 
 
 async def _unfinished_collectives(
@@ -149,14 +154,7 @@ def parse(text: str, rank: int) -> RankStack | None:
 
     None: the output has no stack.
     """
-    # The kernel gives a signal to the main thread, unless this thread blocks it.
-    threads = _THREAD.split(text)
-    main = next((thread for thread in threads if thread.startswith("Current")), threads[-1])
-    frames = []
-    for file, line, function in _FRAME.findall(main):
-        if file.startswith(_LAUNCHER_DIRECTORY):
-            break  # what follows has started the script
-        frames.append((file, line, function))
+    frames = _frames_of_script(text)
     if not frames:
         return None
     user = next((i for i, frame in enumerate(frames) if _is_users(frame[0])), None)
@@ -178,6 +176,19 @@ def parse(text: str, rank: int) -> RankStack | None:
     elif function == "<module>":
         function = ""
     return RankStack(rank, function, f"{os.path.basename(file)}:{line}", waits)
+
+
+def _frames_of_script(text: str) -> list[tuple[str, str, str]]:
+    """Return the file, line and function of each frame of the main thread, innermost first."""
+    # The kernel gives a signal to the main thread, unless this thread blocks it.
+    threads = _THREAD.split(text)
+    main = next((thread for thread in threads if thread.startswith("Current")), threads[-1])
+    frames = []
+    for file, line, function in _FRAME.findall(main):
+        if file.startswith(_LAUNCHER_DIRECTORY):
+            break  # what follows has started the script
+        frames.append((file, line, function))
+    return frames
 
 
 def place_of_crash(path: str) -> str:
