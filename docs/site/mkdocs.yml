@@ -42,6 +42,10 @@ nav:
       - GPU emulator: emulator.md
       - Benchmarks: benchmarks.md
       - Dependencies: dependencies.md
+  - Internals:
+      - One batch: internals/batch.md
+      - One tensor: internals/tensor.md
+      - One SIGKILL: internals/sigkill.md
   - API reference: api.md
   - Glossary: glossary.md
   - Changes: changelog.md

@@ -1,0 +1,65 @@
+"""The pages in docs/internals name only code that exists, and each fits on two screens.
+
+In these pages, a code span is a file if it ends with ".py". It is a name if it has only identifiers
+and dots. A name belongs to the file that was named last before it. Other spans, such as calls of
+the script and options, are not checked.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGES = ROOT / "resilient", ROOT / "launcher" / "resilient_run"
+PAGES = sorted((ROOT / "docs" / "internals").glob("*.md"))
+MAX_LINES, MAX_COLUMNS = 80, 120
+
+
+@functools.cache
+def names_in(path: Path) -> set[str]:
+    """Return the functions and classes of a file, and its methods as "Class.method"."""
+    kinds = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef
+    names = set()
+    for node in ast.parse(path.read_text()).body:
+        if isinstance(node, kinds):
+            names.add(node.name)
+        if isinstance(node, ast.ClassDef):
+            names |= {f"{node.name}.{its.name}" for its in node.body if isinstance(its, kinds)}
+    return names
+
+
+def missing_in(text: str) -> list[str]:
+    """Return the files and the names that a page mentions, and that do not exist."""
+    missing, file, names = [], "no file", set()
+    for span in re.findall(r"`([^`]+)`", re.sub(r"(?s)```.*?```", "", text)):
+        if span.endswith(".py"):
+            paths = [package / span for package in PACKAGES if (package / span).is_file()]
+            file, names = span, names_in(paths[0]) if paths else set()
+            if not paths:
+                missing.append(span)
+        elif re.fullmatch(r"[\w.]+", span) and span not in names:
+            missing.append(f"{span} in {file}")
+    return missing
+
+
+def test_a_wrong_file_or_name_is_found() -> None:
+    text = "`training/job.py`: `Job.protect`, `Job.gone`, `job.protect()`. `gone.py`: `Job`."
+    assert missing_in(text) == ["Job.gone in training/job.py", "gone.py", "Job in gone.py"]
+    assert [page.stem for page in PAGES] == ["batch", "sigkill", "tensor"]
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_every_file_and_name_exists(page: Path) -> None:
+    assert missing_in(page.read_text()) == []
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_a_page_fits_on_two_screens(page: Path) -> None:
+    lines = page.read_text().splitlines()
+    assert len(lines) <= MAX_LINES, "shorten the way through the code, not its description"
+    assert [line for line in lines if len(line) > MAX_COLUMNS] == []
