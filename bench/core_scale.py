@@ -18,8 +18,9 @@ from resilient.control import events as ev
 from resilient.control.job import coordinator
 from resilient.control.mesh.layout import MeshLayout, Refusal, choose
 from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import Config, JobState, Phase, Plan, StateCopy, Worker
+from resilient.control.model import Config, Phase, Plan, StateCopy, Worker
 from resilient.control.ranks import from_ranks, full, spans
+from resilient.control.state import JobState
 
 NUM_NODES, NUM_SLOTS, NUM_STANDBY = 12_500, 8, 50
 DECISION_S = 0.5

@@ -17,17 +17,18 @@ from resilient.control.model import (
     ErrorInfo,
     Fault,
     FaultKind,
-    JobState,
     Outcome,
     Plan,
     RankStack,
     Slot,
     StateCopy,
     Wait,
+    WaitKind,
     Worker,
     WorkerReport,
 )
 from resilient.control.ranks import Spans, check_spans
+from resilient.control.state import JobState
 
 
 class Message(Struct, frozen=True, tag=True):
@@ -395,6 +396,25 @@ Event = (
     | TimePassed
     | Alike
 )
+
+ENDS_WAIT: dict[WaitKind, type[Event]] = {
+    WaitKind.NODES: NodeJoined,
+    WaitKind.LAST_CALL: NodeJoined,
+    WaitKind.NEWER_STEP: NodeJoined,
+    WaitKind.ORPHANS: NodeJoined,
+    WaitKind.WORKERS: WorkerReady,
+    WaitKind.RETURNED: WorkerInterrupted,
+    WaitKind.SCAN: Persisted,
+    WaitKind.STORE: StoreOpened,
+    WaitKind.RESTORE: WorkerRestored,
+    WaitKind.SCALE_UP: TimePassed,
+    WaitKind.LEAVE: WorkerInterrupted,
+    WaitKind.LAST_SOURCE: WorkerInterrupted,
+    WaitKind.LAST_WRITE: Persisted,
+    WaitKind.EXIT: WorkerExited,
+    WaitKind.KILL: WorkerExited,
+}
+"""The event for which each wait hopes. A fault or the time limit may end the wait instead."""
 
 # ---------------------------------------------------------------- effects
 

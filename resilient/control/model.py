@@ -1,4 +1,4 @@
-"""Data types of the decisions: slots, workers, plans, faults, and the state of the coordinator.
+"""Data types of the decisions: slots, workers, plans, faults and waits.
 
 All classes are frozen. A decision returns a new state and never changes the old one, so the
 simulator, the tests and a replayed journal can repeat any decision. All times are in seconds of the
@@ -7,7 +7,7 @@ caller's monotonic clock.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, KeysView, Mapping
+from collections.abc import Iterable, KeysView
 from enum import Enum
 from functools import cached_property
 from math import prod
@@ -24,9 +24,7 @@ from resilient.control.ranks import (
     check_spans,
     from_ranks,
     from_spans,
-    has,
     iterate,
-    show,
     spans,
 )
 from resilient.errors import ConfigError
@@ -536,128 +534,32 @@ class Config(Struct, frozen=True):
             )
 
 
-class WorkerState(Struct, frozen=True):
-    """What the coordinator knows of one living worker.
-
-    Attributes:
-        slot: None for a spare.
-        generation: the generation that the worker is in, or has left last; -1 before the first one.
-        state_copies: the copies of the state that the worker reported when it left its generation.
-            Empty while it is in a generation.
-        killed: the worker was sent SIGKILL, and the coordinator waits for its end.
-    """
-
-    status: Status = Status.STARTING
-    slot: Slot | None = None
-    generation: int = -1
-    state_copies: tuple[StateCopy, ...] = ()
-    killed: bool = False
-
-
-def unranked_state_of(report: WorkerReport, taken: Container[Slot | None] = ()) -> WorkerState:
-    """Return the state of a worker without a rank. If another worker has its slot, it becomes a
-    spare."""
-    slot = None if report.slot in taken else report.slot
-    status = Status.READY if report.status is Status.FINISHED else report.status
-    return WorkerState(status, slot, report.generation, report.state_copies)
-
-
 Group: TypeAlias = tuple[Ranks, tuple[StateCopy, ...]]
 """A set of ranks that have the same copies of the state."""
 
 
-class Roster(Struct, frozen=True):
-    """What the members of the current plan are doing, as sets of ranks.
-
-    Each living rank is in exactly one of the sets that are named like the values of `Status`. A
-    rank in none of these sets has no process any more. Sets keep a decision about 80,000 ranks as
-    fast as one about a few.
-
-    Attributes:
-        killed: living ranks that were sent SIGKILL.
-        lost: ranks whose node has left the job. Their process and their slot are gone.
-        state_copies: the copies that ranks reported when they left the generation. A rank is in at
-            most one of the groups, and in none if it has no copy or is still inside.
-    """
-
-    starting: Ranks = 0
-    ready: Ranks = 0
-    entered: Ranks = 0
-    joined: Ranks = 0
-    restored: Ranks = 0
-    finished: Ranks = 0
-    killed: Ranks = 0
-    lost: Ranks = 0
-    state_copies: tuple[Group, ...] = ()
-
-    @property
-    def alive(self) -> Ranks:
-        """The ranks that have a process, even if it was sent SIGKILL."""
-        return (
-            self.starting | self.ready | self.entered | self.joined | self.restored | self.finished
-        )
-
-    @property
-    def inside(self) -> Ranks:
-        """The ranks that are in the generation, and report when they leave it."""
-        return self.entered | self.joined | self.restored
-
-    @property
-    def waiting(self) -> Ranks:
-        """The ranks that can enter the next generation."""
-        return self.ready | self.finished
-
-    def of(self, status: Status) -> Ranks:
-        found: Ranks = getattr(self, status.value)
-        return found
-
-    def status_of(self, rank: int) -> Status | None:
-        return next((status for status in Status if has(self.of(status), rank)), None)
-
-    def state_copies_of(self, rank: int) -> tuple[StateCopy, ...]:
-        return next((held for ranks, held in self.state_copies if has(ranks, rank)), ())
-
-    def put(self, ranks: Ranks, status: Status, state_copies: tuple[StateCopy, ...] = ()) -> Roster:
-        """Set the status of these ranks, and the copies that they have."""
-        rest = self._before(ranks)
-        groups = rest.state_copies
-        if state_copies and ranks:
-            same = next((held for held, what in groups if what == state_copies), 0)
-            others = (group for group in groups if group[1] != state_copies)
-            groups = (*others, (same | ranks, state_copies))
-        changes = {status.value: rest.of(status) | ranks}
-        return replace(rest, state_copies=groups, **changes)
-
-    def without(self, ranks: Ranks) -> Roster:
-        """Remove these ranks, because their processes have ended."""
-        return replace(self._before(ranks), killed=self.killed & ~ranks)
-
-    def _before(self, ranks: Ranks) -> Roster:
-        """Remove these ranks from all statuses and from all groups of copies."""
-        others = ~ranks
-        groups = ((held & others, what) for held, what in self.state_copies)
-        return replace(
-            self,
-            **{status.value: self.of(status) & others for status in Status},
-            state_copies=tuple(group for group in groups if group[0]),
-        )
-
-    def __repr__(self) -> str:
-        sets = {status.value: self.of(status) for status in Status}
-        sets |= {"killed": self.killed, "lost": self.lost}
-        shown = [f"{name}={show(ranks)}" for name, ranks in sets.items() if ranks]
-        shown += [f"{show(ranks)} hold {held}" for ranks, held in self.state_copies]
-        return f"Roster({'; '.join(shown)})"
-
-
 class WaitKind(Enum):
-    """The reasons for which a job waits."""
+    """The name of a wait. `events.ENDS_WAIT` has the event that ends each of them in time."""
 
-    NODES = "nodes"
+    NODES = "nodes"  # there are fewer nodes or ranks than the minimum
+    LAST_CALL = "last call"  # the start waits for nodes beyond the minimum
+    NEWER_STEP = "newer step"  # unreachable nodes may have a newer step than all others
+    ORPHANS = "orphans"  # the last generation may still train on unreachable nodes
+    WORKERS = "workers"  # workers have not reached the train function yet
+    RETURNED = "returned"  # the workers of a node that is back are still in their old generation
+    SCAN = "scan"  # a worker looks for the newest checkpoint on disk
+    STORE = "store"  # the TCPStore of the next generation is not open yet
+    RESTORE = "restore"  # the ranks restore the state
+    SCALE_UP = "scale-up"  # standby nodes are ready, but the generation is too young to end it
+    LEAVE = "leave"  # the ranks leave the aborted generation
+    LAST_SOURCE = "last source"  # the same, in the extra time for the only copies of the state
+    LAST_WRITE = "last write"  # the newest step is written to disk before the job ends
+    EXIT = "exit"  # processes end by themselves
+    KILL = "kill"  # processes end after SIGKILL
 
 
 class Wait(Struct, frozen=True):
-    """The reason why the job does not train at the moment.
+    """The wait of the coordinator. It has at most one at a time, and no other time limit.
 
     Attributes:
         text: completes the sentence "waiting until 12:04:10 for ...".
@@ -667,191 +569,3 @@ class Wait(Struct, frozen=True):
     kind: WaitKind
     text: str
     until_s: float | None
-
-
-class JobState(Struct, frozen=True):
-    """Everything that the coordinator remembers between two events.
-
-    Attributes:
-        nodes: number of slots of each node.
-        roster: what the members of the plan are doing.
-        unranked: living workers without a rank: spares, and replacements that are not ready yet.
-        incarnations: the incarnation of each node. Nodes that have left keep their last one.
-        losses: how often each node was lost.
-        num_asked_ranks: the number of slots of the `config.min_nodes` smallest nodes with which the
-            job began, including excluded slots. With a mesh, it is at most the size of the first
-            mesh.
-        next_number: the number of the next worker that starts.
-        plan: the plan of the current generation. In FORMING, it is the intended plan of generation
-            0.
-        stores: address of the TCPStore of each later generation, as far as it is open.
-        excluded: slots that must not get a rank.
-        unhealthy: excluded slots that a health check has excluded.
-        managed: a worker has reached `@resilient.train`. So the script has a train function.
-        parallel: the meshes that the train function allows; None if it asks for none.
-        committed_step: the newest step that any worker is known to have committed.
-        reached_step: the value of `committed_step` when the current generation began.
-        mismatch: why the state of all ranks was discarded. The next committed step resets it.
-        persisted_step: the newest step that is known to be complete on disk.
-        in_memory: the complete checkpoints in the memory of each node.
-        resume_steps: (generation, step) of the resume points so far. If a generation resumed from a
-            step, all later steps of older generations were given up. Entries that rule out nothing
-            more are removed.
-        usual_step_s: the measured time of a step, from which some limits are derived; None before
-            it is known.
-        began_s: when the current generation was published, or an unmodified script was started.
-        unreachable_nodes: nodes whose lease ended while workers lived there. They may return with a
-            newer state.
-        ranks_possibly_training: ranks that were in the generation when the lease of their node
-            ended.
-        checkpoint_scan_needed: ranks were lost with their nodes, and may have written a newer
-            checkpoint.
-        checkpoint_scan_done: a worker has looked for a newer checkpoint in this recovery.
-        checkpoint_scan_worker: the worker that is looking for it now.
-        commit_status_unknown: no rank is left that knows whether the last generation committed a
-            step.
-        orphans_until_s: from this time on, no unreachable node can train any more.
-        unreachable_deadline_s: how long to wait for unreachable nodes, if only they can have the
-            state.
-        newer_copy_deadline_s: how long to wait for unreachable nodes to return with a newer step,
-            before the job continues from an older checkpoint.
-        min_nodes_deadline_s: set while there are too few nodes: the time at which the job gives up.
-        last_call_over: the wait for nodes beyond the minimum is over. Only used at the start.
-        stepped: the current generation has committed a step.
-        faults: the faults of the current recovery, in the order in which they were noticed.
-        stacks: stacks of the ranks of the current generation, which were read because of a fault.
-        root_cause: the root cause of the latest recovery, or of the end of the job.
-        errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
-            reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
-            the exit status, the line of the script).
-        deaths: number of deaths of each slot since the last committed step.
-        can_have_spares: False if a spare has ended with NEEDS_RANK.
-        num_without_progress: number of generations in a row that ended without a committed step.
-        num_restarts: number of restarts of an unmodified script.
-        num_scale_ups: restarts whose only reason was a new node. `--max-restarts` does not count
-            them.
-        draining: the signal that asked the whole job to stop.
-        drain_requested_nodes: nodes that were asked to leave the job. The others are enough to
-            continue.
-        released_nodes: nodes that were asked to leave, and may end now.
-        drain_by_s: when everything must have ended after a request to stop.
-        killed_by_s: when the ranks that were killed last must be gone.
-        persisting: the worker that writes the last step to disk, at the end of the job.
-        shard_writers: the workers that still write further shards of that step.
-        write_attempt: identifies the current attempt to write that step; see `events.Persist`.
-        outcome, outcome_reason: how the job ends, and why.
-        grace_extended: the ranks with the last copies of the state have got extra time to leave the
-            generation.
-        deadline_s: the time limit of the current phase; None without one.
-        finished: the job has ended, and no event has an effect any more.
-    """
-
-    config: Config
-    phase: Phase = Phase.FORMING
-    nodes: Mapping[str, int] = {}
-    incarnations: Mapping[str, int] = {}
-    losses: Mapping[str, int] = {}
-    num_asked_ranks: int = 1
-    next_number: int = 0
-    plan: Plan | None = None
-    roster: Roster = Roster()
-    unranked: Mapping[Worker, WorkerState] = {}
-    stores: Mapping[int, tuple[str, int]] = {}
-    excluded: frozenset[Slot] = frozenset()
-    unhealthy: frozenset[Slot] = frozenset()
-    managed: bool = False
-    parallel: Parallel | None = None
-    committed_step: int = 0
-    reached_step: int = 0
-    mismatch: Mismatch | None = None
-    persisted_step: int | None = None
-    in_memory: Mapping[str, tuple[StateCopy, ...]] = {}
-    resume_steps: tuple[tuple[int, int], ...] = ()
-    usual_step_s: float | None = None
-    began_s: float = 0.0
-    unreachable_nodes: frozenset[str] = frozenset()
-    ranks_possibly_training: Ranks = 0
-    checkpoint_scan_needed: bool = False
-    checkpoint_scan_done: bool = False
-    commit_status_unknown: bool = False
-    checkpoint_scan_worker: Worker | None = None
-    orphans_until_s: float | None = None
-    unreachable_deadline_s: float | None = None
-    newer_copy_deadline_s: float | None = None
-    min_nodes_deadline_s: float | None = None
-    last_call_over: bool = False
-    stepped: bool = False
-    faults: tuple[Fault, ...] = ()
-    stacks: tuple[RankStack, ...] = ()
-    root_cause: Fault | None = None
-    errors_seen: frozenset[tuple[int, str, str]] = frozenset()
-    deaths: Mapping[Slot, int] = {}
-    num_spare_deaths: int = 0
-    can_have_spares: bool = True
-    num_without_progress: int = 0
-    num_restarts: int = 0
-    num_scale_ups: int = 0
-    draining: int | None = None
-    drain_requested_nodes: frozenset[str] = frozenset()
-    released_nodes: frozenset[str] = frozenset()
-    drain_by_s: float | None = None
-    killed_by_s: float | None = None
-    persisting: Worker | None = None
-    shard_writers: frozenset[Worker] = frozenset()
-    write_attempt: int = 0
-    outcome: Outcome | None = None
-    outcome_reason: str = ""
-    grace_extended: bool = False
-    deadline_s: float | None = None
-    finished: bool = False
-
-    @property
-    def may_grow(self) -> bool:
-        """Return whether other nodes can join. Without a rendezvous, nodes have no incarnation."""
-        return self.config.max_nodes > 1 or any(self.incarnations.values())
-
-    @property
-    def min_world_size(self) -> int:
-        """Return the smallest number of ranks on which the user lets the job train.
-
-        Many scripts compute something else on fewer ranks, so this needs a permission. A range of
-        nodes allows as few ranks as its minimum has, whether nodes or single slots are missing.
-        """
-        if self.config.min_world_size is not None:
-            return self.config.min_world_size
-        mesh_has_minimum = self.parallel is not None and self.parallel.min_world_size > 1
-        return 1 if mesh_has_minimum or not self.config.replace else self.num_asked_ranks
-
-    def is_continued(self, state_copy: StateCopy) -> bool:
-        """Return whether the job has continued from the state in this copy.
-
-        A later generation may have resumed from an older step. Then the copy is of a branch that
-        the job has given up, and mixing both would corrupt the parameters.
-        """
-        step, generation = state_copy.step, state_copy.generation
-        return all(step <= resumed for later, resumed in self.resume_steps if later > generation)
-
-    def memory_of(self, node: str) -> tuple[StateCopy, ...]:
-        """Return the memory checkpoints of the node, without those that the job has given up."""
-        return tuple(filter(self.is_continued, self.in_memory.get(node, ())))
-
-    def member_state(self, rank: int) -> WorkerState | None:
-        """Return what is known of the member with that rank; None if its process has ended."""
-        status = self.roster.status_of(rank)
-        if status is None or self.plan is None:
-            return None
-        return WorkerState(
-            status,
-            self.plan.members[rank].slot,
-            self.plan.generation if self.plan.first_world_size else -1,
-            self.roster.state_copies_of(rank),
-            has(self.roster.killed, rank),
-        )
-
-    @property
-    def workers(self) -> Mapping[Worker, WorkerState]:
-        """All living workers. This builds a dictionary, so use it to describe a job and not for
-        decisions."""
-        members = self.plan.members if self.plan else ()
-        known = ((member.worker, self.member_state(member.rank)) for member in members)
-        return {**{w: state for w, state in known if state is not None}, **self.unranked}

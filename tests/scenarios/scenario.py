@@ -58,7 +58,7 @@ from resilient.control.model import (
     ErrorInfo,
     Fault,
     Harm,
-    JobState,
+    Outcome,
     Phase,
     RankStack,
     ResumePoint,
@@ -69,6 +69,7 @@ from resilient.control.model import (
     WorkerReport,
 )
 from resilient.control.ranks import from_spans, iterate
+from resilient.control.state import Ending, JobState
 
 NODE = "n0"
 
@@ -265,8 +266,9 @@ def _exited(line: Line, state: JobState) -> ev.Event:
 
 def _persisted(line: Line, state: JobState) -> ev.Event:
     """Return the answer to the newest attempt. The writer of a further shard names no step."""
-    note = "" if line.worker() in state.shard_writers else "disk full"
-    return ev.Persisted(line.worker(), line.number("step"), note, state.write_attempt)
+    ending = state.ending or Ending(Outcome.DONE)
+    note = "" if line.worker() in ending.shard_writers else "disk full"
+    return ev.Persisted(line.worker(), line.number("step"), note, ending.attempt)
 
 
 def _hung(line: Line, state: JobState) -> ev.Event:

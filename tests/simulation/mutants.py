@@ -27,24 +27,36 @@ from resilient.control import events as ev
 from resilient.control.cluster import leader, node
 from resilient.control.cluster import log as ch
 from resilient.control.events import Event
-from resilient.control.job import coordinator, failover, membership, policy, standby, transitions
+from resilient.control.job import (
+    coordinator,
+    ending,
+    failover,
+    membership,
+    policy,
+    recovery,
+    standby,
+    transitions,
+    waits,
+    workers,
+)
 from resilient.control.job import resume_point as resume_points
 from resilient.control.job.draft import DecisionDraft
 from resilient.control.job.membership import Membership
 from resilient.control.job.policy import FaultVerdict
 from resilient.control.model import (
     Group,
-    JobState,
     Outcome,
     Phase,
     ResumePoint,
     Slot,
     StateCopy,
     Status,
+    Wait,
+    WaitKind,
     Worker,
-    WorkerState,
 )
 from resilient.control.ranks import Ranks, from_ranks, iterate, spans
+from resilient.control.state import JobState, WorkerState
 from tests.simulation.faults.kinds import MESHES, settings
 from tests.simulation.run import Violation, run
 
@@ -394,7 +406,7 @@ def new_leader_misses_nobody(
 # ---------------------------------------------------------------- who may be in the next generation
 
 
-@mistake((transitions, "choose_members"), seed=4)
+@mistake((recovery, "choose_members"), seed=4)
 def gives_an_excluded_slot_a_rank(
     right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
@@ -402,7 +414,7 @@ def gives_an_excluded_slot_a_rank(
     return right(replace(state, excluded=frozenset()), **keywords)
 
 
-@mistake((transitions, "slots_of"), (standby, "slots_of"), seed=21)
+@mistake((transitions, "slots_of"), (workers, "slots_of"), (standby, "slots_of"), seed=21)
 def fills_excluded_slots(
     right: Callable[..., Iterator[Slot]], state: JobState, name: str
 ) -> Iterator[Slot]:
@@ -410,7 +422,7 @@ def fills_excluded_slots(
     return right(replace(state, excluded=frozenset()), name)
 
 
-@mistake((transitions, "choose_members"), seed=2)
+@mistake((recovery, "choose_members"), seed=2)
 def takes_in_more_than_the_most(
     right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
@@ -418,12 +430,12 @@ def takes_in_more_than_the_most(
     return right(replace(state, config=replace(state.config, max_nodes=10**6)), **keywords)
 
 
-@mistake((transitions, "_has_min_nodes"), seed=6)
+@mistake((recovery, "_too_few"), seed=6)
 def goes_on_below_the_minimum(
-    right: Callable[..., bool], draft: DecisionDraft, chosen: Membership, late: bool
-) -> bool:
+    right: Callable[..., str], state: JobState, chosen: Membership, *rest: Any
+) -> str:
     """The job continues with fewer nodes than the minimum."""
-    return chosen.world_size > 0
+    return "" if chosen.world_size else right(state, chosen, *rest)
 
 
 @mistake((membership, "_dense"), seed=21)
@@ -440,12 +452,12 @@ def gives_one_spare_two_ranks(
     return right(dict(extra), slot, ready=ready)
 
 
-@mistake((transitions, "staff"), (coordinator, "staff"), seed=8)
+@mistake((transitions, "staff"), (coordinator, "staff"), (recovery, "staff"), seed=8)
 def forgets_the_spares(right: Callable[..., None], *_: Any, **__: Any) -> None:
     """The job starts neither spares nor the workers of standby nodes."""
 
 
-@mistake((transitions, "choose_members"), seed=80, slow=True)
+@mistake((recovery, "choose_members"), seed=80, slow=True)
 def never_starts_a_replacement(
     right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
@@ -461,7 +473,7 @@ def takes_who_is_not_ready(
     return right(extra, slot, ready=True) or right(extra, slot, ready=False)
 
 
-@mistake((transitions, "_hand_over"), seed=2)
+@mistake((recovery, "_hand_over"), seed=2)
 def keeps_members_among_the_unranked(
     right: Callable[..., None], draft: DecisionDraft, *rest: Any
 ) -> None:
@@ -474,7 +486,7 @@ def keeps_members_among_the_unranked(
 # ---------------------------------------------------------------- from which step it goes on
 
 
-@mistake((transitions, "newest_resume_point"), seed=0)
+@mistake((recovery, "newest_resume_point"), seed=0)
 def resumes_one_step_too_early(
     right: Callable[..., Any], *held: Any, **known: Any
 ) -> ResumePoint | None:
@@ -483,7 +495,7 @@ def resumes_one_step_too_early(
     return resume_point and replace(resume_point, step=max(0, resume_point.step - 1))
 
 
-@mistake((transitions, "newest_resume_point"), seed=5)
+@mistake((recovery, "newest_resume_point"), seed=5)
 def resumes_from_the_oldest(
     right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
 ) -> ResumePoint | None:
@@ -496,7 +508,7 @@ def resumes_from_the_oldest(
     return right(oldest, **{**known, "persisted_step": None})
 
 
-@mistake((transitions, "newest_resume_point"), seed=2)
+@mistake((recovery, "newest_resume_point"), seed=2)
 def forgets_the_disk(
     right: Callable[..., ResumePoint | None], held: Any, **known: Any
 ) -> ResumePoint | None:
@@ -504,7 +516,7 @@ def forgets_the_disk(
     return right(held, **{**known, "persisted_step": None})
 
 
-@mistake((transitions, "newest_resume_point"), seed=5)
+@mistake((recovery, "newest_resume_point"), seed=5)
 def takes_everybody_for_a_source(
     right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
 ) -> ResumePoint | None:
@@ -525,22 +537,14 @@ def counts_an_abandoned_branch(
     return True
 
 
-@mistake((transitions, "_may_hold_more"), seed=10)
-def does_not_wait_for_sources(
-    right: Callable[..., bool],
-    draft: DecisionDraft,
-    resume_point: ResumePoint | None,
-    *,
-    needs_checkpoint: bool,
-) -> bool:
+@mistake((recovery, "_for_lost_nodes"), seed=10)
+def does_not_wait_for_sources(right: Callable[..., Wait | None], *_: Any) -> None:
     """The job gives up an unreachable node, although this node has the only copy of the state."""
-    return False
 
 
-@mistake((transitions, "_may_train_elsewhere"), seed=93)
-def does_not_wait_for_orphans(right: Callable[..., bool], draft: DecisionDraft) -> bool:
+@mistake((waits, "for_orphans"), seed=93)
+def does_not_wait_for_orphans(right: Callable[..., Wait | None], *_: Any) -> None:
     """No node of the last generation answers. The job takes all of them for dead."""
-    return False
 
 
 # ---------------------------------------------------------------- verdicts, bounds, the end
@@ -554,37 +558,37 @@ def loses_nodes_in_silence(
     draft.set(nodes={node: num for node, num in draft.state.nodes.items() if node != event.node})
 
 
-@mistake((DecisionDraft, "current"), seed=406, nodes=SEVERAL, slow=True)
-def hears_any_generation(right: Callable[..., bool], draft: DecisionDraft, generation: int) -> bool:
+@mistake((JobState, "is_current"), seed=406, nodes=SEVERAL, slow=True)
+def hears_any_generation(right: Callable[..., bool], state: JobState, generation: int) -> bool:
     """A report about an older generation counts for the current one."""
     return True
 
 
-@mistake((DecisionDraft, "enter"), seed=0)
+@mistake((DecisionDraft, "wait"), seed=0)
 def waits_without_a_bound(
-    right: Callable[..., None], draft: DecisionDraft, phase: Phase, timeout_s: float | None = None
+    right: Callable[..., None], draft: DecisionDraft, kind: WaitKind, text: str, timeout_s: Any
 ) -> None:
     """No phase of a recovery has a timeout."""
-    right(draft, phase)
+    right(draft, kind, text, None)
 
 
 @mistake((transitions, "_enforce"), seed=4)
 def never_kills_who_stays(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
     """A rank that does not leave the train function gets more time, without an end."""
-    draft.enter(Phase.STOPPING, draft.state.config.kill_timeout_s)
+    draft.wait(WaitKind.LEAVE, "", draft.state.config.kill_timeout_s)
 
 
 @mistake((transitions, "_enforce"), seed=491, nodes=SEVERAL, slow=True)
 def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
     """After the timeout, the job kills all ranks, and not only those that did not leave."""
     roster = draft.state.roster
-    right(draft, roster.alive & ~roster.killed if inside else inside)
+    right(draft, roster.alive & ~roster.killed)
 
 
 @mistake((transitions, "judge"), seed=62)
 def counts_an_error_twice(right: Callable[..., FaultVerdict], state: JobState) -> FaultVerdict:
     """The first occurrence of an error counts as a repetition."""
-    cause = policy.root_cause(state.faults)
+    cause = policy.root_cause(state.recovery.faults)
     if cause is not None and cause.error is not None:
         key = (cause.step, cause.error.type_name, cause.error.frame)
         state = replace(state, errors_seen=state.errors_seen | {key})
@@ -602,7 +606,7 @@ def forgets_that_a_step_was_made(
 def is_done_when_the_first_one_is(right: Callable[..., None], draft: DecisionDraft) -> None:
     """The job ends when the first rank has returned from the train function."""
     if draft.state.roster.of(Status.FINISHED):
-        transitions.close(draft, Outcome.DONE, "every rank has finished")
+        ending.close(draft, Outcome.DONE, "every rank has finished")
     else:
         right(draft)
 
@@ -612,25 +616,25 @@ def is_done_when_the_first_one_is(right: Callable[..., None], draft: DecisionDra
 _InMemory = Callable[[JobState, Membership], list[Group]]
 
 
-@mistake((transitions, "memory_checkpoints_for"), seed=2, memory_steps=4)
+@mistake((recovery, "memory_checkpoints_for"), seed=2, memory_steps=4)
 def uses_the_older_memory_checkpoint(right: _InMemory, state: JobState, chosen: Membership) -> Any:
     """The job continues from the older of the two memory checkpoints of a node."""
     return [(ranks, held[-1:]) for ranks, held in right(state, chosen)]
 
 
-@mistake((transitions, "memory_checkpoints_for"), seed=2, memory_steps=4)
+@mistake((recovery, "memory_checkpoints_for"), seed=2, memory_steps=4)
 def forgets_the_memory_checkpoints(right: _InMemory, state: JobState, chosen: Membership) -> Any:
     """The job ignores memory checkpoints."""
     return []
 
 
-@mistake((transitions, "memory_checkpoints_for"), seed=4, memory_steps=4)
+@mistake((recovery, "memory_checkpoints_for"), seed=4, memory_steps=4)
 def reads_the_memory_of_another_node(right: _InMemory, state: JobState, chosen: Membership) -> Any:
     """Rank 0 is asked to read a memory checkpoint that only another node has."""
     return [(1, held) for _, held in right(state, chosen)]
 
 
-@mistake((transitions, "memory_checkpoints_for"), seed=222, memory_steps=4, slow=True)
+@mistake((recovery, "memory_checkpoints_for"), seed=222, memory_steps=4, slow=True)
 def uses_an_abandoned_memory_checkpoint(
     right: _InMemory, state: JobState, chosen: Membership
 ) -> Any:

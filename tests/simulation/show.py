@@ -10,7 +10,8 @@ from typing import Any
 from msgspec import Struct, structs
 
 from resilient.control.cluster import log as ch
-from resilient.control.model import ErrorInfo, JobState, Plan, Slot, StateCopy, Worker, WorkerReport
+from resilient.control.model import ErrorInfo, Plan, Slot, StateCopy, Worker, WorkerReport
+from resilient.control.state import JobState
 from tests.simulation.faults.kinds import Settings
 
 

@@ -21,7 +21,8 @@ from resilient.control import events as ev
 from resilient.control.cluster import leader
 from resilient.control.cluster import log as ch
 from resilient.control.job import coordinator, failover
-from resilient.control.model import Config, JobState
+from resilient.control.model import Config
+from resilient.control.state import JobState
 from resilient.errors import (
     ConfigError,
     RendezvousClosed,

@@ -29,7 +29,8 @@ from resilient.control.cluster.liveness import judge_silence
 from resilient.control.cluster.log import NodeArrived
 from resilient.control.job import failover
 from resilient.control.job.slow_ranks import SlowRanks
-from resilient.control.model import Fault, FaultKind, JobState, Outcome, Phase, Plan
+from resilient.control.model import Fault, FaultKind, Outcome, Phase, Plan
+from resilient.control.state import JobState
 from resilient.errors import ConfigError, RendezvousError
 from resilient.rendezvous.tcp.handshake import job_key
 from resilient.report.copies import setbacks

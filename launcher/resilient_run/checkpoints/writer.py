@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from resilient.control.job.transitions import LAST_STEP_TIMEOUT_S
+from resilient.control.job.ending import LAST_STEP_TIMEOUT_S
 from resilient.ipc.node_memory import NodeMemory
 from resilient_run.network.peers import Connection
 from resilient_run.workers.process import ZygoteChannel

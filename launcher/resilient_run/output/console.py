@@ -19,18 +19,8 @@ from resilient.control import events as ev
 from resilient.control.job.coordinator import UNVERIFIED
 from resilient.control.job.policy import CONFIG_ERROR
 from resilient.control.job.resume_point import lost_text
-from resilient.control.model import (
-    ErrorInfo,
-    Fault,
-    FaultKind,
-    JobState,
-    Outcome,
-    Phase,
-    Plan,
-    ResumeKind,
-    WaitKind,
-    Worker,
-)
+from resilient.control.model import ErrorInfo, Fault, FaultKind, Outcome, Phase, Plan, ResumeKind, WaitKind, Worker
+from resilient.control.state import JobState
 from resilient.control.ranks import describe, from_ranks, from_spans, iterate
 from resilient.errors import ConfigError
 from resilient.report.journal import read_journal

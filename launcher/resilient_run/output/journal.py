@@ -20,7 +20,8 @@ import msgspec
 
 from resilient.control.events import Decision, Event
 from resilient.control.job.failover import FailoverInputs
-from resilient.control.model import Config, JobState
+from resilient.control.model import Config
+from resilient.control.state import JobState
 from resilient.report.journal import FILE_NAME, VERSION, GaveUp, Header, InBucket, Record, TookOver
 
 MAX_UNWRITTEN_BYTES = 16 << 20

@@ -24,8 +24,9 @@ from msgspec.structs import replace
 from resilient.control import events as ev
 from resilient.control.cluster import log as ch
 from resilient.control.job import coordinator, failover
-from resilient.control.model import Config, JobState, Outcome, Plan, Worker
+from resilient.control.model import Config, Outcome, Plan, Worker
 from resilient.control.ranks import from_ranks, spans
+from resilient.control.state import JobState
 
 Record = ch.Published | ch.Ordered | ch.Closed
 
@@ -277,7 +278,9 @@ class _Turn:
                     self.order(orders)
                     orders = []
                     assert self.state.job is not None
-                    self.write(ch.Closed(reason, outcome, cause, self.state.job.draining))
+                    drain = self.state.job.drain
+                    signum = None if drain is None else drain.signum
+                    self.write(ch.Closed(reason, outcome, cause, signum))
                 case ev.ExcludeSlot():
                     pass  # it is only for the journal and the console
                 case _:

@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from resilient.control.events import Effect, Event, Message
-from resilient.control.model import Fault, JobState, Outcome, Plan
+from resilient.control.model import Fault, Outcome, Plan
+from resilient.control.state import Durable
 
 
 class NodeArrived(Message, frozen=True):
@@ -77,7 +78,7 @@ class Published(Message, frozen=True):
     plan: Plan
     answered: Mapping[str, tuple[int, int]] = {}
     incarnations: Mapping[str, int] = {}
-    archive: JobState | None = None
+    archive: Durable | None = None
 
 
 class Ordered(Message, frozen=True):

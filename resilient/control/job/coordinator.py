@@ -15,6 +15,9 @@ alone. Some decisions depend on all ranks: whether every rank has reported, whet
 has a replacement, or whether a time limit has passed. These decisions are in transitions.py, and
 are made after every event.
 
+The job has at most one *wait* at a time: a value with a name and a time limit (`model.Wait`). When
+this limit has passed, the agent feeds `TimePassed`. There is no other timer.
+
     FORMING ──► RESTORING ──► RUNNING ──► CLOSED
                  ▲     │         │
                  │     └──► STOPPING ◄┘
@@ -22,7 +25,7 @@ are made after every event.
 
 FORMING: The job waits for its nodes, and starts a worker in each slot. The first generation begins
 when the workers have reached the train function. An unmodified script has no train function, so it
-runs in this phase, and all its processes are restarted after a fault.
+runs in this phase, and all its processes are restarted after a fault (script.py).
 
 RESTORING: The ranks create their process groups. Ranks that lack the state receive it from other
 ranks, or read a checkpoint. A fault in this phase leads to STOPPING, like a fault in the training.
@@ -34,14 +37,14 @@ STOPPING: The generation is aborted. Each rank leaves the train function, and re
 of the state it has. A rank that does not leave in time is killed. Then policy.py chooses the root
 cause, and decides whether the job continues.
 
-COLLECTING: The coordinator waits for replacements, and chooses the next members (membership.py) and
-the resume point (resume_point.py). If the job ends instead, a worker may first write the newest
-step to disk.
+COLLECTING: The coordinator waits for replacements, and chooses the next members and the resume
+point (recovery.py). If the job ends instead, a worker may first write the newest step to disk
+(ending.py).
 
 CLOSED: The outcome is decided. The job waits for its processes to end, and kills the late ones.
 
-The decisions keep these invariants. The simulator checks their consequences
-(tests/simulation/checks/checkers.py).
+The decisions keep the following promises, and the simulator checks their consequences
+(tests/simulation/checks). invariants.py checks the state itself after every event.
 
 1. A decision depends only on the arguments of `step`. So the journal is enough to repeat all
    decisions of a real job.
@@ -72,21 +75,24 @@ from msgspec.structs import replace
 
 from resilient.control import events as ev
 from resilient.control.events import Decision, Event
+from resilient.control.job import invariants
 from resilient.control.job.draft import DecisionDraft, describe_status
+from resilient.control.job.ending import note_written
+from resilient.control.job.membership import excluded_ranks
 from resilient.control.job.policy import explain, root_cause
-from resilient.control.job.transitions import (
+from resilient.control.job.recovery import continue_from
+from resilient.control.job.script import stop_script
+from resilient.control.job.stop_requests import handle_request, release_asked
+from resilient.control.job.transitions import advance, is_held_outside
+from resilient.control.job.workers import (
+    SIGTERM,
     abort,
-    advance,
-    close,
-    continue_from,
     count,
-    end,
     exclude,
-    is_held_outside,
     kill_hung,
     kill_late,
     staff,
-    terminate_group,
+    terminate_all,
 )
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import (
@@ -95,15 +101,14 @@ from resilient.control.model import (
     SIGKILL_STATUS,
     Config,
     FaultKind,
-    JobState,
     Outcome,
     Phase,
     Status,
+    WaitKind,
     Worker,
-    WorkerState,
-    unranked_state_of,
 )
 from resilient.control.ranks import Ranks, bit, from_ranks, from_spans, full, union
+from resilient.control.state import JobState, WorkerState, unranked_state_of
 
 LOST_DEVICE = "it can no longer use its device"
 UNVERIFIED = "its state may be corrupted"
@@ -134,16 +139,35 @@ def step(state: JobState, event: Event, now_s: float) -> Decision:
         return Decision(state, reason="the job has ended")
     draft = DecisionDraft(state, now_s)
     TABLE[type(event)][state.phase](draft, event)
-    advance(draft)
-    _release_asked(draft)
+    if not _is_one_of_many(state, draft, event):
+        advance(draft)
+    release_asked(draft)
+    after = draft.state
+    invariants.check(state, after, now_s)
     return Decision(
-        draft.state,
+        after,
         tuple(draft.effects),
-        draft.state.deadline_s,
+        after.deadline_s,
         "; ".join(draft.reasons) or "noted",
         tuple(draft.noted),
-        draft.state.root_cause if draft.state.root_cause is not state.root_cause else None,
+        after.root_cause if after.root_cause is not state.root_cause else None,
+        after.wait if after.wait != state.wait else None,
     )
+
+
+def _is_one_of_many(before: JobState, draft: DecisionDraft, event: Event) -> bool:
+    """Return whether the job waits for its first workers, and one of them that is not the last has
+    got ready.
+
+    To look for a plan takes time for every node. If it were done for each of these workers, the
+    start would be quadratic in the size of the job.
+    """
+    state, roster = draft.state, draft.state.roster
+    if not isinstance(event, ev.WorkerReady) or state.plan is None or draft.expired:
+        return False
+    is_same = state.waits_for(WaitKind.WORKERS) and state.parallel is before.parallel
+    starting = roster.starting & ~roster.killed & ~excluded_ranks(state.excluded, state.plan)
+    return is_same and bool(starting) and event.worker not in state.unranked
 
 
 Handler = Callable[[DecisionDraft, Any], None]
@@ -183,10 +207,10 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
         draft.own_unranked()[report.worker] = replace(
             known, state_copies=draft.usable(known.state_copies, known.generation)
         )
-        if draft.current(known.generation):
+        if draft.state.is_current(known.generation):
             # A rank of the last generation is back, and knows whether this generation has committed
             # a step.
-            draft.set(commit_status_unknown=False)
+            draft.set_generation(commit_status_unknown=False)
             if known.status in INSIDE:
                 inside |= _rank_bit(draft, report.worker)
             if _is_beyond_resume_point(draft, report.step):
@@ -197,11 +221,10 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     roster = draft.state.roster
     # The report of the node lists its ranks that are still in the generation. All its other ranks
     # have left the generation, and cannot train any more.
-    out = ranks & ~inside
+    draft.cannot_train(ranks & ~inside)
     draft.set(
         roster=replace(roster, lost=roster.lost & ~ranks),
         unreachable_nodes=draft.state.unreachable_nodes - {node},
-        ranks_possibly_training=draft.state.ranks_possibly_training & ~out,
     )
     draft.why(f"node {node} joined with {event.num_slots} slots")
     if draft.state.phase is Phase.FORMING and draft.state.plan is None:
@@ -219,10 +242,10 @@ def _joined_closed(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     inside = [
         report.worker
         for report in event.workers
-        if report.status in INSIDE and draft.current(report.generation)
+        if report.status in INSIDE and draft.state.is_current(report.generation)
     ]
     out = _ranks_on(draft, event.node) & ~union(_rank_bit(draft, worker) for worker in inside)
-    draft.set(ranks_possibly_training=draft.state.ranks_possibly_training & ~out)
+    draft.cannot_train(out)
 
 
 def _left_closed(draft: DecisionDraft, event: Leaving | ev.Alike) -> None:
@@ -232,8 +255,8 @@ def _left_closed(draft: DecisionDraft, event: Leaving | ev.Alike) -> None:
         generation, out = event.event.generation, from_spans(event.ranks)
     else:
         generation, out = event.generation, _rank_bit(draft, event.worker)
-    if draft.current(generation):
-        draft.set(ranks_possibly_training=draft.state.ranks_possibly_training & ~out)
+    if draft.state.is_current(generation):
+        draft.cannot_train(out)
 
 
 def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
@@ -260,47 +283,40 @@ def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
         draft.set(losses={**state.losses, node: state.losses.get(node, 0) + 1})
     ranks = _ranks_on(draft, node)
     roster = draft.state.roster
-    lost = draft.workers(ranks & roster.alive)
+    lost = draft.state.workers_of(ranks & roster.alive)
     if draft.state.phase is not Phase.CLOSED:
         draft.faults(FaultKind.NODE_LOST, lost, draft.state.committed_step, note=note)
     unranked = [w for w in draft.state.unranked if w.node == node]
     has_copies = state.memory_of(node) or any(_may_hold(state.unranked[w]) for w in unranked)
     if not event.certain and (lost or has_copies):
         # Only the lease has ended. The ranks of this node may still train and commit steps, so
-        # their state may become newer than all other copies. These limits say how long to wait for
-        # them.
-        config = state.config
-        draft.set(
-            unreachable_nodes=state.unreachable_nodes | {node},
-            ranks_possibly_training=state.ranks_possibly_training | (ranks & roster.inside),
-            orphans_until_s=draft.now_s + config.orphan_timeout_s + config.kill_timeout_s,
-            unreachable_deadline_s=draft.now_s
-            + config.orphan_timeout_s
-            + config.min_nodes_timeout_s,
-            newer_copy_deadline_s=draft.now_s + config.rendezvous_timeout_s,
-        )
-    if lost:
-        # The lost ranks may have written a checkpoint that no remaining rank knows of.
-        draft.set(checkpoint_scan_needed=True)
+        # their state may become newer than all other copies.
+        draft.set(unreachable_nodes=state.unreachable_nodes | {node}, cut_off_s=draft.now_s)
+        training = state.generation.ranks_possibly_training | (ranks & roster.inside)
+        draft.set_generation(ranks_possibly_training=training)
     draft.set(roster=replace(roster, lost=roster.lost | ranks))
     draft.drop([*lost, *unranked])
-    if not lost:
+    if lost:
+        _lose_ranks(draft, node, was_released=node in state.released_nodes)
+    else:
         _abort_without_donors(draft, unranked)
-        return
-    if draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
-        if node in state.released_nodes:
-            if not state.stepped:
-                # The node leaves on request, so this generation must not count as one without
-                # progress.
-                draft.set(num_without_progress=state.num_without_progress - 1)
-            abort(draft, f"node {node} leaves")
-        else:
-            abort(draft, f"node {node} is lost")
-    elif draft.state.phase is Phase.FORMING and not draft.state.managed:
+
+
+def _lose_ranks(draft: DecisionDraft, node: str, *, was_released: bool) -> None:
+    """End the generation, because ranks have gone with this node."""
+    state = draft.state
+    # The lost ranks may have written a checkpoint that no remaining rank knows of.
+    draft.set_recovery(scan_needed=True)
+    if state.phase in (Phase.RUNNING, Phase.RESTORING):
+        if was_released and not state.generation.stepped:
+            # The node leaves on request, so this generation must not count as one without progress.
+            draft.set(num_without_progress=state.num_without_progress - 1)
+        abort(draft, f"node {node} leaves" if was_released else f"node {node} is lost")
+    elif state.phase is Phase.FORMING and not state.managed:
         # An unmodified script cannot continue without some of its ranks. End all of them, so that
         # the script can start again.
-        draft.set(root_cause=root_cause(draft.state.faults))
-        terminate_group(draft, 15, f"node {node} is lost")
+        draft.set(root_cause=root_cause(state.recovery.faults))
+        stop_script(draft, f"node {node} is lost")
 
 
 def _is_dead(draft: DecisionDraft, node: str) -> None:
@@ -308,10 +324,8 @@ def _is_dead(draft: DecisionDraft, node: str) -> None:
     return."""
     state = draft.state
     if node in state.unreachable_nodes:
-        draft.set(
-            unreachable_nodes=state.unreachable_nodes - {node},
-            ranks_possibly_training=state.ranks_possibly_training & ~_ranks_on(draft, node),
-        )
+        draft.set(unreachable_nodes=state.unreachable_nodes - {node})
+        draft.cannot_train(_ranks_on(draft, node))
         draft.why(f"all processes of node {node} are known to be gone")
 
 
@@ -340,31 +354,20 @@ def _pace(draft: DecisionDraft, event: ev.PaceMeasured) -> None:
 
 
 def _delayed(draft: DecisionDraft, event: ev.OrdersDelayed) -> None:
-    """Extend the time limit of the phase by the delay. Otherwise ranks could be killed for not
+    """Extend the time limit of the wait by the delay. Otherwise ranks could be killed for not
     obeying an order that they could not read."""
-    if draft.state.deadline_s is not None:
-        draft.set(deadline_s=draft.state.deadline_s + event.delay_s)
+    wait = draft.state.wait
+    if wait is not None and wait.until_s is not None:
+        draft.set(wait=replace(wait, until_s=wait.until_s + event.delay_s))
         draft.why(f"the rendezvous took {event.delay_s:.1f} s to store the orders")
 
 
 def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
     """Note what is on disk. This may end the search for a checkpoint, or the job itself."""
     draft.know(persisted_step=event.step)
-    if draft.state.checkpoint_scan_worker == event.worker:
-        draft.set(
-            checkpoint_scan_worker=None, checkpoint_scan_needed=False, checkpoint_scan_done=True
-        )
-    if draft.state.persisting is None or event.attempt != draft.state.write_attempt:
-        return
-    has_failed = event.worker in draft.state.shard_writers and bool(event.note)
-    draft.set(shard_writers=draft.state.shard_writers - {event.worker})
-    if draft.state.persisting == event.worker or has_failed:
-        draft.set(persisting=None)
-        assert draft.state.outcome is not None
-        how = f"the newest step was not written to disk: {event.note}"
-        if event.step is not None:
-            how = f"step {draft.state.persisted_step} is on disk"
-        close(draft, draft.state.outcome, f"{draft.state.outcome_reason}; {how}")
+    if draft.state.recovery.scan_worker == event.worker:
+        draft.set_recovery(scan_worker=None, scan_needed=False, scan_done=True)
+    note_written(draft, event)
 
 
 def _in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
@@ -403,7 +406,7 @@ def _healthy(draft: DecisionDraft, event: ev.HealthRestored) -> None:
 def _ready(draft: DecisionDraft, event: ev.WorkerReady) -> None:
     """Note that a worker has reached the train function. The first one shows that the script has
     one."""
-    known = draft.worker(event.worker)
+    known = draft.state.worker(event.worker)
     if known is None or known.status is not Status.STARTING:
         return
     draft.know(persisted_step=event.persisted_step)
@@ -411,7 +414,6 @@ def _ready(draft: DecisionDraft, event: ev.WorkerReady) -> None:
     draft.change(event.worker, status=Status.READY)
     if draft.state.phase is Phase.FORMING and not draft.state.managed:
         draft.set(managed=True)
-        draft.enter(Phase.FORMING, draft.state.config.start_timeout_s)
         draft.why("the script has a train function")
 
 
@@ -443,7 +445,7 @@ def _of_ranks(handler: RanksHandler) -> Handler:
             _unranked_left(draft, reported)
             return
         plan = draft.state.plan
-        if plan is None or not draft.current(reported.generation):
+        if plan is None or not draft.state.is_current(reported.generation):
             return
         if isinstance(event, ev.Alike):
             handler(draft, reported, from_spans(event.ranks) & full(plan.world_size))
@@ -468,11 +470,8 @@ def _unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFai
     draft.change(reported.worker, status=Status.READY, state_copies=state_copies)
     if isinstance(reported, ev.WorkerFailed) and reported.error.ends_process:
         draft.kill([reported.worker], LOST_DEVICE, ENDS_WITHIN_S)
-    if draft.current(reported.generation):
-        draft.set(
-            ranks_possibly_training=draft.state.ranks_possibly_training
-            & ~_rank_bit(draft, reported.worker)
-        )
+    if draft.state.is_current(reported.generation):
+        draft.cannot_train(_rank_bit(draft, reported.worker))
 
 
 @_of_ranks
@@ -494,9 +493,10 @@ def _stepped(draft: DecisionDraft, event: ev.WorkerStepped, ranks: Ranks) -> Non
 
 def _count_step(draft: DecisionDraft, step: int) -> None:
     """Reset what is counted until the current generation commits a step."""
-    if not draft.state.stepped:
+    if not draft.state.generation.stepped:
         newer = frozenset(key for key in draft.state.errors_seen if key[0] >= step)
-        draft.set(stepped=True, deaths={}, errors_seen=newer, mismatch=None)
+        draft.set_generation(stepped=True)
+        draft.set(deaths={}, errors_seen=newer, mismatch=None)
         draft.why(f"step {step - 1} is committed in this generation")
 
 
@@ -552,7 +552,7 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
         # its broken connection before the agent reports the death. judge() finds the root cause
         # later.
         what = "a collective was interrupted" if event.in_collective else event.error.type_name
-        abort(draft, f"rank {draft.rank(event.worker)}: {what}")
+        abort(draft, f"rank {draft.state.rank_of(event.worker)}: {what}")
 
 
 def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
@@ -563,7 +563,7 @@ def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
     """
     state, mismatch = draft.state, event.error.mismatch
     assert state.plan is not None and mismatch is not None
-    if any(fault.kind is FaultKind.CORRUPTED for fault in state.faults):
+    if any(fault.kind is FaultKind.CORRUPTED for fault in state.recovery.faults):
         return  # every rank reports the same mismatch
     wrong = [member for member in state.plan.members if member.rank in mismatch.wrong_ranks]
     worker = wrong[0].worker if wrong else event.worker
@@ -581,7 +581,7 @@ def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
 
 def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     """Handle the end of a process in RUNNING, RESTORING, STOPPING and COLLECTING."""
-    known = draft.worker(event.worker)
+    known = draft.state.worker(event.worker)
     if known is None:
         return
     draft.know(event.step, event.persisted_step)
@@ -610,8 +610,8 @@ def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
         abort(draft, f"rank {member.rank} {describe_status(event.status)}")
     elif phase is Phase.COLLECTING and not known.killed:
         # judge() has already run in this recovery, so this death must be counted here.
-        count(draft, draft.state.faults[-1:])
-        draft.set(root_cause=draft.state.root_cause or root_cause(draft.state.faults))
+        count(draft, draft.state.recovery.faults[-1:])
+        draft.set(root_cause=draft.state.root_cause or root_cause(draft.state.recovery.faults))
 
 
 def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerState) -> None:
@@ -625,7 +625,7 @@ def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerSt
         # Every other spare would end at the same line of the script.
         draft.set(can_have_spares=False)
     elif known.slot is None:
-        draft.set(num_spare_deaths=draft.state.num_spare_deaths + 1)
+        draft.set_generation(num_spare_deaths=draft.state.generation.num_spare_deaths + 1)
         if draft.state.phase is Phase.RUNNING:
             staff(draft, event.worker.node)
     else:
@@ -649,7 +649,7 @@ def _abort_without_donors(draft: DecisionDraft, gone: Iterable[Worker]) -> None:
 
 def _exited_forming(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     """Handle the end of a process before the first generation has begun."""
-    known = draft.worker(event.worker)
+    known = draft.state.worker(event.worker)
     if known is None:
         return
     draft.know(event.step, event.persisted_step)
@@ -669,25 +669,22 @@ def _exited_forming(draft: DecisionDraft, event: ev.WorkerExited) -> None:
         note=event.note,
         error=event.error,
     )
-    draft.set(root_cause=root_cause(draft.state.faults))
+    draft.set(root_cause=root_cause(draft.state.recovery.faults))
     draft.drop([event.worker])
     if draft.state.managed:
         # No rank trains yet, so only this worker is replaced.
-        count(draft, draft.state.faults[-1:])
+        count(draft, draft.state.recovery.faults[-1:])
         if event.status == 0:
             draft.why("a process ended with exit code 0 before it called the train function")
     else:
-        rank = draft.state.faults[-1].rank
-        terminate_group(draft, 15, f"rank {rank} {describe_status(event.status)}")
+        rank = draft.state.recovery.faults[-1].rank
+        stop_script(draft, f"rank {rank} {describe_status(event.status)}")
 
 
 def _exited_closed(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     """Handle the end of a process after the outcome of the job was decided."""
-    draft.set(
-        ranks_possibly_training=draft.state.ranks_possibly_training
-        & ~_rank_bit(draft, event.worker)
-    )
-    known = draft.worker(event.worker)
+    draft.cannot_train(_rank_bit(draft, event.worker))
+    known = draft.state.worker(event.worker)
     if known is None:
         return
     member = draft.member(event.worker)
@@ -708,17 +705,20 @@ def _exited_closed(draft: DecisionDraft, event: ev.WorkerExited) -> None:
 def _fail_closed(draft: DecisionDraft) -> None:
     """End all processes, because one script has failed after the training. Any launcher does
     this."""
-    draft.set(outcome=Outcome.SCRIPT_FAILED, root_cause=draft.state.faults[-1])
-    for worker in draft.living():
-        draft.do(ev.TerminateWorker(worker))
-    draft.enter(Phase.CLOSED, draft.state.config.grace_s)
+    draft.set(root_cause=draft.state.recovery.faults[-1])
+    draft.set_ending(outcome=Outcome.SCRIPT_FAILED)
+    terminate_all(draft, SIGTERM)
 
 
 def _hung_closed(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     """Handle ranks that were told that the training is over, and do not return from main()."""
-    known = ((worker, draft.worker(worker)) for worker in event.workers)
+    known = ((worker, draft.state.worker(worker)) for worker in event.workers)
     living = [worker for worker, k in known if k and not k.killed]
-    if not draft.current(event.generation) or draft.state.outcome is not Outcome.DONE or not living:
+    if (
+        not draft.state.is_current(event.generation)
+        or draft.state.outcome is not Outcome.DONE
+        or not living
+    ):
         return
     draft.do(ev.DumpStacks(tuple(living)))
     details = {"began_s": event.began_s, "status": SIGKILL_STATUS, "note": event.note}
@@ -730,7 +730,7 @@ def _hung_closed(draft: DecisionDraft, event: ev.WorkersHung) -> None:
 def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     """Handle the first report that ranks make no progress: read all stacks, then abort the
     generation."""
-    if not draft.current(event.generation) or not event.workers:
+    if not draft.state.is_current(event.generation) or not event.workers:
         return
     roster = draft.state.roster
     draft.know(event.step)
@@ -739,7 +739,7 @@ def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     draft.fault(
         FaultKind.HUNG, event.workers[0], event.step, began_s=event.began_s, note=event.note
     )
-    draft.do(ev.DumpStacks(tuple(draft.workers(roster.alive & ~roster.killed))))
+    draft.do(ev.DumpStacks(tuple(draft.state.workers_of(roster.alive & ~roster.killed))))
     # A process under SIGSTOP cannot leave the generation. To wait for it would only delay the
     # others, so kill it now. But if all ranks inside are stopped, they may have the only copies of
     # the state. Then they get the usual time, because somebody may continue them.
@@ -752,8 +752,8 @@ def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
 
 def _slow(draft: DecisionDraft, event: ev.WorkerSlow) -> None:
     """Replace the process of a slow rank. All ranks have the same state, so nothing is lost."""
-    rank = draft.rank(event.worker)
-    if not event.replace or not draft.current(event.generation) or rank is None:
+    rank = draft.state.rank_of(event.worker)
+    if not event.replace or not draft.state.is_current(event.generation) or rank is None:
         return
     details = {"status": SIGKILL_STATUS, "note": event.note}
     draft.fault(FaultKind.SLOW, event.worker, draft.state.committed_step, **details)
@@ -770,149 +770,36 @@ def _hung_stopping(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     """
     inside = draft.inside()
     stopped = draft.bits(event.stopped) & inside
-    if not stopped or not draft.current(event.generation) or not draft.state.managed:
+    if not stopped or not draft.state.is_current(event.generation) or not draft.state.managed:
         return
-    if stopped != inside or is_held_outside(draft):
+    if stopped != inside or is_held_outside(draft.state):
         kill_hung(draft, stopped, "stopped")
 
 
 def _hung_forming(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     """Handle workers that hang before they reach the train function."""
-    known = ((w, draft.worker(w)) for w in event.workers)
+    known = ((w, draft.state.worker(w)) for w in event.workers)
     living = [w for w, k in known if k and not k.killed and k.status is Status.STARTING]
-    if not draft.current(event.generation) or not living:
+    if not draft.state.is_current(event.generation) or not living:
         return
     draft.fault(FaultKind.HUNG, living[0], 0, began_s=event.began_s, note=event.note)
-    draft.set(root_cause=root_cause(draft.state.faults))
+    draft.set(root_cause=root_cause(draft.state.recovery.faults))
     draft.do(ev.DumpStacks(tuple(living)))
     if not draft.state.managed:
-        terminate_group(draft, 15, "no progress during the hang timeout")
+        stop_script(draft, "no progress during the hang timeout")
         return
     kill_late(draft, living, "hung before it reached the train function")
 
 
 def _stacks_read(draft: DecisionDraft, event: ev.StacksRead) -> None:
     """Keep the stacks until the cause of the fault is decided."""
-    if not draft.current(event.generation):
+    if not draft.state.is_current(event.generation):
         return
-    draft.set(stacks=(*draft.state.stacks, *event.stacks))
+    draft.set_recovery(stacks=(*draft.state.recovery.stacks, *event.stacks))
     cause = draft.state.root_cause
-    if cause is not None and cause in draft.state.faults:
+    if cause is not None and cause in draft.state.recovery.faults:
         # The cause was decided before the stacks came.
         draft.set(root_cause=explain(draft.state, cause))
-
-
-# ---------------------------------------------------------------- asked to stop
-
-
-def _drain(draft: DecisionDraft, event: ev.DrainRequested) -> None:
-    """Handle a request to stop the job, or one node of it.
-
-    A node leaves alone if the other nodes are enough to continue. Otherwise the whole job stops
-    after the current step and writes its state to disk. A second request kills everything at once.
-    """
-    if event.node in draft.state.drain_requested_nodes and not event.force:
-        return  # the node repeats its request, because it does not know that the leader has it
-    if not event.force and _can_do_without(draft.state, event.node):
-        draft.set(drain_requested_nodes=draft.state.drain_requested_nodes | {event.node})
-        draft.why(f"node {event.node} was asked to leave by signal {event.signum}")
-        return
-    if draft.state.draining is not None and not event.force:
-        return  # the whole job is stopping already
-    if not event.force and _is_done_without(draft.state, event.node):
-        draft.set(
-            drain_requested_nodes=draft.state.drain_requested_nodes | {event.node},
-            released_nodes=draft.state.released_nodes | {event.node},
-        )
-        draft.do(ev.Release(event.node, "asked to leave"))
-        draft.why(f"node {event.node} was asked to leave; every rank has finished")
-        return
-    first = draft.state.draining is None
-    if first:
-        drain_by_s = draft.now_s + draft.state.config.grace_s
-        draft.set(draining=event.signum, drain_by_s=drain_by_s)
-    if event.force:
-        managed = draft.state.managed
-        outcome = draft.state.outcome or (Outcome.DRAINED if managed else Outcome.SIGNALLED)
-        draft.kill(draft.living(), "asked to stop twice")
-        draft.set(outcome=outcome, persisting=None)
-        draft.enter(Phase.CLOSED, draft.state.config.kill_timeout_s)
-        draft.why("asked to stop twice: killing everything")
-    elif draft.state.phase is Phase.FORMING and draft.state.managed:
-        end(draft, Outcome.DRAINED, f"asked to stop by signal {event.signum}")
-    elif draft.state.phase is Phase.FORMING:
-        terminate_group(draft, event.signum, f"asked to stop by signal {event.signum}")
-    elif draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(draft, f"asked to stop by signal {event.signum}")
-    elif draft.state.phase is Phase.COLLECTING and draft.state.outcome is Outcome.DONE:
-        # The job has finished, and the last step is being written to disk. From now on, this may
-        # only take as long as the grace period.
-        end(draft, Outcome.DRAINED, f"asked to stop by signal {event.signum}")
-    elif draft.state.phase is Phase.CLOSED and draft.state.deadline_s is None:
-        draft.set(outcome=Outcome.SIGNALLED)  # the training has finished, but the script has not
-        for worker in draft.living():
-            draft.do(ev.TerminateWorker(worker, event.signum))
-        draft.enter(Phase.CLOSED, draft.state.config.grace_s)
-
-
-SIGTERM = 15
-
-
-def _can_do_without(state: JobState, node: str) -> bool:
-    """Return whether the job can continue if this node leaves, with all nodes that were asked
-    before."""
-    others = state.nodes.keys() - state.drain_requested_nodes - {node}
-    has_begun = state.managed and state.phase is not Phase.CLOSED
-    if node in state.nodes and state.plan is not None and node not in state.plan.nodes:
-        # A standby node has no rank, so the job does not need it. This holds even if the nodes that
-        # train cannot be reached at the moment.
-        return has_begun and state.may_grow and state.draining is None
-    enough = len(others) >= max(1, state.config.min_nodes)
-    # At least one node that stays must have had ranks. Standby nodes have no copy of the state.
-    stays = state.plan is None or bool(state.plan.nodes & others)
-    return node in state.nodes and has_begun and state.draining is None and enough and stays
-
-
-def _is_done_without(state: JobState, node: str) -> bool:
-    """Return whether the training is over and scripts still run on other nodes. These must not be
-    stopped."""
-    is_done = state.phase is Phase.CLOSED and state.outcome is Outcome.DONE
-    return (
-        is_done
-        and node in state.nodes
-        and bool(state.nodes.keys() - state.drain_requested_nodes - {node})
-    )
-
-
-def _holds(state: JobState, node: str) -> bool:
-    """Return whether a worker without a rank on this node has a copy of the state."""
-    return any(known.state_copies for w, known in state.unranked.items() if w.node == node)
-
-
-def _release_asked(draft: DecisionDraft) -> None:
-    """Let nodes leave that were asked to leave, once other nodes have everything that they have."""
-    state = draft.state
-    due = sorted(state.drain_requested_nodes - state.released_nodes)
-    if not due or state.plan is None or state.phase is Phase.CLOSED:
-        return
-    # A node without a rank may leave at once, unless it has a copy of the state that may be needed.
-    standby = [node for node in due if node not in state.plan.nodes]
-    if standby and not any(_holds(state, node) for node in standby):
-        for node in standby:
-            draft.do(ev.Release(node, "asked to leave"))
-        draft.set(released_nodes=state.released_nodes | set(standby))
-        state, due = draft.state, sorted(set(due) - set(standby))
-    # In RUNNING, all ranks have restored the state, so the ranks that stay have a copy of it.
-    if not due or state.phase is not Phase.RUNNING or state.plan is None:
-        return
-    staying = state.plan.nodes - state.drain_requested_nodes
-    if not staying:
-        # The nodes that should continue were lost in the meantime, so the whole job stops.
-        _drain(draft, ev.DrainRequested(SIGTERM))
-        return
-    for node in due:
-        draft.do(ev.Release(node, "asked to leave"))
-    draft.set(released_nodes=state.released_nodes | state.drain_requested_nodes)
 
 
 def _alike(draft: DecisionDraft, event: ev.Alike) -> None:
@@ -973,7 +860,7 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.HealthNoted: _always(_no),
     ev.Persisted: _row(
         _persisted,   _no,          _no,          _persisted,   _no,          _no),
-    ev.DrainRequested: _always(_drain),
+    ev.DrainRequested: _always(handle_request),
     ev.OrdersDelayed: _always(_delayed),
     ev.TimePassed: _always(_no),
     ev.Alike: _always(_alike),

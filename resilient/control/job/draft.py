@@ -18,18 +18,17 @@ from resilient.control.events import Effect
 from resilient.control.model import (
     Fault,
     FaultKind,
-    Group,
-    JobState,
     Member,
     Phase,
-    Roster,
     Slot,
     StateCopy,
     Status,
+    Wait,
+    WaitKind,
     Worker,
-    WorkerState,
 )
 from resilient.control.ranks import Ranks, bit, from_ranks, has, iterate
+from resilient.control.state import JobState, Roster, WorkerState
 
 
 class DecisionDraft:
@@ -48,6 +47,16 @@ class DecisionDraft:
         """Change these fields of the state."""
         self.state = replace(self.state, **changes)
 
+    def set_generation(self, **changes: Any) -> None:
+        self.set(generation=replace(self.state.generation, **changes))
+
+    def set_recovery(self, **changes: Any) -> None:
+        self.set(recovery=replace(self.state.recovery, **changes))
+
+    def set_ending(self, **changes: Any) -> None:
+        assert self.state.ending is not None
+        self.set(ending=replace(self.state.ending, **changes))
+
     def do(self, *effects: Effect) -> None:
         """Add effects, which the agents carry out in this order."""
         self.effects.extend(effects)
@@ -56,24 +65,28 @@ class DecisionDraft:
         """Add a reason for people."""
         self.reasons.append(reason)
 
-    def enter(self, phase: Phase, timeout_s: float | None = None) -> None:
-        """Enter a phase, which may take this long."""
-        deadline_s = None if timeout_s is None else self.now_s + timeout_s
-        by_s = self.state.drain_by_s
-        if deadline_s is not None and by_s is not None and self.now_s < by_s:
-            deadline_s = min(deadline_s, by_s)  # a drain must end in time, whatever the phase
-        self.set(phase=phase, deadline_s=deadline_s)
+    def enter(self, phase: Phase) -> None:
+        """Enter a phase. This ends the wait of the last one."""
+        self.set(phase=phase, wait=None)
+
+    def wait(self, kind: WaitKind, text: str, timeout_s: float | None) -> None:
+        """Begin a wait, which may take this long. For the arguments, see `Wait`."""
+        until_s = None if timeout_s is None else self.now_s + timeout_s
+        drain = self.state.drain
+        if until_s is not None and drain is not None and self.now_s < drain.by_s:
+            until_s = min(until_s, drain.by_s)  # a drain must end in time, whatever the phase
+        self.set(wait=Wait(kind, text, until_s))
 
     @property
     def expired(self) -> bool:
-        """Whether the time limit of the phase has passed."""
+        """Whether the time limit of the wait has passed."""
         return self.state.deadline_s is not None and self.now_s >= self.state.deadline_s
 
     @property
     def drain_is_over(self) -> bool:
         """Whether a drain was requested and its grace period has passed. Then only SIGKILL is
         used."""
-        return self.state.drain_by_s is not None and self.now_s >= self.state.drain_by_s
+        return self.state.drain is not None and self.now_s >= self.state.drain.by_s
 
     # ---------------------------------------------------------------- members, as sets of ranks
 
@@ -85,41 +98,17 @@ class DecisionDraft:
         """Return the living ranks that have not left the current generation."""
         return self.state.roster.inside & ~self.state.roster.killed
 
-    def workers(self, ranks: Ranks) -> list[Worker]:
-        """Return the workers with these ranks, in ascending order of workers."""
-        members = self.state.plan.members if self.state.plan else ()
-        return sorted([members[rank].worker for rank in iterate(ranks)])
-
     def bits(self, workers: Iterable[Worker]) -> Ranks:
         """Return the ranks of these workers. Workers without a rank are left out."""
-        ranks = (self.rank(worker) for worker in workers)
+        ranks = (self.state.rank_of(worker) for worker in workers)
         return from_ranks([rank for rank in ranks if rank is not None])
-
-    def held(self) -> list[Group]:
-        """Return the copies that waiting ranks have reported. Ranks that were killed are left
-        out."""
-        roster = self.state.roster
-        waiting = roster.waiting & ~roster.killed
-        return [(ranks & waiting, what) for ranks, what in roster.state_copies if ranks & waiting]
 
     # ---------------------------------------------------------------- workers, by name
 
     def member(self, worker: Worker) -> Member | None:
         """Return the member that this worker is in the plan, or None."""
-        plan, rank = self.state.plan, self.rank(worker)
+        plan, rank = self.state.plan, self.state.rank_of(worker)
         return None if plan is None or rank is None else plan.members[rank]
-
-    def rank(self, worker: Worker) -> int | None:
-        """Return the rank of the worker in the plan. A worker whose node was lost has none any
-        more."""
-        if self.state.plan is None or worker in self.state.unranked:
-            return None
-        return self.state.plan.rank_of(worker)
-
-    def worker(self, worker: Worker) -> WorkerState | None:
-        """Return what is known of the worker; None if its process has ended or never existed."""
-        rank = self.rank(worker)
-        return self.state.unranked.get(worker) if rank is None else self.state.member_state(rank)
 
     def living(self, *statuses: Status) -> list[Worker]:
         """Return the workers that were not killed, ascending. Only those with one of these
@@ -133,12 +122,12 @@ class DecisionDraft:
             for worker, known in self.state.unranked.items()
             if not known.killed and (not statuses or known.status in statuses)
         ]
-        return sorted([*self.workers(ranks & ~roster.killed), *unranked])
+        return sorted([*self.state.workers_of(ranks & ~roster.killed), *unranked])
 
     def change(self, worker: Worker, **changes: Any) -> None:
         """Change what is known of a worker. If it has a rank, this can be its status and its
         copies."""
-        rank = self.rank(worker)
+        rank = self.state.rank_of(worker)
         if rank is None:
             unranked = self.own_unranked()
             unranked[worker] = replace(unranked[worker], **changes)
@@ -150,7 +139,7 @@ class DecisionDraft:
         """Remove these workers, because their processes have ended."""
         ranks = []
         for worker in workers:
-            rank = self.rank(worker)
+            rank = self.state.rank_of(worker)
             if rank is not None:
                 ranks.append(rank)
             elif worker in self.state.unranked:
@@ -180,7 +169,7 @@ class DecisionDraft:
     def kill_ranks(self, ranks: Ranks, reason: str) -> None:
         """Kill the workers with these ranks, except those that were killed already."""
         fresh = ranks & ~self.state.roster.killed
-        self.do(*(ev.KillWorker(worker, reason) for worker in self.workers(fresh)))
+        self.do(*(ev.KillWorker(worker, reason) for worker in self.state.workers_of(fresh)))
         self._killed(fresh)
 
     def kill(self, workers: Iterable[Worker], reason: str, after_s: float = 0.0) -> None:
@@ -192,7 +181,7 @@ class DecisionDraft:
         roster = self.state.roster
         ranks = []
         for worker in workers:
-            rank = self.rank(worker)
+            rank = self.state.rank_of(worker)
             if rank is None:
                 unranked = self.own_unranked()
                 if unranked[worker].killed:
@@ -208,12 +197,10 @@ class DecisionDraft:
     def _killed(self, ranks: Ranks, after_s: float = 0.0) -> None:
         """Note that these ranks were killed, and when their processes must have ended."""
         if ranks:
-            roster, by_s = self.state.roster, self.state.killed_by_s
+            roster, by_s = self.state.roster, self.state.generation.killed_by_s
             gone_by_s = self.now_s + after_s + self.state.config.kill_timeout_s
-            self.set(
-                roster=replace(roster, killed=roster.killed | ranks),
-                killed_by_s=gone_by_s if by_s is None else max(by_s, gone_by_s),
-            )
+            self.set(roster=replace(roster, killed=roster.killed | ranks))
+            self.set_generation(killed_by_s=max(by_s, gone_by_s))
 
     @property
     def anyone(self) -> bool:
@@ -259,7 +246,9 @@ class DecisionDraft:
 
     def faults(self, kind: FaultKind, workers: Iterable[Worker], step: int, **details: Any) -> None:
         """Note the same fault of each of these workers, in this order."""
-        self._faults(kind, ((self.rank(worker), worker) for worker in workers), step, details)
+        self._faults(
+            kind, ((self.state.rank_of(worker), worker) for worker in workers), step, details
+        )
 
     def faults_of(self, kind: FaultKind, ranks: Ranks, step: int, **details: Any) -> None:
         """Note the same fault of each of these ranks, in ascending order of workers."""
@@ -280,11 +269,12 @@ class DecisionDraft:
             for rank, worker in whom
         ]
         self.noted += seen
-        self.set(faults=(*self.state.faults, *seen))
+        self.set_recovery(faults=(*self.state.recovery.faults, *seen))
 
-    def current(self, generation: int) -> bool:
-        """Return whether this is the current generation."""
-        return self.state.plan is not None and self.state.plan.generation == generation
+    def cannot_train(self, ranks: Ranks) -> None:
+        """Note that these ranks have left the generation, even if their node was cut off."""
+        training = self.state.generation.ranks_possibly_training
+        self.set_generation(ranks_possibly_training=training & ~ranks)
 
 
 def describe_status(status: int) -> str:

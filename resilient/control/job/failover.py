@@ -14,30 +14,35 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from resilient.control import events as ev
 from resilient.control.cluster.log import Published
 from resilient.control.job.draft import DecisionDraft
-from resilient.control.job.transitions import close
+from resilient.control.job.ending import close
 from resilient.control.model import (
     INSIDE,
     SIGKILL_STATUS,
     Config,
-    JobState,
     Outcome,
     Phase,
     Plan,
-    Roster,
     Status,
     Worker,
     WorkerReport,
+)
+from resilient.control.ranks import from_ranks
+from resilient.control.state import (
+    Durable,
+    Generation,
+    JobState,
+    Roster,
     WorkerState,
     unranked_state_of,
 )
-from resilient.control.ranks import from_ranks
 
 _LEAVING = (ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
+_WAS_GONE = "it was gone before this leader took over"
 
 
 class Resumed(NamedTuple):
@@ -88,33 +93,9 @@ class FailoverInputs(Struct, frozen=True):
         return nothing and rest and not any(joined.workers for joined in self.inventories)
 
 
-def archive(state: JobState) -> JobState:
-    """Return the state that is published with a plan. It has neither what the nodes report again,
-    nor times, because each node has its own clock."""
-    return replace(
-        state,
-        plan=None,
-        parallel=None,
-        roster=Roster(),
-        unranked={},
-        stores={},
-        faults=(),
-        stacks=(),
-        root_cause=None,
-        deadline_s=None,
-        drain_by_s=None,
-        killed_by_s=None,
-        began_s=0.0,
-        checkpoint_scan_needed=False,
-        commit_status_unknown=False,
-        checkpoint_scan_done=False,
-        checkpoint_scan_worker=None,
-        ranks_possibly_training=0,
-        min_nodes_deadline_s=None,
-        orphans_until_s=None,
-        unreachable_deadline_s=None,
-        newer_copy_deadline_s=None,
-    )
+def archive(state: JobState) -> Durable:
+    """Return the part of the state that is published with a plan."""
+    return Durable(**{name: getattr(state, name) for name in Durable.__struct_fields__})
 
 
 def resume(
@@ -141,91 +122,113 @@ def resume(
             valid.
         dead: nodes whose processes are known to be gone, each with its incarnation.
     """
-    state = JobState(config, managed=managed)
-    plan = None
-    if published is not None:
-        plan = published.plan
-        state = replace(published.archive or state, config=config, plan=plan, began_s=now_s)
-        state = replace(state, parallel=plan.parallel)
+    state = _inherited(config, published, now_s, managed)
+    plan = state.plan
     here = {joined.node: joined for joined in inventories}
     # A node that the last leader believed to be cut off may have kept its lease. It is not among
     # these nodes, so it joins again like a new one.
     same = {n for n in state.nodes if n in here and state.incarnations[n] == here[n].incarnation}
     reports = {report.worker: report for node in same for report in here[node].workers}
     numbers = [report.worker.number for joined in inventories for report in joined.workers]
-    numbers += [state.next_number - 1, newest_worker]
-    state = replace(state, next_number=max(numbers) + 1)
-    if plan is not None:
-        left = (event for event in backlog if isinstance(event, _LEAVING))
-        leaving = {event.worker for event in left if event.generation == plan.generation}
-        roster = _roster(plan, reports, leaving) if ended is None else _waiting(plan, reports)
-        forming = bool(roster.entered | roster.joined)
-        state = replace(
-            state,
-            phase=Phase.RESTORING if forming else Phase.RUNNING,
-            roster=roster,
-            stepped=any(_has_stepped(plan, report) for report in reports.values()),
-        )
-        unranked = _unranked(plan, reports)
-        draft = DecisionDraft(state, now_s)
-        for worker, known in unranked.items():
-            unranked[worker] = replace(
-                known, state_copies=draft.usable(known.state_copies, known.generation)
-            )
-        state = replace(state, unranked=unranked)
-        if not any(member.slot.node in same for member in plan.members):
-            # No remaining rank knows whether the last generation has committed a step.
-            state = replace(state, stepped=True, commit_status_unknown=True)
-    standing_by = state.nodes.keys() - (plan.nodes if plan is not None else set())
-    unreachable = {
-        node
-        for node in state.unreachable_nodes | standing_by
-        if node not in here and (node, state.incarnations.get(node)) not in dead
-    }
-    if unreachable:  # These nodes may have the newest state, so wait for them for a limited time.
-        state = replace(
-            state,
-            unreachable_nodes=frozenset(unreachable),
-            unreachable_deadline_s=now_s + config.orphan_timeout_s + config.min_nodes_timeout_s,
-            newer_copy_deadline_s=now_s + config.rendezvous_timeout_s,
-        )
-    else:
-        state = replace(state, unreachable_nodes=frozenset())
-    # The coordinator handles one node after the other. First come new nodes. If a node has
-    # restarted, the coordinator must first handle the loss of its old ranks, and the nodes with the
-    # newest state should be there before the others.
-    came = sorted(
-        (joined for node, joined in here.items() if node not in same),
-        key=lambda joined: (joined.node in state.nodes, -_newest_held(joined), joined.node),
-    )
-    gone = [
-        ev.NodeLeft(
-            node,
-            "it was gone before this leader took over",
-            state.incarnations.get(node, 0),
-            certain=(node, state.incarnations.get(node, 0)) in dead,
-        )
-        for node in sorted(state.nodes)
-        if node not in here
-    ]
-    reported = {event.worker for event in backlog if isinstance(event, ev.WorkerExited)}
-    lost = [
-        ev.WorkerExited(
-            member.worker, SIGKILL_STATUS, note="it was gone before this leader took over"
-        )
-        for member in (plan.members if plan is not None else ())
-        if member.slot.node in same and member.worker not in reports | dict.fromkeys(reported)
-    ]
     draft = DecisionDraft(state, now_s)
+    draft.set(next_number=max([*numbers, state.next_number - 1, newest_worker]) + 1)
+    lost: list[ev.Event] = []
+    if plan is not None:
+        _see_workers(draft, plan, reports, backlog, has_ended=ended is not None)
+        lost += _unreported_ends(plan, same, reports, backlog)
+        if not same & plan.nodes:
+            # No remaining rank knows whether the last generation has committed a step.
+            draft.set_generation(stepped=True, commit_status_unknown=True)
+    # Absent nodes may have the newest state, so the job waits for them for a limited time.
+    draft.set(unreachable_nodes=_unreachable(state, here, dead), cut_off_s=now_s)
     for joined in inventories:
         draft.know_progress(joined)
     if ended is not None:
         close(draft, *ended)
     elif plan is not None:
         draft.do(ev.OpenStore(plan.generation + 1))
-    # Nodes that have joined come before nodes that have left. In the other order, too few nodes
-    # might seem to be left, and the job would end.
-    return Resumed(draft.state, tuple(draft.effects), (*came, *gone, *backlog, *lost))
+    events = (*_changes_of_nodes(state, here, same, dead), *backlog, *lost)
+    return Resumed(draft.state, tuple(draft.effects), events)
+
+
+def _inherited(
+    config: Config, published: Published | None, now_s: float, managed: bool
+) -> JobState:
+    """Return the state as far as the last plan and its archive say it."""
+    if published is None:
+        return JobState(config, managed=managed)
+    durable, plan = published.archive or Durable(managed=managed), published.plan
+    generation = Generation(now_s, durable.committed_step)
+    return JobState(
+        config, plan=plan, parallel=plan.parallel, generation=generation, **asdict(durable)
+    )
+
+
+def _see_workers(
+    draft: DecisionDraft,
+    plan: Plan,
+    reports: Mapping[Worker, WorkerReport],
+    backlog: Sequence[ev.Event],
+    *,
+    has_ended: bool,
+) -> None:
+    """Note what the reported workers are doing, and which phase follows from this."""
+    left = (event for event in backlog if isinstance(event, _LEAVING))
+    leaving = {event.worker for event in left if event.generation == plan.generation}
+    roster = _waiting(plan, reports) if has_ended else _roster(plan, reports, leaving)
+    unranked = {
+        worker: replace(known, state_copies=draft.usable(known.state_copies, known.generation))
+        for worker, known in _unranked(plan, reports).items()
+    }
+    draft.set(roster=roster, unranked=unranked)
+    draft.set_generation(stepped=any(_has_stepped(plan, report) for report in reports.values()))
+    draft.enter(Phase.RESTORING if roster.entered | roster.joined else Phase.RUNNING)
+
+
+def _unreported_ends(
+    plan: Plan, nodes: set[str], reports: Mapping[Worker, WorkerReport], backlog: Sequence[ev.Event]
+) -> list[ev.WorkerExited]:
+    """Return the ends of the members on these nodes that are gone without a report."""
+    known = {event.worker for event in backlog if isinstance(event, ev.WorkerExited)}
+    known.update(reports)
+    return [
+        ev.WorkerExited(member.worker, SIGKILL_STATUS, note=_WAS_GONE)
+        for member in plan.members
+        if member.slot.node in nodes and member.worker not in known
+    ]
+
+
+def _unreachable(
+    state: JobState, here: Mapping[str, ev.NodeJoined], dead: Sequence[tuple[str, int]]
+) -> frozenset[str]:
+    """Return the absent nodes without a rank, unless their processes are known to be gone."""
+    standing_by = state.nodes.keys() - (state.plan.nodes if state.plan is not None else set())
+    return frozenset(
+        node
+        for node in state.unreachable_nodes | standing_by
+        if node not in here and (node, state.incarnations.get(node)) not in dead
+    )
+
+
+def _changes_of_nodes(
+    state: JobState,
+    here: Mapping[str, ev.NodeJoined],
+    same: set[str],
+    dead: Sequence[tuple[str, int]],
+) -> list[ev.Event]:
+    """Return the events of the nodes that have come or gone since the last plan.
+
+    The coordinator handles one node after the other. First come new nodes. If a node has restarted,
+    the coordinator must first handle the loss of its old ranks, and the nodes with the newest state
+    should be there before the others. Nodes that have left come last. In the other order, too few
+    nodes might seem to be left, and the job would end.
+    """
+    came = sorted(
+        (joined for node, joined in here.items() if node not in same),
+        key=lambda joined: (joined.node in state.nodes, -_newest_held(joined), joined.node),
+    )
+    gone = [(node, state.incarnations.get(node, 0)) for node in sorted(state.nodes.keys() - here)]
+    return [*came, *(ev.NodeLeft(n, _WAS_GONE, its, (n, its) in dead) for n, its in gone)]
 
 
 def _newest_held(joined: ev.NodeJoined) -> int:

@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from resilient.control.job.resume_point import is_newer_with, newest_whole
+from resilient.control.job.resume_point import Whole, is_newer_with, newest_whole
 from resilient.control.job.standby import (
     Standby,
     idle_nodes,
@@ -20,19 +20,9 @@ from resilient.control.job.standby import (
     standby_nodes,
     usable_nodes,
 )
-from resilient.control.model import (
-    Group,
-    JobState,
-    Member,
-    Phase,
-    Plan,
-    Slot,
-    StateCopy,
-    Status,
-    Worker,
-    WorkerState,
-)
+from resilient.control.model import Group, Member, Phase, Plan, Slot, StateCopy, Status, Worker
 from resilient.control.ranks import Ranks, bit, count, from_ranks, full, has, iterate
+from resilient.control.state import JobState, WorkerState
 
 
 @dataclass(frozen=True)
@@ -87,11 +77,11 @@ class Membership:
 class _Draft:
     """A membership that is not final yet. Its attributes have the names of those of Membership."""
 
-    def __init__(self, state: JobState, *, give_up_waiting: bool, replaces: bool, without: Ranks):
+    def __init__(self, state: JobState, give_up_waiting: bool, replaces: bool, without: Ranks = 0):
         assert state.plan is not None
         plan, roster = state.plan, state.roster
         self.state, self.last = state, plan
-        self.barred = _excluded_ranks(state.excluded, plan) & ~roster.lost
+        self.barred = excluded_ranks(state.excluded, plan) & ~roster.lost
         self.dropped = roster.lost | self.barred | without
         well = roster.alive & ~roster.killed & ~self.dropped
         self.filled = well & roster.waiting
@@ -167,6 +157,25 @@ class _Draft:
         self.dropped &= ~from_ranks(self.slots)
         self.num_nodes = len(self.nodes())
 
+    def add_returned(self, nodes: frozenset[str]) -> None:
+        """Give ranks to the ready workers on those of these nodes where a worker without a rank
+        has a copy."""
+        with_copies = {w.node for w, known in self.state.unranked.items() if known.state_copies}
+        if returned := sorted(nodes & with_copies):
+            self.add_slots(returned, waits=False)
+
+    def add_left_out(self, num_coming: int, *, waits: bool) -> None:
+        """Reuse the slots that an earlier plan has left out, for example because their workers were
+        late.
+
+        Args:
+            num_coming: the number of standby nodes for which room must be left.
+        """
+        nodes = self.nodes()
+        others = sorted((self.last.nodes - nodes) & set(usable_nodes(self.state)))
+        others = others[: max(self.state.config.max_nodes - len(nodes) - num_coming, 0)]
+        self.add_slots([*sorted(nodes & self.last.nodes), *others], waits=waits)
+
     def is_few(self, nodes: Sequence[Standby] = ()) -> bool:
         """Return whether there are fewer ranks or nodes than the minimum, even with these nodes."""
         size = count(self.filled | self.waiting) + len(self.idle)
@@ -231,54 +240,27 @@ def choose_members(
             ranks for this.
     """
     config = state.config
-
-    def draft(replaces: bool, without: Ranks = 0) -> _Draft:
-        return _Draft(state, give_up_waiting=give_up_waiting, replaces=replaces, without=without)
-
-    replaces = config.replace or state.phase is Phase.FORMING
-    chosen = draft(replaces)
-    if chosen.is_few() and not replaces and state.may_grow:
-        # There are too few ranks or nodes, so dead ranks are replaced although the options say
-        # otherwise.
-        replaces = True
-        chosen = draft(replaces)
-    if chosen.is_few() and replaces and (leaving := _ranks_to_move(state, chosen.barred)):
-        chosen = draft(replaces, leaving)
+    chosen, replaces = _last_slots(state, give_up_waiting)
     waits = replaces and not give_up_waiting
     sources, late_sources = _source_nodes(state, waits=waits) if adds_sources else _NO_SOURCES
     absent = sorted(sources - chosen.nodes()) if sources else []
     if absent and (excess := chosen.num_nodes + len(absent) - config.max_nodes) > 0:
         # Nodes with older copies make room for those with the newest step.
         out = sorted(chosen.nodes() - sources)[-excess:]
-        chosen = draft(replaces, from_ranks(r for node in out for r in chosen.last.ranks_on(node)))
-    # Finding the standby nodes takes time for every node, and this function runs for each of 80,000
-    # workers that start. So look for them only if they could be used.
+        without = from_ranks(rank for node in out for rank in chosen.last.ranks_on(node))
+        chosen = _Draft(state, give_up_waiting, replaces, without)
     room = max(config.max_nodes - chosen.num_nodes - len(absent), 0)
-    standby = standby_nodes(state) if replaces and room else []
-    if not replaces and chosen.last.idle:
-        # The options forbid new nodes. But nodes that had no place in the last mesh belong to the
-        # job already, so they may get ranks.
-        idle = idle_nodes(chosen.last)
-        standby = [one for one in standby_nodes(state) if one.node in idle]
-    standby = [one for one in standby if one.node not in sources]
-    ready = [one for one in standby if one.ready][:room]
-    late = [one for one in standby if not one.ready][: room - len(ready)]
+    ready, late = _joining_nodes(state, room, sources, replaces)
     if absent:
         chosen.add_slots(absent, waits=waits or (bool(late_sources) and not give_up_waiting))
     elif max([chosen.newest_held(), *(one.held_step for one in ready)]) < 0:
         chosen.keep_last_source(ready)
-    with_copies = {w.node for w, k in state.unranked.items() if k.state_copies} if sources else ()
-    if returned := sorted(sources.intersection(with_copies)):
+    if sources:
         # A worker that has lost its rank may have the state, on a node that has other workers too.
-        chosen.add_slots(returned, waits=False)
+        chosen.add_returned(sources)
     chosen.come_in(ready)
     if chosen.is_few() and replaces:
-        # The job is too small, so reuse the slots that an earlier plan has left out, for example
-        # because their workers were late.
-        nodes = chosen.nodes()
-        others = sorted((chosen.last.nodes - nodes) & set(usable_nodes(state)))
-        others = others[: max(config.max_nodes - len(nodes) - len(late), 0)]
-        chosen.add_slots([*sorted(nodes & chosen.last.nodes), *others], waits=waits)
+        chosen.add_left_out(len(late), waits=waits)
     return Membership(
         chosen.filled,
         chosen.substitutes,
@@ -295,6 +277,41 @@ def choose_members(
     )
 
 
+def _last_slots(state: JobState, give_up_waiting: bool) -> tuple[_Draft, bool]:
+    """Return the membership with only the slots of the last plan, and whether dead ranks are
+    replaced."""
+    replaces = state.config.replace or state.phase is Phase.FORMING
+    chosen = _Draft(state, give_up_waiting, replaces)
+    if chosen.is_few() and not replaces and state.may_grow:
+        # There are too few ranks or nodes, so dead ranks are replaced although the options say
+        # otherwise.
+        replaces = True
+        chosen = _Draft(state, give_up_waiting, replaces)
+    if chosen.is_few() and replaces and (leaving := _ranks_to_move(state, chosen.barred)):
+        chosen = _Draft(state, give_up_waiting, replaces, leaving)
+    return chosen, replaces
+
+
+def _joining_nodes(
+    state: JobState, room: int, sources: frozenset[str], replaces: bool
+) -> tuple[list[Standby], list[Standby]]:
+    """Return the standby nodes that join now, and those that could join when they are ready.
+
+    Args:
+        room: the number of nodes that may join.
+        sources: nodes that get their ranks in another way.
+    """
+    assert state.plan is not None
+    standby = [one for one in standby_nodes(state) if one.node not in sources] if room else []
+    if not replaces:
+        # The options forbid new nodes. But nodes that had no place in the last mesh belong to the
+        # job already, so they may get ranks.
+        idle = idle_nodes(state.plan)
+        standby = [one for one in standby if one.node in idle]
+    ready = [one for one in standby if one.ready][:room]
+    return ready, [one for one in standby if not one.ready][: room - len(ready)]
+
+
 def _ranks_to_move(state: JobState, barred: Ranks) -> Ranks:
     """Return the ranks of the nodes that have an excluded slot, if standby nodes can replace these
     nodes and the other nodes have the newest step.
@@ -309,8 +326,13 @@ def _ranks_to_move(state: JobState, barred: Ranks) -> Ranks:
         return 0
     ranks = from_ranks([rank for node in nodes for rank in plan.ranks_on(node)])
     stay = state.roster.waiting & ~state.roster.killed & ~ranks
-    kept = newest_whole((held, what) for held, what in state.roster.state_copies if held & stay)
-    return ranks if (kept.step if kept else 0) >= state.committed_step else 0
+    return ranks if max(_newest_step(state, stay), 0) >= state.committed_step else 0
+
+
+def _newest_step(state: JobState, ranks: Ranks) -> int:
+    """Return the newest whole step that these ranks have together, or -1."""
+    whole = newest_whole((held, what) for held, what in state.roster.state_copies if held & ranks)
+    return -1 if whole is None else whole.step
 
 
 _NO_SOURCES: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
@@ -324,23 +346,16 @@ def _source_nodes(state: JobState, *, waits: bool) -> tuple[frozenset[str], froz
     """
     plan, roster = state.plan, state.roster
     assert plan is not None
-    stay = roster.waiting & ~roster.killed & ~_excluded_ranks(state.excluded, plan)
-    own = newest_whole((ranks, what) for ranks, what in roster.state_copies if ranks & stay)
-    known_step = max(own.step if own else -1, state.persisted_step or -1)
+    stay = roster.waiting & ~roster.killed & ~excluded_ranks(state.excluded, plan)
+    known_step = max(_newest_step(state, stay), state.persisted_step or -1)
     if known_step >= state.committed_step or not plan.first_world_size:
         return _NO_SOURCES
-    if not any(state.in_memory.values()) and not any(
-        k.state_copies for k in state.unranked.values()
-    ):
+    elsewhere = (known.state_copies for known in state.unranked.values())
+    if not any(state.in_memory.values()) and not any(elsewhere):
         return _NO_SOURCES
-    ready: dict[str, list[StateCopy]] = {plan.members[r].slot.node: [] for r in iterate(stay)}
-    for ranks, what in roster.state_copies:
-        for rank in iterate(ranks & stay):
-            ready[plan.members[rank].slot.node] += what
-    for worker, known in state.unranked.items():
-        if known.status is Status.READY and not known.killed and known.slot not in state.excluded:
-            ready.setdefault(worker.node, []).extend(known.state_copies)
+    ready = _held_on_ready_nodes(state, stay)
     nodes = sorted(usable_nodes(state), key=lambda n: (n not in plan.nodes, n not in ready, n))
+    # The functions for the resume point ask which ranks have a copy. Here each node acts as a rank.
     held = [(bit(i), tuple(ready.get(node, ()))) for i, node in enumerate(nodes)]
     memory = [(bit(i), state.memory_of(node)) for i, node in enumerate(nodes)]
     readable = [group for group, node in zip(memory, nodes, strict=True) if node in ready]
@@ -349,17 +364,36 @@ def _source_nodes(state: JobState, *, waits: bool) -> tuple[frozenset[str], froz
     newest = newest_whole(held + memory if is_newer_with(held, dict(memory).values()) else held)
     if newest is None or newest.step <= known_step:
         return _NO_SOURCES
-    needed = 0
-    for places in sorted(newest.source_ranks.values(), key=count):
-        if not places & needed:
-            needed |= bit(next(iterate(places)))
-    sources = frozenset(nodes[i] for i in iterate(needed))
+    sources = frozenset(nodes[i] for i in iterate(_fewest_holders(newest)))
     if len(sources) > state.config.max_nodes:
         return _NO_SOURCES
     return sources, sources.difference(ready)
 
 
-def _excluded_ranks(excluded: frozenset[Slot], plan: Plan) -> Ranks:
+def _held_on_ready_nodes(state: JobState, stay: Ranks) -> dict[str, list[StateCopy]]:
+    """Return the nodes with a ready worker, each with the copies that these workers have."""
+    assert state.plan is not None
+    members = state.plan.members
+    ready: dict[str, list[StateCopy]] = {members[rank].slot.node: [] for rank in iterate(stay)}
+    for ranks, what in state.roster.state_copies:
+        for rank in iterate(ranks & stay):
+            ready[members[rank].slot.node] += what
+    for worker, known in state.unranked.items():
+        if known.status is Status.READY and not known.killed and known.slot not in state.excluded:
+            ready.setdefault(worker.node, []).extend(known.state_copies)
+    return ready
+
+
+def _fewest_holders(whole: Whole) -> Ranks:
+    """Return a small set of holders that has every shard. Rare shards are covered first."""
+    needed = 0
+    for holders in sorted(whole.source_ranks.values(), key=count):
+        if not holders & needed:
+            needed |= bit(next(iterate(holders)))
+    return needed
+
+
+def excluded_ranks(excluded: frozenset[Slot], plan: Plan) -> Ranks:
     """Return the ranks of the plan whose slot is excluded."""
     nodes = {slot.node for slot in excluded}
     ranks = [rank for node in nodes for rank in plan.ranks_on(node)]

@@ -28,7 +28,6 @@ from resilient.control.mesh.layout import Mesh, MeshLayout, Refusal, choose, fas
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import (
     Group,
-    JobState,
     Member,
     Plan,
     ResumeKind,
@@ -38,6 +37,7 @@ from resilient.control.model import (
     Worker,
 )
 from resilient.control.ranks import bit, from_ranks, from_spans, full, iterate, spans
+from resilient.control.state import JobState
 from resilient.errors import ConfigError
 
 FULLY_SHARDED = Parallel(shard_data=True)

@@ -7,7 +7,7 @@ dead. With half of the reports, an error that is only a consequence would look l
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -20,10 +20,10 @@ from resilient.control.model import (
     Fault,
     FaultKind,
     Harm,
-    JobState,
     Outcome,
     Slot,
 )
+from resilient.control.state import JobState
 
 CONFIG_ERROR = "resilient.errors.ConfigError"
 
@@ -76,57 +76,30 @@ class FaultVerdict:
 
 def judge(state: JobState) -> FaultVerdict:
     """Return what follows from the faults of the generation that has just ended."""
-    cause = root_cause(state.faults)
+    cause = root_cause(state.recovery.faults)
     if cause is not None:
         cause = explain(state, cause)
     state = replace(state, root_cause=cause)
+    if state.drain is not None:
+        return FaultVerdict(state, Outcome.DRAINED, f"asked to stop by signal {state.drain.signum}")
+    error = cause.error if cause is not None and cause.kind in _RAISED else None
+    if error is not None and error.type_name == CONFIG_ERROR:
+        return FaultVerdict(state, Outcome.MISCONFIGURED, config_error_text(error))
+    # A process may raise an error only because it calls the train function for the second time.
+    # Then the ranks get new processes, which may not raise it.
+    reentered = error is not None and error.reentered
     needs_new_process = False
-    if state.draining is not None:
-        return FaultVerdict(state, Outcome.DRAINED, f"asked to stop by signal {state.draining}")
-    if cause is not None and cause.kind in _RAISED and cause.error is not None:
-        if cause.error.type_name == CONFIG_ERROR:
-            return FaultVerdict(state, Outcome.MISCONFIGURED, config_error_text(cause.error))
-        key = _key(cause.step, cause.error)
-        # An error that comes again at the same step would come for ever, so it ends the job. But a
-        # process may raise an error only because it calls the train function for the second time.
-        # Then the ranks get new processes, which may not raise it.
-        if key in state.errors_seen and not cause.error.reentered:
+    seen = set(state.errors_seen)
+    for key, fault, verdict in _symptoms(state):
+        if reentered and fault is cause:
+            needs_new_process = key not in state.errors_seen
+        elif key in state.errors_seen:
             return FaultVerdict(
-                state,
-                Outcome.TRAIN_FUNCTION_FAILED,
-                f"the same error came again at step {cause.step}, so the cause is in the script",
+                replace(state, root_cause=fault), Outcome.TRAIN_FUNCTION_FAILED, verdict
             )
-        if key is not None:
-            needs_new_process = cause.error.reentered and key not in state.errors_seen
-            state = replace(state, errors_seen=state.errors_seen | {key})
-    if cause is not None and cause.hang:
-        has_mesh = state.plan is not None and state.plan.mesh is not None
-        origin = hangs.origin(state.stacks, has_mesh=has_mesh)
-        hang = cause.step, "hang", origin
-        # A job that hangs again at the same place and step would do so for ever.
-        if hang in state.errors_seen:
-            return FaultVerdict(
-                state,
-                Outcome.TRAIN_FUNCTION_FAILED,
-                f"the job hung twice at the same place in step {cause.step}: the cause is in the "
-                "script, or in something that the script waits for",
-            )
-        if origin:
-            state = replace(state, errors_seen=state.errors_seen | {hang})
-    crashes = {_crash_key(fault): fault for fault in reversed(state.faults) if _is_crash(fault)}
-    # A crash that comes again at the same place and step is like an error that does so. It is not
-    # always the first fault, because several ranks may crash in any order.
-    if repeated := sorted(crashes.keys() & state.errors_seen):
-        crash = crashes[repeated[0]]
-        return FaultVerdict(
-            replace(state, root_cause=crash),
-            Outcome.TRAIN_FUNCTION_FAILED,
-            f"the same crash came again at step {crash.step}, so the cause is in the script, or in "
-            "a library that it calls",
-        )
-    state = replace(state, errors_seen=state.errors_seen.union(crashes))
-
-    counted, excluded = count_deaths(state, state.faults)
+        seen.add(key)
+    state = replace(state, errors_seen=frozenset(seen))
+    counted, excluded = count_deaths(state, state.recovery.faults)
     if _have_deaths_moved(state, excluded):
         return FaultVerdict(
             state,
@@ -134,29 +107,66 @@ def judge(state: JobState) -> FaultVerdict:
             f"ranks still die at step {state.committed_step}, although a slot was excluded for "
             "this. So the cause is not the hardware, but for example too little memory",
         )
-    state = counted
-    # An error that shows that the ranks need new processes costs one generation. If the same error
-    # comes again, the generation counts as any other.
-    made_no_progress = (not state.stepped or _is_repeated(state)) and not _may_be_ahead(state)
-    num_without_progress = (
-        state.num_without_progress + (not needs_new_process) if made_no_progress else 0
-    )
-    is_corrupted = cause is not None and cause.kind is FaultKind.CORRUPTED
-    if is_corrupted and _is_same_checkpoint(state):
-        num_without_progress = state.num_without_progress + 1
-    if excluded or (is_corrupted and state.mismatch and state.mismatch.wrong_ranks):
-        # The next generation has other slots, and may succeed.
-        num_without_progress = 0
-    state = replace(state, num_without_progress=num_without_progress)
-    if num_without_progress >= state.config.max_generations_without_progress:
-        return FaultVerdict(
-            state,
-            Outcome.UNRECOVERABLE,
-            f"no new step was committed in {num_without_progress} generations in a row",
-            excluded,
-        )
+    # After an exclusion, the next generation has other slots, and may succeed.
+    number = 0 if excluded else _num_without_progress(state, needs_new_process)
+    state = replace(counted, num_without_progress=number)
+    if number >= state.config.max_generations_without_progress:
+        reason = f"no new step was committed in {number} generations in a row"
+        return FaultVerdict(state, Outcome.UNRECOVERABLE, reason)
     what = f"{cause.kind.value}, rank {cause.rank}" if cause else "interrupted"
     return FaultVerdict(state, None, f"continuing after: {what}", excluded)
+
+
+def _symptoms(state: JobState) -> Iterator[tuple[tuple[int, str, str], Fault, str]]:
+    """Yield the errors, hangs and crashes of the generation that a script may cause.
+
+    If one of them comes again at the same place and step, it would come for ever. So each has its
+    key in `errors_seen`, its fault, and the reason with which it then ends the job.
+    """
+    cause = state.root_cause
+    if cause is None:
+        return
+    if cause.kind in _RAISED and cause.error is not None and (key := _key(cause.step, cause.error)):
+        yield (
+            key,
+            cause,
+            f"the same error came again at step {cause.step}, so the cause is in the script",
+        )
+    has_mesh = state.plan is not None and state.plan.mesh is not None
+    if cause.hang and (origin := hangs.origin(state.recovery.stacks, has_mesh=has_mesh)):
+        reason = (
+            f"the job hung twice at the same place in step {cause.step}: the cause is in the "
+            "script, or in something that the script waits for"
+        )
+        yield (cause.step, "hang", origin), cause, reason
+    # A crash is not always the root cause, because several ranks may crash in any order.
+    crashes = {
+        _crash_key(fault): fault for fault in reversed(state.recovery.faults) if _is_crash(fault)
+    }
+    for key, crash in sorted(crashes.items()):
+        reason = (
+            f"the same crash came again at step {crash.step}, so the cause is in the script, or in "
+            "a library that it calls"
+        )
+        yield key, crash, reason
+
+
+def _num_without_progress(state: JobState, needs_new_process: bool) -> int:
+    """Return the number of generations in a row without progress, including this one.
+
+    Args:
+        needs_new_process: an error has shown that the ranks need new processes. This costs one
+            generation. If the same error comes again, the generation counts as any other.
+    """
+    before, cause = state.num_without_progress, state.root_cause
+    if cause is not None and cause.kind is FaultKind.CORRUPTED:
+        if state.mismatch and state.mismatch.wrong_ranks:
+            return 0  # their slots are excluded
+        if _is_same_checkpoint(state):
+            return before + 1
+    if _may_be_ahead(state) or (state.generation.stepped and not _is_repeated(state)):
+        return 0
+    return before + (not needs_new_process)
 
 
 def _is_crash(fault: Fault) -> bool:
@@ -205,8 +215,8 @@ def _is_repeated(state: JobState) -> bool:
     plan = state.plan
     return (
         plan is not None
-        and plan.resume_point.step < state.reached_step - 1
-        and state.committed_step <= state.reached_step
+        and plan.resume_point.step < state.generation.reached_step - 1
+        and state.committed_step <= state.generation.reached_step
     )
 
 
@@ -217,8 +227,8 @@ def _may_be_ahead(state: JobState) -> bool:
     their nodes, they may have trained for hours since that report, or may still be training.
     """
     assert state.plan is not None
-    lost = {fault.rank for fault in state.faults if fault.kind is FaultKind.NODE_LOST}
-    may_have_trained = state.stepped or bool(state.ranks_possibly_training)
+    lost = {fault.rank for fault in state.recovery.faults if fault.kind is FaultKind.NODE_LOST}
+    may_have_trained = state.generation.stepped or bool(state.generation.ranks_possibly_training)
     return may_have_trained and len(lost) == state.plan.world_size
 
 
@@ -233,9 +243,11 @@ def _is_same_checkpoint(state: JobState) -> bool:
 
 def explain(state: JobState, fault: Fault) -> Fault:
     """Return the fault. If it is a hang, add what the stacks of the ranks say about it."""
-    if fault.kind is not FaultKind.HUNG or state.plan is None or not state.stacks:
+    if fault.kind is not FaultKind.HUNG or state.plan is None or not state.recovery.stacks:
         return fault
-    return hangs.explain(fault, state.stacks, [member.worker for member in state.plan.members])
+    return hangs.explain(
+        fault, state.recovery.stacks, [member.worker for member in state.plan.members]
+    )
 
 
 def config_error_text(error: ErrorInfo) -> str:

@@ -13,8 +13,9 @@ from resilient.control.job.placement import allowed, is_faster
 from resilient.control.job.standby import idle_workers, standby_nodes, usable_nodes
 from resilient.control.mesh.layout import fastest
 from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import JobState, Plan
+from resilient.control.model import Plan
 from resilient.control.ranks import full
+from resilient.control.state import JobState
 
 MAX_LOSSES_COUNTED = 7
 """Further losses of a node do not make the wait longer. So it is at most 2 ** 7 times as long."""
@@ -24,7 +25,12 @@ def scale_up_due_s(state: JobState) -> float | None:
     """Return when the job may scale up to the standby nodes that are ready. Return None if this is
     not possible, or would not make the job faster."""
     plan, config = state.plan, state.config
-    if plan is None or not state.stepped or not config.replace or state.draining is not None:
+    if (
+        plan is None
+        or not state.generation.stepped
+        or not config.replace
+        or state.drain is not None
+    ):
         return None
     if plan.mesh is not None:
         lost = _losses_of_a_faster_mesh(state, plan)
@@ -35,7 +41,7 @@ def scale_up_due_s(state: JobState) -> float | None:
         lost = min((state.losses.get(node, 0) for node in ready), default=None)
     if lost is None:
         return None
-    return state.began_s + config.grow_delay_s * 2.0 ** min(lost, MAX_LOSSES_COUNTED)
+    return state.generation.began_s + config.grow_delay_s * 2.0 ** min(lost, MAX_LOSSES_COUNTED)
 
 
 def script_scale_up_due_s(state: JobState) -> float | None:
@@ -52,7 +58,9 @@ def script_scale_up_due_s(state: JobState) -> float | None:
         return None
     if len(state.nodes) <= plan.num_nodes or not set(usable_nodes(state)) - plan.nodes:
         return None
-    return state.began_s + config.grow_delay_s * 2.0 ** min(state.num_scale_ups, MAX_LOSSES_COUNTED)
+    return state.generation.began_s + config.grow_delay_s * 2.0 ** min(
+        state.num_scale_ups, MAX_LOSSES_COUNTED
+    )
 
 
 def _losses_of_a_faster_mesh(state: JobState, plan: Plan) -> int | None:

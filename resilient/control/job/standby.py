@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from resilient.control.model import JobState, Plan, Slot, Status, Worker
+from resilient.control.model import Plan, Slot, Status, Worker
 from resilient.control.ranks import Ranks, from_ranks, iterate
+from resilient.control.state import JobState
 
 
 class Standby(NamedTuple):

@@ -22,7 +22,6 @@ from resilient.control.job.coordinator import initial
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import (
     Config,
-    JobState,
     Member,
     Outcome,
     Plan,
@@ -34,6 +33,7 @@ from resilient.control.model import (
     runs_of,
 )
 from resilient.control.ranks import MAX_RANKS, from_ranks, spans
+from resilient.control.state import JobState
 from resilient.ipc.wire import WireError
 from resilient.rendezvous import codec
 from tests.simulation.run import run

@@ -14,7 +14,6 @@ from resilient.control.model import (
     ErrorInfo,
     Fault,
     FaultKind,
-    JobState,
     Outcome,
     Phase,
     RankStack,
@@ -25,6 +24,7 @@ from resilient.control.model import (
     Worker,
 )
 from resilient.control.ranks import bit
+from resilient.control.state import JobState
 from resilient.errors import ConfigError
 from tests.scenarios.scenario import Scenario
 
@@ -254,6 +254,6 @@ def test_a_stopped_job_says_that_its_last_step_is_lost() -> None:
     scenario = Scenario()
     for line in ("config persists=yes", "world 2", "drain 15", "out step=40", "exited w0 -9"):
         scenario.line(line)
-    assert "not written" not in scenario.state.outcome_reason
+    assert "not written" not in scenario.state.ending.reason
     scenario.line("exited w1 -9")
-    assert "the newest step was not written to disk" in scenario.state.outcome_reason
+    assert "the newest step was not written to disk" in scenario.state.ending.reason

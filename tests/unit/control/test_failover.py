@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from msgspec.structs import fields, replace
 
@@ -12,9 +10,6 @@ from resilient.control.cluster import leader as ld
 from resilient.control.cluster import log as ch
 from resilient.control.job import coordinator, failover
 from resilient.control.model import (
-    Fault,
-    FaultKind,
-    JobState,
     Member,
     Outcome,
     Phase,
@@ -22,13 +17,12 @@ from resilient.control.model import (
     RankRun,
     ResumeKind,
     ResumePoint,
-    Roster,
     Slot,
     StateCopy,
     Worker,
-    WorkerState,
     runs_of,
 )
+from resilient.control.state import Durable
 from tests.scenarios.scenario import parse_report, parse_worker
 from tests.unit.control.job import CONFIG, Job, show, training
 
@@ -69,13 +63,15 @@ def test_what_was_told_to_an_older_leader_does_not_count() -> None:
     assert job.core.nodes == {"n0": 1}
 
 
+def forget_the_leader_after_two_barren_generations(job: Job) -> None:
+    assert job.published is not None and job.published.archive is not None
+    archive = replace(job.published.archive, committed_step=9, num_without_progress=2)
+    job.published, job.state = replace(job.published, archive=archive), None
+
+
 def test_steps_of_dead_ranks_count_after_their_node_has_lost_its_lease() -> None:
     job = training(num_nodes=1)
-    assert job.published is not None and job.published.archive is not None
-    archive = replace(
-        job.published.archive, committed_step=9, reached_step=9, num_without_progress=2
-    )
-    job.published, job.state = replace(job.published, archive=archive), None
+    forget_the_leader_after_two_barren_generations(job)
     job.gone("n0")
     job.arrive("n0")
     job.elect("n0")
@@ -87,11 +83,7 @@ def test_steps_of_dead_ranks_count_after_their_node_has_lost_its_lease() -> None
 def test_a_generation_of_which_no_rank_is_left_may_have_made_new_steps() -> None:
     """The archive is from before the first step, so the generation only seems to repeat steps."""
     job = training()
-    assert job.published is not None and job.published.archive is not None
-    archive = replace(
-        job.published.archive, committed_step=9, reached_step=9, num_without_progress=2
-    )
-    job.published, job.state = replace(job.published, archive=archive), None
+    forget_the_leader_after_two_barren_generations(job)
     job.gone("n0")
     job.gone("n1")
     job.arrive("n2")
@@ -195,7 +187,7 @@ def test_a_node_that_went_and_came_while_nobody_led() -> None:
 
 def test_a_node_that_only_the_last_leader_took_for_lost_comes_in_again() -> None:
     """It read nothing for a while, and never lost its lease: its incarnation is the old one."""
-    archive = JobState(CONFIG, nodes={"n0": 1}, incarnations={"n0": 2, "n1": 1}, managed=True)
+    archive = Durable(nodes={"n0": 1}, incarnations={"n0": 2, "n1": 1}, managed=True)
     plan = Plan(2, (RankRun("n0", 0, 0, 1),), ("h", 1), ResumePoint(ResumeKind.DISK, 45))
     back = ev.NodeJoined("n1", 1, 1, (parse_report("w1@n1/0:ready:g0:s41:live41"),))
     resumed = failover.resume(CONFIG, ch.Published(plan, archive=archive), [back], [], 0.0)
@@ -204,7 +196,7 @@ def test_a_node_that_only_the_last_leader_took_for_lost_comes_in_again() -> None
 
 
 def test_who_holds_the_state_is_known_before_ranks_are_lost() -> None:
-    archive = JobState(CONFIG, nodes={"n0": 1, "n2": 1}, incarnations={"n0": 2, "n2": 3})
+    archive = Durable(nodes={"n0": 1, "n2": 1}, incarnations={"n0": 2, "n2": 3})
     members = (
         Member(0, Slot("n0", 0), Worker("n0", 0)),
         Member(1, Slot("n2", 0), Worker("n2", 2)),
@@ -221,8 +213,7 @@ def test_who_holds_the_state_is_known_before_ranks_are_lost() -> None:
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_a_node_that_was_away_may_still_come_with_the_state(is_dead: bool) -> None:
     """Every copy that the new leader can see is lost: it waits for those that it cannot."""
-    archive = JobState(
-        CONFIG,
+    archive = Durable(
         nodes={"n0": 1},
         incarnations={"n0": 2, "n1": 1},
         unreachable_nodes=frozenset({"n1"}),
@@ -391,8 +382,7 @@ def test_a_copy_of_an_abandoned_branch_is_none_for_the_next_leader_either() -> N
 def test_nor_is_one_on_a_node_that_the_last_plan_knew_already() -> None:
     standing = Worker("n0", 0)
     plan = Plan(2, (RankRun("n1", 0, 1, 1),), ("h", 1), ResumePoint(ResumeKind.DISK, 45))
-    archive = JobState(
-        CONFIG,
+    archive = Durable(
         nodes={"n0": 1, "n1": 1},
         incarnations={"n0": 3, "n1": 2},
         resume_steps=((1, 40), (2, 45)),
@@ -470,22 +460,12 @@ def test_an_archive_has_no_times_and_no_members() -> None:
     assert job.published is not None and job.published.plan.generation == 1
     archive = job.published.archive
     assert archive is not None
-    for field in fields(JobState):
+    assert type(archive) is Durable
+    for field in fields(archive):
         value = getattr(archive, field.name)
-        if field.name.endswith("_s") and field.name != "usual_step_s":
-            assert value in (None, 0.0), field.name
+        assert not field.name.endswith("_s") or field.name == "usual_step_s"
         assert not isinstance(value, float) or value < 1000.0, field.name
-    assert (archive.plan, archive.roster, archive.unranked, archive.stores) == (
-        None,
-        Roster(),
-        {},
-        {},
-    )
-    assert (archive.faults, archive.ranks_possibly_training, archive.unreachable_nodes) == (
-        (),
-        0,
-        frozenset({"n2"}),
-    )
+    assert archive.unreachable_nodes == {"n2"}
     assert (
         archive.usual_step_s == 0.5
         and archive.resume_steps == ((0, 0), (1, 40))
@@ -493,28 +473,6 @@ def test_an_archive_has_no_times_and_no_members() -> None:
     )
     assert archive.losses == {"n2": 1} and archive.committed_step == 40
     assert archive.deaths == {Slot("n1", 0): 1}
-
-
-def test_nothing_of_that_is_archived_whatever_the_state() -> None:
-    """Also what a plan's own decision has just cleared."""
-    worker = Worker("n0", 0)
-    fault = Fault(FaultKind.DIED, worker, 0, 0, 0, 5.0)
-    full: dict[str, Any] = {
-        "roster": Roster(ready=1),
-        "unranked": {worker: WorkerState()},
-        "stores": {1: ("h", 1)},
-        "ranks_possibly_training": 1,
-        "checkpoint_scan_needed": True,
-        "commit_status_unknown": True,
-        "checkpoint_scan_worker": worker,
-        "faults": (fault,),
-        "root_cause": fault,
-    }
-    times = {f.name for f in fields(JobState) if f.name.endswith("_s")} - {"usual_step_s"}
-    assert times >= {"deadline_s", "drain_by_s", "orphans_until_s", "min_nodes_deadline_s"}
-    full |= dict.fromkeys(sorted(times), 5.0)
-    state = JobState(CONFIG, **full)
-    assert failover.archive(state) == JobState(CONFIG)
 
 
 def test_what_was_counted_goes_on_counting_under_the_next_leader() -> None:

@@ -311,13 +311,13 @@ def test_a_wait_for_a_node_ends() -> None:
     world.out(1, lambda rank, step: world.replica(rank, step) + copy(world, 1 - rank // 2, rank))
     world.later(world.config.min_nodes_timeout_s)
     assert world.state.outcome is Outcome.UNRECOVERABLE
-    assert "needs 2 groups of 2 slots" in world.state.outcome_reason
+    assert "needs 2 groups of 2 slots" in world.state.ending.reason
 
 
 def test_a_mesh_that_never_fits_is_the_users_to_mend() -> None:
     world = World(1, Parallel(tensor=(2,), pipeline=(2,)), Config(num_spares=0))
     assert world.state.outcome is Outcome.MISCONFIGURED
-    assert "allow pipeline=1 or wait for 2 more slots" in world.state.outcome_reason
+    assert "allow pipeline=1 or wait for 2 more slots" in world.state.ending.reason
 
 
 def test_the_least_world_size_of_the_command_line_counts_too() -> None:
@@ -329,7 +329,7 @@ def test_the_least_world_size_of_the_command_line_counts_too() -> None:
     assert "2 groups of 2 slots" in world.reason and "(min_world_size=3)" in world.reason
     world = World(1, Parallel(max_replicas=1), Config(num_spares=0, min_world_size=2))
     assert world.state.outcome is Outcome.MISCONFIGURED
-    assert "min_world_size=2 is never reached" in world.state.outcome_reason
+    assert "min_world_size=2 is never reached" in world.state.ending.reason
 
 
 # ---------------------------------------------------------------- who holds what
@@ -357,10 +357,10 @@ def test_a_shard_that_is_lost_is_named_by_where_it_was(may_grow: bool) -> None:
     world.lose("b")
     world.out(1)
     assert world.state.outcome is Outcome.UNRECOVERABLE
-    assert world.state.outcome_reason.startswith(
+    assert world.state.ending.reason.startswith(
         "shards 2, 3 of 4 (pp 1, dp 0, tp 0; pp 1, dp 0, tp 1 of pp 2 x dp 1 x tp 2) are lost"
     )
-    assert "copy_every" in world.state.outcome_reason
+    assert "copy_every" in world.state.ending.reason
 
 
 def stages_on_four_nodes() -> World:
@@ -505,7 +505,7 @@ def test_a_worker_dies_while_the_last_step_is_written(has_replica: bool, has_wri
         world.tell(ev.Persisted(persist.worker, None, "", first[0].attempt))
     assert world.state.phase is Phase.COLLECTING
     world.tell(ev.Persisted(again[-1].worker, None, "the disk is full", again[-1].attempt))
-    assert world.state.phase is Phase.CLOSED and "the disk is full" in world.state.outcome_reason
+    assert world.state.phase is Phase.CLOSED and "the disk is full" in world.state.ending.reason
 
 
 def test_the_id_of_a_write_attempt_depends_on_the_clock() -> None:

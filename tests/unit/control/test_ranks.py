@@ -13,19 +13,18 @@ from resilient.control import ranks
 from resilient.control.job import coordinator
 from resilient.control.model import (
     Config,
-    JobState,
     Member,
     Phase,
     Plan,
     ResumeKind,
     ResumePoint,
-    Roster,
     Slot,
     StateCopy,
     Status,
     Worker,
     runs_of,
 )
+from resilient.control.state import JobState, Roster
 
 WIDTHS = (0, 1, 2, 17, 64, 300)
 

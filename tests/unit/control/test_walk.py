@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 
-from resilient.control.job import membership, policy, transitions
+from resilient.control.job import membership, policy, recovery, transitions
 from resilient.control.job.draft import DecisionDraft
-from resilient.control.model import Phase, ResumeKind, ResumePoint, Status
+from resilient.control.model import Phase, ResumeKind, ResumePoint, Status, Wait, WaitKind
 from resilient.control.ranks import iterate
+from resilient.control.state import JobState
 from tests.unit.control import walk
 
 NUM_SEEDS, NUM_SHORT = 1000, 100  # all; in every run of the tests, the others in the long form
@@ -73,11 +74,11 @@ def _oldest_resume_point(held: Any, **_: Any) -> ResumePoint:
 
 
 def _no_killing(draft: DecisionDraft, inside: list[Any]) -> None:
-    draft.enter(Phase.STOPPING, 5.0)
+    draft.wait(WaitKind.LEAVE, "", 5.0)
 
 
-def _no_deadline(draft: DecisionDraft, phase: Phase, timeout_s: float | None = None) -> None:
-    draft.set(phase=phase, deadline_s=None)
+def _no_deadline(draft: DecisionDraft, kind: WaitKind, text: str, timeout_s: float | None) -> None:
+    draft.set(wait=Wait(kind, text, None))
 
 
 def _holes(filled: Any) -> Any:
@@ -101,20 +102,20 @@ def _all_spares_ready(extra: Any, slot: Any, *, ready: bool) -> Any:
     return next((w for w in list(extra) if extra.pop(w)), None)
 
 
-def _no_check(draft: DecisionDraft, generation: int) -> bool:
+def _no_check(state: JobState, generation: int) -> bool:
     return True
 
 
 @pytest.mark.parametrize(
     ("where", "name", "mutant"),
     [
-        (transitions, "newest_resume_point", _oldest_resume_point),
+        (recovery, "newest_resume_point", _oldest_resume_point),
         (transitions, "_enforce", _no_killing),
         (transitions, "_decide", _decide_aloud),
-        (DecisionDraft, "enter", _no_deadline),
+        (DecisionDraft, "wait", _no_deadline),
         (membership, "_dense", _holes),
         (membership, "_take", _all_spares_ready),
-        (DecisionDraft, "current", _no_check),
+        (JobState, "is_current", _no_check),
     ],
     ids=lambda value: getattr(value, "__name__", str(value)),
 )

@@ -14,7 +14,8 @@ import msgspec
 from resilient.control import events as ev
 from resilient.control.job import coordinator
 from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import Config, ErrorInfo, JobState, Phase, StateCopy, Worker
+from resilient.control.model import Config, ErrorInfo, Phase, StateCopy, Worker
+from resilient.control.state import JobState
 from resilient.report.journal import VERSION, Header, Record
 
 NODE = "a"

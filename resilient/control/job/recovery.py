@@ -1,0 +1,533 @@
+"""The way to the next plan, after every rank has left the last generation or is dead.
+
+`next_actions` is the question what the job needs now, and changes nothing. It checks these
+conditions in their order, and the first one that does not hold is the wait of the job:
+
+1. There are enough nodes and ranks.
+2. No newer step can appear any more: on disk, or on a node that was cut off.
+3. Every slot has a ready worker.
+4. The last generation cannot be training elsewhere.
+5. The store of the next generation is open.
+
+`advance` asks this question after every event, and carries out the answer. The first generation
+begins in the same way.
+
+The waits for workers share one time limit, after which the job continues without the late ones. A
+wait for nodes has a limit of its own. When it is over, the workers get their whole time again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from resilient.control import events as ev
+from resilient.control.job import waits
+from resilient.control.job.draft import DecisionDraft
+from resilient.control.job.ending import end
+from resilient.control.job.membership import (
+    Membership,
+    choose_members,
+    held_by,
+    members_of,
+    memory_checkpoints_for,
+)
+from resilient.control.job.placement import (
+    FULLY_SHARDED,
+    PlacedMesh,
+    held_by_all,
+    lay_out,
+    needs_mesh,
+    place_of,
+    resume_point_with_donors,
+    show,
+    why_no_mesh,
+    without_waiting,
+)
+from resilient.control.job.policy import is_too_full_to_recover
+from resilient.control.job.resume_point import (
+    is_newer_with,
+    lost_shards,
+    lost_text,
+    newest_resume_point,
+    newest_whole,
+)
+from resilient.control.job.standby import Standby, slots_of
+from resilient.control.job.workers import TOO_LATE, kill_late, staff
+from resilient.control.model import (
+    INSIDE,
+    FaultKind,
+    Group,
+    Outcome,
+    Phase,
+    Plan,
+    ResumeKind,
+    ResumePoint,
+    Slot,
+    Status,
+    Wait,
+    WaitKind,
+    Worker,
+    runs_of,
+)
+from resilient.control.ranks import full
+from resilient.control.state import (
+    Ending,
+    Generation,
+    JobState,
+    Recovery,
+    Roster,
+    WorkerState,
+)
+
+MAX_RESUME_STEPS = 1000
+FOR_WORKERS = (WaitKind.WORKERS, WaitKind.RETURNED, WaitKind.SCAN, WaitKind.STORE)
+
+
+class StartWorkers(NamedTuple):
+    """Start a worker in each of these slots. standby: also in those of all standby nodes."""
+
+    slots: tuple[Slot, ...]
+    standby: bool = False
+
+
+class KillLate(NamedTuple):
+    """Kill these workers, because they have not reached the train function in time.
+
+    counts: each of them counts as a death of its slot.
+    """
+
+    workers: list[Worker]
+    counts: bool = True
+
+
+Action = StartWorkers | KillLate | ev.ScanCheckpoints | Wait | Plan | Ending
+
+
+def advance(draft: DecisionDraft) -> None:
+    """Publish the next plan, or do what it needs."""
+    if draft.state.parallel is None and needs_mesh(draft.state):
+        draft.set(parallel=FULLY_SHARDED)
+    excluded = draft.state.excluded
+    for action in list(next_actions(draft.state, draft.now_s)):
+        carry_out(draft, action)
+    if draft.state.excluded != excluded and draft.state.waits_for(WaitKind.WORKERS):
+        advance(draft)  # the death of a late worker has excluded its slot, which changes the answer
+
+
+def carry_out(draft: DecisionDraft, action: Action) -> None:
+    match action:
+        case StartWorkers(slots, standby):
+            for slot in slots:
+                if slot not in draft.state.excluded:  # as KillLate may have decided just now
+                    draft.launch(slot, slot.node)
+            if slots:
+                draft.why(f"starting workers for {len(slots)} slots")
+            if standby:
+                staff(draft, needed=True)
+        case KillLate(workers, counts=True):
+            kill_late(draft, workers)
+        case KillLate(workers):
+            draft.kill(workers, TOO_LATE)
+        case ev.ScanCheckpoints(worker):
+            draft.set_recovery(scan_worker=worker)
+            draft.do(action)
+        case Wait(kind):
+            is_new = not draft.state.waits_for(kind)
+            draft.set(wait=action)
+            if is_new and kind is WaitKind.NODES:
+                staff(draft)
+        case Plan():
+            _publish(draft, action)
+        case Ending(outcome, reason):
+            end(draft, outcome, reason)
+
+
+# ---------------------------------------------------------------- the question
+
+
+def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
+    """Yield what the job must do now. The last action is a Wait, a Plan or an Ending."""
+    by_s = state.deadline_s if state.waits_for(*FOR_WORKERS) else None
+    if by_s is None:
+        by_s = now_s + worker_timeout_s(state)
+    late = now_s >= by_s
+    chosen = choose_members(state, give_up_waiting=late)
+    if late:
+        # A spare that is still starting after this time is stuck. If it stayed, every later
+        # recovery would wait for it again.
+        starting = (w for w, k in state.unranked.items() if k.status is Status.STARTING)
+        yield KillLate(sorted(w for w in starting if state.unranked[w].slot is None), counts=False)
+    if late and chosen.late_sources:
+        yield from _restart_sources(state, now_s, chosen.late_sources)
+        return
+    if chosen.source_nodes and _too_few(state, chosen, chosen.coming):
+        # The nodes with the newest step may have fewer slots than the nodes that they replace.
+        chosen = choose_members(state, give_up_waiting=late, adds_sources=False)
+    if shortage := _too_few(state, chosen):
+        yield from _get_more(state, now_s, chosen, shortage, by_s)
+    else:
+        yield from _get_state(state, now_s, chosen, by_s)
+
+
+def worker_timeout_s(state: JobState) -> float:
+    """Return how long the job waits for new workers. If it needs every rank, they get as much time
+    as at its start."""
+    config = state.config
+    assert state.plan is not None
+    if state.phase is Phase.FORMING:
+        return config.start_timeout_s
+    if state.min_world_size >= max(state.plan.world_size, 2):
+        return max(config.start_timeout_s, config.rendezvous_timeout_s)
+    return config.rendezvous_timeout_s
+
+
+def _for_workers(until_s: float) -> Wait:
+    return Wait(WaitKind.WORKERS, "workers to reach the train function", until_s)
+
+
+def _unranked(state: JobState) -> list[tuple[Worker, WorkerState]]:
+    """Return the workers without a rank that `next_actions` does not kill as stuck spares."""
+    known = sorted((w, k) for w, k in state.unranked.items() if not k.killed)
+    return [(w, k) for w, k in known if k.slot is not None or k.status is not Status.STARTING]
+
+
+def _restart_sources(state: JobState, now_s: float, nodes: frozenset[str]) -> Iterator[Action]:
+    """Give new workers to late nodes without whose memory the job would end.
+
+    This does not repeat for ever, because a slot is excluded after some deaths.
+    """
+    yield KillLate([worker for worker, _ in _unranked(state) if worker.node in nodes])
+    yield StartWorkers(tuple(slot for node in sorted(nodes) for slot in slots_of(state, node)))
+    yield _for_workers(now_s + worker_timeout_s(state))
+
+
+def _get_more(
+    state: JobState, now_s: float, chosen: Membership, shortage: str, by_s: float
+) -> Iterator[Action]:
+    """Yield the actions of a job that has too few nodes or ranks.
+
+    Args:
+        by_s: the time limit for workers.
+    """
+    if now_s >= by_s:
+        by_s = now_s + worker_timeout_s(state)
+        if state.may_grow:  # These workers had the whole time to get ready, so they are stuck.
+            yield KillLate([w for w, k in _unranked(state) if k.status is not Status.READY])
+    if not _too_few(state, chosen, chosen.coming):
+        # There are enough nodes together with the standby nodes that are still starting.
+        yield StartWorkers(chosen.to_start, standby=True)
+        yield _for_workers(by_s)
+        return
+    # If no node can join later and the job has never trained, the options ask for more ranks than
+    # the user has started.
+    never_began = state.plan is not None and not state.plan.first_world_size
+    is_mistake = state.parallel is not None and never_began and not state.may_grow
+    outcome = Outcome.MISCONFIGURED if is_mistake else Outcome.UNRECOVERABLE
+    yield waits.for_nodes(state, now_s, shortage, outcome)
+
+
+def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -> Iterator[Action]:
+    """Yield the actions of a job that has enough ranks, up to a plan that loses no step."""
+    assert state.plan is not None
+    if state.parallel is not None and state.plan.mesh is not None:
+        # More ranks do not always make a faster mesh. Then it is useless to wait for them.
+        chosen = without_waiting(state, chosen)
+    found = _find_state(state, chosen)
+    scanner = _scanner(state, chosen, found.resume_point) if now_s < by_s else None
+    if scanner is None:
+        wait = _for_lost_nodes(state, now_s, found, by_s)
+    else:
+        wait = Wait(WaitKind.SCAN, "a worker to find the newest checkpoint on disk", by_s)
+        if scanner != state.recovery.scan_worker:
+            yield ev.ScanCheckpoints(scanner)
+    # Give up only if no copy of the state can appear any more. A worker that is still starting may
+    # find a checkpoint on disk.
+    may_appear = wait is not None or (chosen.waiting and state.config.persists)
+    if found.resume_point is None and not may_appear:
+        yield _without_state(state, found.held)
+        return
+    yield StartWorkers(chosen.to_start)
+    if wait is None and chosen.waiting:
+        wait = _for_workers(by_s)
+    # Two generations that train at the same time would write different states for the same step.
+    wait = wait or waits.for_orphans(state, now_s)
+    yield wait or _next_plan(state, now_s, chosen, found, by_s)
+
+
+def _too_few(state: JobState, chosen: Membership, coming: Iterable[Standby] = ()) -> str:
+    """Say why there are too few nodes or ranks to continue; "" if there are enough.
+
+    Args:
+        coming: standby nodes that are counted too.
+    """
+    config, coming = state.config, list(coming)
+    num_nodes = chosen.num_nodes + len(coming)
+    size = chosen.world_size + sum(node.num_slots for node in coming)
+    if 0 < num_nodes < config.min_nodes:
+        return (
+            f"{num_nodes} nodes can continue, but the minimum is {config.min_nodes} "
+            "(--nnodes MIN:MAX with a lower MIN would allow fewer nodes)"
+        )
+    if size < state.min_world_size:
+        minimum = f"{state.min_world_size}{waits.hint(state)}"
+        return f"{size} ranks can continue, but the minimum is {minimum}"
+    return why_no_mesh(state, chosen, [slot for n in coming for slot in slots_of(state, n.node)])
+
+
+# ---------------------------------------------------------------- the newest step
+
+
+class _Found(NamedTuple):
+    """The state that the members of the next generation have, or can read.
+
+    Attributes:
+        held: their copies.
+        is_checkpoint: the newest of them is from a checkpoint, so lost nodes may have a newer one.
+    """
+
+    held: list[Group]
+    resume_point: ResumePoint | None
+    is_checkpoint: bool
+
+
+def _find_state(state: JobState, chosen: Membership) -> _Found:
+    last = state.plan
+    assert last is not None
+    held = held_by(state, chosen) if state.parallel is None else held_by_all(state, chosen)
+    whole = newest_whole(held)
+    is_checkpoint = whole is None
+    if whole is None or whole.step < state.committed_step:
+        # The ranks lack the newest step. A node may have a newer checkpoint in its memory.
+        in_memory = memory_checkpoints_for(state, chosen)
+        is_checkpoint = is_checkpoint or is_newer_with(held, (what for _, what in in_memory))
+        held += in_memory if is_checkpoint else []
+    if whole is not None and last.mesh is not None:
+        # A mesh continues from the peer checkpoints of its last generation at once. Older shards
+        # count like a checkpoint on disk: unreachable nodes get time to return with newer ones.
+        is_checkpoint |= whole.step < last.resume_point.step
+    resume_point = newest_resume_point(
+        held,
+        # If the state was corrupted before the first checkpoint, the job begins again.
+        committed_step=0 if state.mismatch else state.committed_step,
+        persisted_step=state.persisted_step,
+    )
+    return _Found(held, resume_point, is_checkpoint)
+
+
+def _scanner(
+    state: JobState, chosen: Membership, resume_point: ResumePoint | None
+) -> Worker | None:
+    """Return the worker that must find the newest checkpoint on disk before the job continues.
+
+    Ranks that were lost with their nodes may have written a newer step than anybody has reported.
+    """
+    recovery = state.recovery
+    if resume_point is None:
+        needed = recovery.scan_needed or not recovery.scan_done
+    else:
+        in_memory = resume_point.kind is ResumeKind.MEMORY
+        is_newest = in_memory and resume_point.step >= state.committed_step
+        needed = recovery.scan_needed and not is_newest
+    if not needed or not state.config.persists:
+        return None
+    if recovery.scan_worker is not None and state.worker(recovery.scan_worker) is not None:
+        return recovery.scan_worker
+    ready = [chosen.substitutes[rank] for rank in sorted(chosen.substitutes)]
+    return next(iter(ready or state.workers_of(chosen.filled)), None)
+
+
+def _for_lost_nodes(state: JobState, now_s: float, found: _Found, by_s: float) -> Wait | None:
+    """Return the wait for lost nodes, if their workers may have a newer step than the resume point.
+
+    Some of these nodes may be back, and their workers are still leaving the old generation. Others
+    may still be unreachable.
+    """
+    point, config = found.resume_point, state.config
+    step, kind = (0, None) if point is None else (point.step, point.kind)
+    is_live = kind is ResumeKind.MEMORY and not found.is_checkpoint
+    is_sure = is_live or (kind is not None and not state.generation.commit_status_unknown)
+    is_newest = is_sure and step >= state.committed_step
+    leaving = [k for k in state.unranked.values() if k.status in INSIDE and not k.killed]
+    # A rank reports only its first step while it is in a generation. So a rank that is still
+    # leaving may be far ahead of the checkpoint.
+    may_be_ahead = not is_live and any(state.is_current(k.generation) for k in leaving)
+    if leaving and now_s < by_s and (may_be_ahead or not is_newest):
+        return Wait(WaitKind.RETURNED, "returning workers to report their state", by_s)
+    if is_live or is_newest or not state.unreachable_nodes:
+        return None
+    if kind in (ResumeKind.DISK, ResumeKind.MEMORY):
+        timeout_s = config.rendezvous_timeout_s  # the job can continue from the checkpoint
+    elif is_sure:
+        return None
+    else:
+        timeout_s = config.orphan_timeout_s + config.min_nodes_timeout_s
+    return waits.for_newer_step(state, now_s, step, state.cut_off_s + timeout_s)
+
+
+def _without_state(state: JobState, held: list[Group]) -> Ending:
+    """Return the end of a job of which no whole step is left."""
+    assert state.plan is not None
+    cause = state.root_cause
+    if cause is not None and cause.kind is FaultKind.RAISED and cause.error is not None:
+        return Ending(
+            Outcome.TRAIN_FUNCTION_FAILED,
+            f"step {cause.step} cannot be repeated, because no rank has a copy of the state "
+            "before it; --checkpoint-dir would have kept one",
+        )
+    return Ending(
+        Outcome.UNRECOVERABLE,
+        _what_is_lost(held, state.plan)
+        or f"no copy of step {state.committed_step} is left, in memory or on disk: every rank "
+        "died or was changing its state; a memory checkpoint or --checkpoint-dir would have "
+        "kept one",
+    )
+
+
+def _what_is_lost(held: list[Group], last: Plan) -> str:
+    """Say which shards were lost. Return "" if the state is not sharded.
+
+    Args:
+        last: the plan in which ranks had the shards.
+    """
+    lost, num_shards = lost_shards(held)
+    if num_shards == 1 or not lost:
+        return ""
+    it = "it was" if len(lost) == 1 else "they were"
+    if last.mesh is None:
+        return (
+            f"{lost_text(lost, num_shards)}: {it} only in the memory of ranks that are gone; a "
+            "replica (another rank with the same shard) or --checkpoint-dir would have "
+            f"kept {'it' if len(lost) == 1 else 'them'}"
+        )
+    places = [place for shard in lost if (place := place_of(last, shard, num_shards))]
+    where = f" ({'; '.join(places)} of {show(last)})" if places else ""
+    return (
+        f"{lost_text(lost, num_shards, where)}: {it} only in the memory of ranks that are gone; a "
+        "replica on another node, more frequent copies (Parallel(copy_every=...)) or "
+        f"--checkpoint-dir would have kept {'it' if len(lost) == 1 else 'them'}"
+    )
+
+
+# ---------------------------------------------------------------- the plan
+
+
+def _next_plan(
+    state: JobState, now_s: float, chosen: Membership, found: _Found, by_s: float
+) -> Wait | Plan | Ending:
+    """Return the plan. The address of its store is a part of it, so the store must be open."""
+    last, resume_point = state.plan, found.resume_point
+    assert last is not None and resume_point is not None
+    generation = last.generation + (state.phase is not Phase.FORMING)
+    store = state.stores.get(generation)
+    if store is None and now_s < by_s:
+        return Wait(WaitKind.STORE, "the store of the next generation", by_s)
+    if store is None:
+        return Ending(Outcome.UNRECOVERABLE, "no store could be opened for the next generation")
+    is_full = is_too_full_to_recover(state.root_cause)
+    plan = Plan(generation, (), store, resume_point, in_new_processes=is_full)
+    if state.parallel is not None:
+        return _with_mesh(state, chosen, plan)
+    members = members_of(state, chosen)
+    if (mismatch := state.mismatch) is not None:
+        if [member.slot for member in members] != [member.slot for member in last.members]:
+            mismatch = replace(mismatch, checksums=())  # they would accuse the wrong slots
+        resume_point = replace(resume_point, mismatch=mismatch)
+    size = last.first_world_size or len(members)
+    return replace(plan, runs=runs_of(members), resume_point=resume_point, first_world_size=size)
+
+
+def _with_mesh(state: JobState, chosen: Membership, template: Plan) -> Plan | Ending:
+    """Return a plan with a mesh. Workers that have no place in it stay, and wait for the next one.
+
+    Args:
+        template: the plan without its members.
+    """
+    assert state.plan is not None
+    placed = lay_out(state, chosen)
+    assert isinstance(placed, PlacedMesh)  # _too_few() has checked that a mesh fits
+    resume_point, donors = resume_point_with_donors(
+        placed, committed_step=state.committed_step, persisted_step=state.persisted_step
+    )
+    if resume_point is None:
+        why = f"no rank in the mesh has the state of step {template.resume_point.step}"
+        return Ending(Outcome.UNRECOVERABLE, why)
+    return replace(
+        template,
+        runs=runs_of(placed.members),
+        resume_point=resume_point,
+        first_world_size=state.plan.first_world_size or placed.layout.dp,
+        mesh=placed.layout.mesh,
+        idle=placed.idle,
+        parallel=state.parallel,
+        donors=donors,
+    )
+
+
+def _publish(draft: DecisionDraft, plan: Plan) -> None:
+    """Publish the plan, and enter RESTORING."""
+    state, point = draft.state, plan.resume_point
+    assert state.plan is not None
+    if plan.mesh is not None and not state.plan.first_world_size:
+        # The job does not need the slots that its first mesh leaves idle.
+        draft.set(num_asked_ranks=min(state.num_asked_ranks, plan.world_size))
+    _hand_over(draft, plan)
+    _make_spares(draft, plan)
+    continue_from(draft, plan.generation, point.step)
+    draft.know(point.step)
+    draft.set(
+        stores={g: s for g, s in state.stores.items() if g > plan.generation},
+        mismatch=point.mismatch or state.mismatch,
+        generation=Generation(draft.now_s, draft.state.committed_step),
+        recovery=Recovery(),
+    )
+    draft.do(ev.PublishPlan(plan), ev.OpenStore(plan.generation + 1))
+    draft.enter(Phase.RESTORING)
+    mesh = f" ({show(plan)})" if plan.mesh is not None else ""
+    draft.why(f"generation {plan.generation}: {plan.world_size} ranks{mesh} from step {point.step}")
+
+
+def _hand_over(draft: DecisionDraft, plan: Plan) -> None:
+    """Replace the last plan by this one. Processes that lose their rank become workers without a
+    rank."""
+    state = draft.state
+    assert state.plan is not None
+    unranked = {w: known for w, known in state.unranked.items() if plan.rank_of(w) is None}
+    for member in state.plan.members:
+        worker = member.worker
+        if plan.rank_of(worker) is None and (known := state.member_state(member.rank)):
+            if known.status is Status.FINISHED:
+                # A worker that has finished can enter the next generation like one that is ready.
+                known = replace(known, status=Status.READY)
+            unranked[worker] = known
+    draft.set(plan=plan, roster=Roster(entered=full(plan.world_size)), unranked=unranked)
+
+
+def _make_spares(draft: DecisionDraft, plan: Plan) -> None:
+    """Turn the workers that were started for a slot, but have no rank now, into spares. These can
+    replace any rank on their node."""
+    idle = set(plan.idle)
+    for worker, known in sorted(draft.state.unranked.items()):
+        if known.slot is None or known.killed:
+            continue
+        if known.slot in draft.state.excluded:
+            draft.kill([worker], "its slot is excluded")
+        elif known.slot in idle:
+            idle.discard(known.slot)
+        elif worker.node in plan.nodes:
+            draft.change(worker, slot=None)
+
+
+def continue_from(draft: DecisionDraft, generation: int, step: int) -> None:
+    """Drop the copies that earlier generations have made of steps after this one.
+
+    The job has abandoned these steps. A rank that used such a copy would have different
+    parameters.
+    """
+    kept = tuple(pair for pair in draft.state.resume_steps if pair[1] < step)[-MAX_RESUME_STEPS:]
+    draft.set(resume_steps=(*kept, (generation, step)))
+    held = [(w, known) for w, known in draft.state.unranked.items() if known.state_copies]
+    for worker, known in held:
+        draft.change(worker, state_copies=draft.usable(known.state_copies, known.generation))

@@ -1,0 +1,81 @@
+"""The life of an unmodified script, which has no train function.
+
+Such a script runs in the phase FORMING, because a script with a train function looks the same
+until it gets there. After a fault, all its processes end and start again, as with torchrun.
+"""
+
+from __future__ import annotations
+
+from resilient.control import events as ev
+from resilient.control.job.draft import DecisionDraft
+from resilient.control.job.ending import close
+from resilient.control.job.scale_up import script_scale_up_due_s
+from resilient.control.job.workers import SIGTERM, kill_if_late, terminate_all
+from resilient.control.model import (
+    Fault,
+    Outcome,
+    Phase,
+    Wait,
+    WaitKind,
+)
+from resilient.control.state import JobState, Recovery, Roster
+
+
+def stop_script(draft: DecisionDraft, reason: str, signum: int = SIGTERM) -> None:
+    """End all processes of the script. They are killed when the grace period is over."""
+    draft.enter(Phase.STOPPING)
+    terminate_all(draft, signum)
+    draft.why(reason)
+
+
+def advance_script(draft: DecisionDraft) -> None:
+    """End the job when the script has ended. Restart it when nodes have come that it can use."""
+    due_s = script_scale_up_due_s(draft.state)
+    if not draft.state.roster.alive:
+        close(draft, Outcome.DONE, "every process of the script has ended with exit code 0")
+    elif due_s is None:
+        draft.set(wait=None)
+    elif draft.now_s < due_s:
+        draft.set(wait=Wait(WaitKind.SCALE_UP, "the time to restart on more nodes", due_s))
+    else:
+        draft.set(num_scale_ups=draft.state.num_scale_ups + 1)
+        stop_script(draft, "the script restarts, because more nodes have joined")
+
+
+def advance_stopping_script(draft: DecisionDraft) -> None:
+    """Wait until all processes of the script have ended. Then restart it or end the job."""
+    kill_if_late(draft)
+    if draft.anyone:
+        return
+    state = draft.state
+    max_restarts = state.config.max_restarts + state.num_scale_ups
+    if state.drain is not None:
+        close(draft, Outcome.SIGNALLED, f"asked to stop by signal {state.drain.signum}")
+    elif state.num_restarts < max_restarts and not _cannot_import(state.root_cause):
+        number = state.num_restarts + 1
+        draft.set(num_restarts=number, plan=None, roster=Roster(), recovery=Recovery())
+        draft.do(ev.OpenStore(number))
+        draft.enter(Phase.FORMING)
+        draft.why(f"restart {number} of {max_restarts}")
+    else:
+        close(draft, Outcome.SCRIPT_FAILED, _why_script_ends(state))
+
+
+def _cannot_import(cause: Fault | None) -> bool:
+    """Return whether an import has failed. It would fail again after a restart."""
+    return cause is not None and cause.error is not None and cause.error.at_import
+
+
+def _why_script_ends(state: JobState) -> str:
+    """Say why an unmodified script is not restarted, and what would have kept it alive."""
+    cause, max_restarts = state.root_cause, state.config.max_restarts
+    if max_restarts and _cannot_import(cause):
+        return "the script is not restarted, because the same import would fail again"
+    if max_restarts:
+        return f"the script is not restarted again, because --max-restarts is {max_restarts}"
+    if cause is not None and cause.status is not None and cause.status > 0:
+        return "the script is not restarted, because --max-restarts is 0"
+    return (
+        "--max-restarts N would have restarted the script, and @resilient.train would have kept "
+        "the other ranks alive"
+    )
