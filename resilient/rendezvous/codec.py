@@ -110,7 +110,7 @@ def _printable(value: Any) -> Any:
     if isinstance(value, str):
         return value.encode(errors="backslashreplace").decode()
     if isinstance(value, msgspec.Struct):
-        return type(value)(*map(_printable, msgspec.structs.astuple(value)))
+        return type(value)(**_printable(msgspec.structs.asdict(value)))
     if isinstance(value, dict):
         return {_printable(key): _printable(item) for key, item in value.items()}
     if isinstance(value, list | tuple | frozenset):

@@ -127,13 +127,14 @@ def _summary_until_now(journal: Journal, now: dict[str, Any]) -> Summary:
 def _now_text(now: dict[str, Any]) -> str:
     """Return the answer of the agent, with a line for each rank."""
     if now.get("generation") == -1:
-        return f"now: {now['phase']}, no rank has started yet"
+        return "\n".join([f"now: {now['phase']}, no rank has started yet", *now["wait"]])
     lines = [
         f"now: {now['phase']}, generation {now.get('generation', '?')}, "
         f"{counted(now.get('world_size', '?'), 'rank')}, {counted(now.get('spares', '?'), 'spare')}"
     ]
     if now.get("mesh"):
         lines[0] += f"; {now['mesh']}"
+    lines += now["wait"]
     for rank, step in sorted(now["steps"].items()):
         lines.append(
             f"  rank {rank}: {counted(step, 'step')}, pid {now['pids'].get(str(rank), '?')}"
@@ -143,6 +144,14 @@ def _now_text(now: dict[str, Any]) -> str:
         if (age_s := now["last_step_s"].get(str(rank), 0)) >= 1:
             lines[-1] += f", last step {age_s:.0f} s ago"
     return "\n".join(lines)
+
+
+def _wait_text(wait: dict[str, Any]) -> str:
+    """Return a text like "waiting until 12:04:10 for node b, which may hold step 812"."""
+    if wait["left_s"] is None:
+        return f"waiting for {wait['text']}"
+    until = time.strftime("%H:%M:%S", time.localtime(time.time() + wait["left_s"]))
+    return f"waiting until {until} for {wait['text']}"
 
 
 def _summary_with_copies(summary: Summary, now: dict[str, Any] | None) -> str:
@@ -219,6 +228,7 @@ def _ask(path: str) -> dict[str, Any] | None:
             **now,
             "phase": str(now.get("phase", "?")).replace("forming", "starting"),
             "steps": {int(rank): int(step) for rank, step in now.get("steps", {}).items()},
+            "wait": [_wait_text(now["wait"])] if now.get("wait") else [],
             "pids": dict(now.get("pids", {})),
             "states": dict(now.get("states", {})),
             "last_step_s": {

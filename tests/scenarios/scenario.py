@@ -14,7 +14,7 @@ A file is one scenario. Lines:
                                  nodes are allowed, the last call for them was over then
     @12.5 exited w2 -9 step=40   an event, at that time (default: the time of the last one)
     > kill w0: reason            an effect of the event before; all of them, in order
-    = running wake=5             the state after it: phase and wake time
+    = stopping wake=5 (leave)    the state after it: phase, wake time and the name of the wait
 
 Events: see EVENTS below; a worker is w<number> on node n0, w<number>@<node> elsewhere; the
 generation is the current plan's unless gen= says otherwise. Whoever leaves a generation holds the
@@ -153,7 +153,8 @@ def show_effects(effects: tuple[ev.Effect, ...]) -> list[str]:
 
 def describe(state: JobState, wake_s: float | None) -> str:
     wake = "never" if wake_s is None else f"{wake_s:g}"
-    return f"{state.phase.value} wake={wake}"
+    wait = "" if state.wait is None else f" ({state.wait.kind.value})"
+    return f"{state.phase.value} wake={wake}{wait}"
 
 
 # ---------------------------------------------------------------- events

@@ -6,6 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from resilient.control import events as ev
+from resilient.control.job import coordinator
+from resilient.control.model import WaitKind
+from resilient.control.state import JobState
 from tests.scenarios import scenario
 
 FILES = sorted(Path(__file__).parent.glob("*/*.txt"))
@@ -15,6 +19,21 @@ FILES = sorted(Path(__file__).parent.glob("*/*.txt"))
 def test_scenario(path: Path) -> None:
     expected = path.read_text()
     assert scenario.run(expected).splitlines() == expected.splitlines()
+
+
+def test_each_wait_is_ended_by_its_event(monkeypatch: pytest.MonkeyPatch) -> None:
+    ended, step = set(), coordinator.step
+
+    def watched(state: JobState, event: ev.Event, now_s: float) -> ev.Decision:
+        decision = step(state, event, now_s)
+        if state.wait is not None and not decision.state.waits_for(state.wait.kind):
+            ended.add((state.wait.kind, type(event)))
+        return decision
+
+    monkeypatch.setattr(coordinator, "step", watched)
+    for path in FILES:
+        scenario.run(path.read_text())
+    assert [kind for kind in WaitKind if (kind, ev.ENDS_WAIT[kind]) not in ended] == []
 
 
 def test_there_are_scenarios() -> None:

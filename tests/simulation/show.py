@@ -11,7 +11,7 @@ from msgspec import Struct, structs
 
 from resilient.control.cluster import log as ch
 from resilient.control.model import ErrorInfo, Plan, Slot, StateCopy, Worker, WorkerReport
-from resilient.control.state import JobState
+from resilient.control.state import Durable
 from tests.simulation.faults.kinds import Settings
 
 
@@ -54,7 +54,7 @@ def show(value: object) -> str:
             return f"{where} {value.status.value} g{value.generation} s{value.step} ({held})"
         case ch.Published():
             return f"Published {show(value.plan)}"
-        case JobState():
+        case Durable():
             return "..."
         case tuple():
             return f"({', '.join(show(item) for item in value)})"

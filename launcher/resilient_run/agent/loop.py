@@ -644,9 +644,19 @@ class Agent:
         return {
             "phase": phase,
             "leads": self.leading is not None,
+            "wait": self._wait(),
             **pool,
             "since_s": round(time.monotonic() - self._start_s, 3),
         }
+
+    def _wait(self) -> dict[str, Any] | None:
+        """Return the wait of the job if this node leads."""
+        job = self.leading.job if self.leading is not None else None
+        if job is None or job.wait is None:
+            return None
+        until_s = job.wait.until_s
+        left_s = None if until_s is None else until_s - time.monotonic()
+        return {"kind": job.wait.kind.value, "text": job.wait.text, "left_s": left_s}
 
     def _phase(self) -> str:
         """Return the phase of the job if this node leads, or else the phase of this node."""

@@ -19,9 +19,19 @@ from resilient.control import events as ev
 from resilient.control.job.coordinator import UNVERIFIED
 from resilient.control.job.policy import CONFIG_ERROR
 from resilient.control.job.resume_point import lost_text
-from resilient.control.model import ErrorInfo, Fault, FaultKind, Outcome, Phase, Plan, ResumeKind, WaitKind, Worker
-from resilient.control.state import JobState
+from resilient.control.model import (
+    ErrorInfo,
+    Fault,
+    FaultKind,
+    Outcome,
+    Phase,
+    Plan,
+    ResumeKind,
+    WaitKind,
+    Worker,
+)
 from resilient.control.ranks import describe, from_ranks, from_spans, iterate
+from resilient.control.state import JobState
 from resilient.errors import ConfigError
 from resilient.report.journal import read_journal
 from resilient.report.summary import summarize
@@ -32,6 +42,7 @@ from resilient_run.output.nonblocking_stderr import NonblockingStream
 
 PROGRAM = "resilient-run"
 _SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED)  # not printed for each worker
+_FOR_NODES = (WaitKind.NODES, WaitKind.NEWER_STEP, WaitKind.ORPHANS)
 _RAISED_BY_THE_SCRIPT = (FaultKind.RAISED, FaultKind.DEVICE)
 _LONG_SET_UP_S = 1.0
 _PHASES = {"forming": "starting", "collecting": "waiting for ranks", "closed": "ending"}
@@ -88,8 +99,9 @@ class Console:
         is_over = before.phase is Phase.COLLECTING and after.phase is Phase.CLOSED
         if is_over and after.outcome is Outcome.DONE and not has_written:
             self.say(decision.reason)
-        if decision.wait is not None and decision.wait.kind is WaitKind.NODES:
-            self.say(decision.reason)
+        wait = decision.wait
+        if wait is not None and wait.kind in _FOR_NODES and not before.waits_for(wait.kind):
+            self.say(f"waiting for {wait.text}")
         self._cause = decision.cause or self._cause
         for effect in decision.effects:
             self._tell_effect(before.plan, effect, decision.reason)

@@ -139,8 +139,9 @@ def resume(
         if not same & plan.nodes:
             # No remaining rank knows whether the last generation has committed a step.
             draft.set_generation(stepped=True, commit_status_unknown=True)
-    # Absent nodes may have the newest state, so the job waits for them for a limited time.
-    draft.set(unreachable_nodes=_unreachable(state, here, dead), cut_off_s=now_s)
+    draft.set(unreachable_nodes=_unreachable(state, here, dead))
+    if draft.state.unreachable_nodes:  # they may have the newest state, so wait for them anew
+        draft.set(cut_off_s=now_s)
     for joined in inventories:
         draft.know_progress(joined)
     if ended is not None:

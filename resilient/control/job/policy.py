@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from resilient.control.job import hangs
+from resilient.control.job.resume_point import newest_whole
 from resilient.control.model import (
     DEVICE_LOST_EXIT_CODE,
     SIGKILL_STATUS,
@@ -166,6 +167,8 @@ def _num_without_progress(state: JobState, needs_new_process: bool) -> int:
             return before + 1
     if _may_be_ahead(state) or (state.generation.stepped and not _is_repeated(state)):
         return 0
+    if state.generation.stepped and _is_catching_up(state):
+        return before
     return before + (not needs_new_process)
 
 
@@ -218,6 +221,14 @@ def _is_repeated(state: JobState) -> bool:
         and plan.resume_point.step < state.generation.reached_step - 1
         and state.committed_step <= state.generation.reached_step
     )
+
+
+def _is_catching_up(state: JobState) -> bool:
+    """Return whether the ranks still have steps that the generation has repeated, so that the next
+    one begins later."""
+    assert state.plan is not None
+    kept = newest_whole(state.held())
+    return kept is not None and kept.step > state.plan.resume_point.step
 
 
 def _may_be_ahead(state: JobState) -> bool:

@@ -134,11 +134,12 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
         case ev.ScanCheckpoints(worker):
             draft.set_recovery(scan_worker=worker)
             draft.do(action)
-        case Wait(kind):
+        case Wait(kind, text):
             is_new = not draft.state.waits_for(kind)
             draft.set(wait=action)
             if is_new and kind is WaitKind.NODES:
                 staff(draft)
+                draft.why(f"waiting for {text}")
         case Plan():
             _publish(draft, action)
         case Ending(outcome, reason):

@@ -23,7 +23,6 @@ from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import (
     Config,
     Member,
-    Outcome,
     Plan,
     RankRun,
     ResumeKind,
@@ -33,7 +32,7 @@ from resilient.control.model import (
     runs_of,
 )
 from resilient.control.ranks import MAX_RANKS, from_ranks, spans
-from resilient.control.state import JobState
+from resilient.control.state import Durable
 from resilient.ipc.wire import WireError
 from resilient.rendezvous import codec
 from tests.simulation.run import run
@@ -58,7 +57,7 @@ def plan(num_nodes: int, per_node: int, generation: int = 7) -> Plan:
     )
 
 
-def archive(num_nodes: int) -> JobState:
+def archive(num_nodes: int) -> Durable:
     nodes = [f"node-{number:04}.cluster" for number in range(num_nodes)]
     state = structs.replace(
         initial(Config(max_nodes=num_nodes)),
@@ -71,8 +70,6 @@ def archive(num_nodes: int) -> JobState:
         resume_steps=((1, 5), (2, 9)),
         usual_step_s=0.25,
         committed_step=12,
-        draining=15,
-        outcome=Outcome.DRAINED,
     )
     return failover.archive(state)
 
@@ -167,15 +164,6 @@ _plan = st.builds(
     st.lists(_slot, max_size=3).map(tuple), st.none() | _parallel, st.just(()), st.booleans(),
 )  # fmt: skip
 _spans = st.sets(st.integers(0, 99)).map(from_ranks).map(spans)
-_STRIPPED = (
-    "plan",
-    "roster",
-    "unranked",
-    "stores",
-    "faults",
-    "root_cause",
-    "ranks_possibly_training",
-)
 
 
 def _any(hint: Any) -> st.SearchStrategy[Any]:
@@ -202,11 +190,7 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
         return st.sampled_from(hint)
     assert issubclass(hint, msgspec.Struct), hint
     hints = get_type_hints(hint)
-    left_out = _STRIPPED if hint is JobState else ()
-    return st.builds(
-        hint, **{f.name: _any(hints[f.name]) for f in structs.fields(hint)
-                 if f.name not in left_out}
-    )  # fmt: skip
+    return st.builds(hint, **{f.name: _any(hints[f.name]) for f in structs.fields(hint)})
 
 
 _event = _any(ev.Event)
@@ -217,7 +201,7 @@ _ordered = st.builds(
 )  # fmt: skip
 _published = st.builds(
     ch.Published, _plan, st.dictionaries(_text, st.tuples(_number, _number), max_size=3),
-    st.dictionaries(_text, _number, max_size=3), st.none() | _any(JobState).map(failover.archive),
+    st.dictionaries(_text, _number, max_size=3), st.none() | _any(Durable),
 )  # fmt: skip
 
 
@@ -262,9 +246,9 @@ def test_a_text_with_what_is_no_character_is_told_all_the_same() -> None:
     ((number, told),) = codec.decode_reports(codec.encode([(3, event)]))
     assert number == 3
     assert told == ev.WorkerExited(Worker(r"n\udcff", 1), 1, note=r"cannot open \udc80.txt")
-    state = structs.replace(archive(9), outcome_reason="\udc80")
+    state = structs.replace(archive(9), losses={"\udc80": 1})
     back: Any = codec.decode(codec.encode(ch.Published(plan(9, 2), archive=state)))
-    assert back.archive == structs.replace(state, outcome_reason=r"\udc80")
+    assert back.archive == structs.replace(state, losses={r"\udc80": 1})
 
 
 @pytest.mark.slow

@@ -145,7 +145,7 @@ def test_a_death_that_nobody_could_tell_of_is_seen_in_the_inventory() -> None:
     job.elect("n1")
     job.joined("n0", "w0/0:restored:g0:s40")
     assert job.joined("n1") == ["abort 0: w0"]
-    assert [fault.worker for fault in job.core.faults] == [Worker("n1", 1)]
+    assert [fault.worker for fault in job.core.recovery.faults] == [Worker("n1", 1)]
 
 
 def test_in_the_middle_of_restoring_it_goes_on() -> None:
@@ -327,7 +327,7 @@ def test_a_start_from_nothing_waits_for_those_who_may_have_made_steps() -> None:
     assert "start w2@n2 n2/0" in job.joined("n2")
     assert job.ready("w2@n2") == []
     job.at(400.0)  # whoever has been cut off has stopped by now
-    assert job.core.phase is Phase.COLLECTING and job.core.commit_status_unknown
+    assert job.core.phase is Phase.COLLECTING and job.core.generation.commit_status_unknown
     job.arrive("n0")
     assert job.joined("n0", "w0/0:ready:g0:s7:live7") == [
         "publish 1: 0=w0 1=w2@n2; memory 7 from 0"

@@ -24,6 +24,7 @@ from resilient.control.model import (
     Slot,
     StateCopy,
     Status,
+    WaitKind,
     Worker,
     WorkerReport,
 )
@@ -325,7 +326,7 @@ def test_the_least_world_size_of_the_command_line_counts_too() -> None:
     world.begin(1)
     world.tell(ev.HealthCheckFailed(Slot("b", 0), "hot"))
     world.out(1)
-    assert world.state.phase is Phase.COLLECTING and world.state.min_nodes_deadline_s is not None
+    assert world.state.phase is Phase.COLLECTING and world.state.waits_for(WaitKind.NODES)
     assert "2 groups of 2 slots" in world.reason and "(min_world_size=3)" in world.reason
     world = World(1, Parallel(max_replicas=1), Config(num_spares=0, min_world_size=2))
     assert world.state.outcome is Outcome.MISCONFIGURED

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -158,6 +159,14 @@ def test_status_asks_the_agent(run_dir: Path, capsys: pytest.CaptureFixture[str]
     )
     assert "\nrunning: 57 steps in 8.0 s, " in out, "the journal ends after 41 steps"
     assert "recovery 1" in out
+
+
+def test_status_names_the_wait(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    wait = {"kind": "newer step", "text": "node b, which may hold step 812", "left_s": 60.0}
+    with agent(run_dir, json.dumps({**NOW, "wait": wait}).encode()):
+        assert main(["status", str(run_dir)]) == 0
+    line = capsys.readouterr().out.splitlines()[1]
+    assert re.fullmatch(r"waiting until \d\d:\d\d:\d\d for node b, which may hold step 812", line)
 
 
 @pytest.mark.parametrize(
