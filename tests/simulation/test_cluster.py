@@ -13,7 +13,7 @@ import pytest
 from msgspec import structs
 
 from resilient.control.cluster import leader, node
-from resilient.control.job import transitions
+from resilient.control.job import ending, recovery, transitions, waits
 from resilient.control.model import Outcome, ResumeKind, ResumePoint
 from tests.simulation.faults import kinds as fl
 from tests.simulation.run import Result, run
@@ -185,7 +185,7 @@ CRASHES = [fl.InjectedFault("crash", 10.0 + 7 * i, node=i, slot=0, arg=-9) for i
 
 
 def test_a_resume_point_that_forgets_a_step_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    newest_resume_point: Any = transitions.newest_resume_point
+    newest_resume_point: Any = recovery.newest_resume_point
 
     def older(*args: Any, **kwargs: Any) -> ResumePoint | None:
         resume_point = newest_resume_point(*args, **kwargs)
@@ -197,7 +197,7 @@ def test_a_resume_point_that_forgets_a_step_is_noticed(monkeypatch: pytest.Monke
             return structs.replace(resume_point, step=resume_point.step - 1)
         return resume_point
 
-    monkeypatch.setattr(transitions, "newest_resume_point", older)
+    monkeypatch.setattr(recovery, "newest_resume_point", older)
     assert broken(run(3, num_nodes=3, faults=CRASHES, chosen=calm(3, 3))) == "resume_point"
 
 
@@ -217,7 +217,7 @@ def test_two_worlds_at_once_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None
     honest = run(5, num_nodes=4, faults=faults, chosen=chosen)
     assert honest.violation is None, describe(honest, 4)
     assert honest.num_generations >= 2
-    monkeypatch.setattr(transitions, "_may_train_elsewhere", lambda draft: False)
+    monkeypatch.setattr(waits, "for_orphans", lambda state, now_s: None)
     assert broken(run(5, num_nodes=4, faults=faults, chosen=chosen)) == "two worlds"
 
 
@@ -228,7 +228,7 @@ def test_a_job_that_hangs_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_job_that_gives_up_too_early_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     def give_up(draft: Any, *args: Any) -> None:
-        transitions.end(draft, Outcome.UNRECOVERABLE, "no patience")
+        ending.end(draft, Outcome.UNRECOVERABLE, "no patience")
 
     monkeypatch.setattr(transitions, "_decide", give_up)
     assert broken(run(3, num_nodes=3, faults=CRASHES, chosen=calm(3, 3))) == "legitimate end"

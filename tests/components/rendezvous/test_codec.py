@@ -17,6 +17,7 @@ from msgspec import structs
 
 from resilient.control import events as ev
 from resilient.control.cluster import log as ch
+from resilient.control.cluster.job_store import JobStore
 from resilient.control.job import failover
 from resilient.control.job.coordinator import initial
 from resilient.control.mesh.parallel import Parallel
@@ -36,7 +37,6 @@ from resilient.control.state import Durable
 from resilient.ipc.wire import WireError
 from resilient.rendezvous import codec
 from tests.simulation.run import run
-from tests.simulation.world import store as sim_store
 
 unhurried = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 """Without the bounds on wall time that hypothesis has: a busy machine exceeds them."""
@@ -107,18 +107,18 @@ def test_everything_that_a_simulated_cluster_writes_comes_back(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[Any] = []
-    write, report = sim_store.SimulatedStore.write, sim_store.SimulatedStore.report
+    write, report = JobStore.write, JobStore.report
 
-    def note_write(self: Any, node: str, incarnation: int, term: int, record: Any) -> None:
+    def note_write(self: Any, lease: Any, term: int, record: Any) -> None:
         seen.append(record)
-        write(self, node, incarnation, term, record)
+        write(self, lease, term, record)
 
-    def note_report(self: Any, node: str, incarnation: int, reports: Any) -> None:
+    def note_report(self: Any, lease: Any, reports: Any) -> None:
         assert codec.decode_reports(codec.encode(reports)) == tuple(reports)
-        report(self, node, incarnation, reports)
+        report(self, lease, reports)
 
-    monkeypatch.setattr(sim_store.SimulatedStore, "write", note_write)
-    monkeypatch.setattr(sim_store.SimulatedStore, "report", note_report)
+    monkeypatch.setattr(JobStore, "write", note_write)
+    monkeypatch.setattr(JobStore, "report", note_report)
     run(seed)
     assert seen
     for record in seen:

@@ -74,7 +74,7 @@ def test_a_recovery_is_told_from_the_decisions(tmp_path: Path, capfd) -> None:
     job.ready_all(3.2)
     job.enter(3.2, joined_s=3.3, restored_s=3.4)
     job.step_all(3.5, 2)
-    waits = ev.Decision(job.state, reason="too few", wait=Wait(WaitKind.NODES, "nodes", None))
+    waits = ev.Decision(job.state, wait=Wait(WaitKind.NODES, "more nodes", None))
     console.tell(job.state, ev.TimePassed(), waits, 4.0, 0)
     console.close()
     assert capfd.readouterr().err.replace("resilient-run: ", "").splitlines() == [
@@ -82,7 +82,7 @@ def test_a_recovery_is_told_from_the_decisions(tmp_path: Path, capfd) -> None:
         "generation 1, after rank 1 died (SIGKILL): 2 ranks continue from step 1 (from the memory "
         "of rank 0)",
         "step 1 is committed, 500 ms later",
-        "too few",
+        "waiting for more nodes",
     ]
 
 
