@@ -135,6 +135,11 @@ class Options:
             give_up_s=self.config.min_nodes_timeout_s if self.rendezvous.has_peers else math.inf,
             grace_s=self.config.grace_s,
             persists=self.config.persists,
+            kill_timeout_s=self.config.kill_timeout_s,
+            has_peers=self.rendezvous.has_peers,
+            ttl_s=self.rendezvous.ttl_s,
+            connect_timeout_s=self.rendezvous.connect_timeout_s,
+            detects_hangs=self.detect_hangs,
         )
 
 

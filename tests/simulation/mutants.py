@@ -251,7 +251,8 @@ def never_comes_back(
     right: _OfNode, state: node.NodeState, event: node.LeaseEnded, now_s: float
 ) -> _NodeResult:
     """A node that has lost its lease never asks for another one."""
-    return _without(right(state, event, now_s), node.Register)
+    after, effects, reason = right(state, event, now_s)
+    return replace(after, attempts=state.attempts), effects, reason
 
 
 @mistake((node._HANDLERS, node.Renewed), seed=205, slow=True)
@@ -275,7 +276,7 @@ def carries_orders_out_twice(
     return right(replace(state, last_order=(0, 0), leader_term=0), change, now_s)
 
 
-@mistake((node._CHANGES, ch.Ordered), seed=96)
+@mistake((node._CHANGES, ch.Ordered), seed=3)
 def obeys_orders_to_its_former_life(
     right: _OfNode, state: node.NodeState, change: ch.Ordered, now_s: float
 ) -> _NodeResult:
@@ -297,7 +298,7 @@ def tells_only_one_leader(
     return right(state, event, now_s)
 
 
-@mistake((node, "_send_due"), seed=44)
+@mistake((node, "_send_due"), seed=63)
 def never_repeats_a_report(
     right: Callable[..., Any], state: node.NodeState, now_s: float
 ) -> tuple[node.NodeState, Sequence[node.NodeEffect]]:
@@ -379,7 +380,7 @@ def new_leader_reads_no_orders(
     return right(*arguments, **{**keywords, "newest_worker": -1})
 
 
-@mistake((failover, "resume"), seed=34)
+@mistake((failover, "resume"), seed=44)
 def new_leader_reads_no_reports(
     right: Callable[..., failover.Resumed],
     config: Any,
@@ -406,7 +407,7 @@ def new_leader_misses_nobody(
 # ---------------------------------------------------------------- who may be in the next generation
 
 
-@mistake((recovery, "choose_members"), seed=4)
+@mistake((recovery, "choose_members"), seed=5)
 def gives_an_excluded_slot_a_rank(
     right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
@@ -444,7 +445,7 @@ def leaves_holes_in_the_ranks(right: Callable[..., Any], filled: Ranks) -> dict[
     return {}
 
 
-@mistake((membership, "_take"), seed=11)
+@mistake((membership, "_take"), seed=19)
 def gives_one_spare_two_ranks(
     right: Callable[..., Any], extra: dict[Worker, WorkerState], slot: Slot, *, ready: bool
 ) -> Worker | None:
@@ -473,7 +474,7 @@ def takes_who_is_not_ready(
     return right(extra, slot, ready=True) or right(extra, slot, ready=False)
 
 
-@mistake((recovery, "_hand_over"), seed=2)
+@mistake((recovery, "_hand_over"), seed=7)
 def keeps_members_among_the_unranked(
     right: Callable[..., None], draft: DecisionDraft, *rest: Any
 ) -> None:
@@ -508,7 +509,7 @@ def resumes_from_the_oldest(
     return right(oldest, **{**known, "persisted_step": None})
 
 
-@mistake((recovery, "newest_resume_point"), seed=2)
+@mistake((recovery, "newest_resume_point"), seed=38)
 def forgets_the_disk(
     right: Callable[..., ResumePoint | None], held: Any, **known: Any
 ) -> ResumePoint | None:
@@ -572,7 +573,7 @@ def waits_without_a_bound(
     right(draft, kind, text, None)
 
 
-@mistake((transitions, "_enforce"), seed=4)
+@mistake((transitions, "_enforce"), seed=29)
 def never_kills_who_stays(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
     """A rank that does not leave the train function gets more time, without an end."""
     draft.wait(WaitKind.LEAVE, "", draft.state.config.kill_timeout_s)
@@ -628,7 +629,7 @@ def forgets_the_memory_checkpoints(right: _InMemory, state: JobState, chosen: Me
     return []
 
 
-@mistake((recovery, "memory_checkpoints_for"), seed=4, memory_steps=4)
+@mistake((recovery, "memory_checkpoints_for"), seed=23, memory_steps=4)
 def reads_the_memory_of_another_node(right: _InMemory, state: JobState, chosen: Membership) -> Any:
     """Rank 0 is asked to read a memory checkpoint that only another node has."""
     return [(1, held) for _, held in right(state, chosen)]

@@ -32,34 +32,40 @@ def show(value: object) -> str:
             part = f"/{value.shard}of{value.num_shards}" if value.num_shards > 1 else ""
             return f"{value.step}{part}@{value.generation}"
         case Plan():
-            ranks = " ".join(f"{show(m.worker)}:{m.slot.local_rank}" for m in value.members)
-            resume_point = value.resume_point
-            source_ranks = (
-                f" from {','.join(map(str, resume_point.source_ranks))}"
-                if resume_point.source_ranks
-                else ""
-            )
-            source_ranks += f" mesh {show(value.mesh)}" if value.mesh else ""
-            source_ranks += f" donors {show(value.donors)}" if value.donors else ""
-            return (
-                f"{value.generation}[{ranks}] "
-                f"{resume_point.kind.value} {resume_point.step}{source_ranks}"
-            )
+            return _show_plan(value)
         case ErrorInfo():
             return f"{value.type_name} {value.frame}"
         case WorkerReport():
-            held = ",".join(show(state_copy) for state_copy in value.state_copies)
-            slot = value.slot.local_rank if value.slot else "-"
-            where = f"{show(value.worker)}:{slot}"
-            return f"{where} {value.status.value} g{value.generation} s{value.step} ({held})"
+            return _show_report(value)
         case ch.Published():
             return f"Published {show(value.plan)}"
         case Durable():
             return "..."
+    return _show_parts(value)
+
+
+def _show_plan(plan: Plan) -> str:
+    ranks = " ".join(f"{show(m.worker)}:{m.slot.local_rank}" for m in plan.members)
+    point = plan.resume_point
+    text = f"{plan.generation}[{ranks}] {point.kind.value} {point.step}"
+    text += f" from {','.join(map(str, point.source_ranks))}" if point.source_ranks else ""
+    text += f" mesh {show(plan.mesh)}" if plan.mesh else ""
+    return text + (f" donors {show(plan.donors)}" if plan.donors else "")
+
+
+def _show_report(report: WorkerReport) -> str:
+    held = ",".join(map(show, report.state_copies))
+    where = f"{show(report.worker)}:{report.slot.local_rank if report.slot else '-'}"
+    return f"{where} {report.status.value} g{report.generation} s{report.step} ({held})"
+
+
+def _show_parts(value: object) -> str:
+    """Return the text of a collection, or of the fields that differ from their defaults."""
+    match value:
         case tuple():
-            return f"({', '.join(show(item) for item in value)})"
+            return f"({', '.join(map(show, value))})"
         case frozenset():
-            return f"({', '.join(sorted(show(item) for item in value))})"
+            return f"({', '.join(sorted(map(show, value)))})"
         case dict():
             return ", ".join(f"{key}: {show(item)}" for key, item in sorted(value.items()))
     kind: Any = type(value)

@@ -168,7 +168,7 @@ def test_faults_are_plain_data_and_may_be_left_out() -> None:
 
 def test_the_swarm_has_every_kind_of_fault_and_every_trigger() -> None:
     faults = [fault for seed in range(200) for fault in fl.draw(seed, 8)]
-    assert {fault.kind for fault in faults} == {*fl.KINDS, *fl.ENDING_KINDS}
+    assert {fault.kind for fault in faults} == {*fl.KINDS, *fl.RARE_KINDS, *fl.ENDING_KINDS}
     assert {fault.when for fault in faults} == {"", *fl.PHASES}
     assert all(0 < fault.at_s < fl.HURT_S for fault in faults)
 

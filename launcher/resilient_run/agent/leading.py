@@ -15,12 +15,11 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from msgspec.structs import replace
-
 from resilient.control import events as ev
 from resilient.control.cluster import leader
 from resilient.control.cluster import log as ch
-from resilient.control.job import coordinator, failover
+from resilient.control.job import failover
+from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
 from resilient.control.model import Config
 from resilient.control.state import JobState
 from resilient.errors import (
@@ -48,10 +47,12 @@ class Leading:
     """Leadership of this node, for one term.
 
     Args:
+        slow_ranks: see `leader.initial`.
         on_decision: takes each decision of the coordinator: the state before, the event, the
             decision and the time.
         took_over: takes the first state of the coordinator, the information from which it was made,
             and the time.
+        found_slow: takes the news of ranks that have become slow, or normal again.
         stopped: is called when the rendezvous says that this node is no longer the leader.
         fail: takes an error that ends the job on this node.
     """
@@ -62,20 +63,22 @@ class Leading:
         lease: Lease,
         term: int,
         config: Config,
+        slow_ranks: SlowRanks | None,
         stores: Stores,
         *,
         on_decision: OnDecision,
         took_over: OnTakeOver,
+        found_slow: Callable[[SlownessReport], None],
         stopped: Callable[[], None],
         fail: Callable[[Exception], None],
     ) -> None:
         self.rendezvous = rendezvous
         self.lease = lease
         self.term = term
-        self.state = leader.initial(config, lease.node, term)
+        self.state = leader.initial(config, lease.node, term, slow_ranks)
         self._stores = stores
         self._on_decision, self._took_over = on_decision, took_over
-        self._stopped, self._fail = stopped, fail
+        self._found_slow, self._stopped, self._fail = found_slow, stopped, fail
         self._tasks: set[asyncio.Task[None]] = set()
         self._new_changes: list[ch.Change] = []
         self._wake: asyncio.TimerHandle | None = None
@@ -156,19 +159,11 @@ class Leading:
                     # Open the store after the other effects, so that workers can start in the
                     # meantime.
                     self._loop.call_soon(self._open_store, generation)
+                case SlownessReport():
+                    self._found_slow(effect)
                 case leader.Stopped():
                     self.stop()
                     self._stopped()
-
-    def decide(self, event: ev.Event) -> None:
-        """Let the coordinator handle an event at the end of the job, only for the journal. The
-        effects are not carried out."""
-        before = self.state.job
-        if before is not None:
-            now_s = time.monotonic()
-            decision = coordinator.step(before, event, now_s)
-            self.state = replace(self.state, job=decision.state)
-            self._on_decision(before, event, decision, now_s)
 
     async def _write(self, record: leader.Record) -> None:
         try:

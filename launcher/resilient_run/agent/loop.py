@@ -20,16 +20,12 @@ import time
 from collections import deque
 from typing import Any
 
-from msgspec.structs import replace
-
 from resilient.control import events as ev
 from resilient.control.cluster import leader, node
 from resilient.control.cluster import log as ch
-from resilient.control.cluster.liveness import judge_silence
-from resilient.control.cluster.log import NodeArrived
 from resilient.control.job import failover
-from resilient.control.job.slow_ranks import SlowRanks
-from resilient.control.model import Fault, FaultKind, Outcome, Phase, Plan
+from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
+from resilient.control.model import FaultKind, Outcome, Phase, Plan
 from resilient.control.state import JobState
 from resilient.errors import ConfigError, RendezvousError
 from resilient.rendezvous.tcp.handshake import job_key
@@ -58,7 +54,6 @@ from resilient_run.zygote import scratch
 
 SHOW_S = 0.25
 STORE_LINGER_S = 0.25
-SAME_SIGNAL_S = 0.5
 UNFIT_S = 3.0  # between two health checks of a node that waits until it may train
 SUCCESSFUL = (Outcome.DONE, Outcome.DRAINED, Outcome.SIGNALLED)
 LOST_ZYGOTE = "the zygote (the process that workers are forked from) has ended, or is stopped"
@@ -81,7 +76,7 @@ class Agent:
             options,
             zygote,
             self.logs,
-            see=self.see,
+            feed=self.feed,
             say=self.console.say,
             resume=self._advance,
             lost=self._lose_zygote,
@@ -95,7 +90,7 @@ class Agent:
             see=self.see,
             say=self.console.say,
             processes=self.pool.pids,
-            drain=self._drain_unfit,
+            drain=lambda why: self.feed(node.Unfit(why)),
         )
         self.copies = CheckpointCopies(
             options.checkpoint_dir,
@@ -106,7 +101,7 @@ class Agent:
             stored=lambda step: self.journal.add_bucket_step(time.monotonic(), step),
         )
         self.leading: Leading | None = None
-        self.slow_ranks = SlowRanks(replaces=options.slow_ranks == "replace")
+        self.meeting: RendezvousSession | None = None
         meeting = options.rendezvous
         self.key = job_key(meeting.secret, meeting.run_id, peers.PURPOSE)
         self.listener = peers.Listener(
@@ -115,19 +110,15 @@ class Agent:
         self.peers = peers.Peers(
             self._hello,
             self.key,
-            dead=self._peer_is_dead,
-            silent=self._peers_are_silent,
+            dead=lambda peer: self.feed(node.PeerDied(peer)),
+            silent=lambda silent_s, num_peers: self.feed(node.PeersSilent(silent_s, num_peers)),
         )
-        first = node.initial(options.node_config)
-        self.state = first.state
-        self._first_effects = first.effects
+        self.state = node.initial(options.node_config)
         self._events: deque[node.NodeEvent] = deque()
         self._effects: deque[node.NodeEffect] = deque()
         self._advancing = False
         self._wake: asyncio.TimerHandle | None = None
         self._logged: set[str] = set()
-        self._expelled: set[NodeArrived] = set()
-        self._drains: list[tuple[float, int]] = []
         self._start_s = time.monotonic()
 
     # ------------------------------------------------------------ life
@@ -158,7 +149,7 @@ class Agent:
         self._done: asyncio.Future[node.End] = loop.create_future()
         for signum in self.options.signals:
             if signal.getsignal(signum) is not signal.SIG_IGN:
-                loop.add_signal_handler(signum, self._asked_to_stop, signum)
+                loop.add_signal_handler(signum, self.feed, node.Signalled(signum))
         for signum in (signal.SIGUSR1, signal.SIGUSR2):
             loop.add_signal_handler(signum, self.pool.forward, signum)
         init_reaper.reap_if_first(loop, self.zygote.pid)
@@ -177,7 +168,6 @@ class Agent:
         has_copies = loop.create_task(self._start_copies())
         is_warm = self.pool.open(loop)
         loop.call_later(SHOW_S, self._show)
-        self.meeting: RendezvousSession | None = None
         try:
             await self._wait_first(is_warm)
             if not self._done.done():
@@ -188,6 +178,8 @@ class Agent:
                 await self._meet()
                 self.health.start()
             end = await self._done
+            if end.outcome is Outcome.MISCONFIGURED and self.state.incarnation is None:
+                raise ConfigError(end.reason)
             leads = self.leading is not None
         finally:
             is_fit.cancel()
@@ -216,21 +208,11 @@ class Agent:
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
 
     async def _wait_fit(self) -> None:
-        """Wait until the health checks allow this node to train.
-
-        If the job has no other node, or after a timeout, this node ends instead.
-        """
-        by_s = time.monotonic() + self.options.config.min_nodes_timeout_s
-        logged = ""
+        """Wait until the health checks allow this node to train."""
         while why := await self.health.look():
-            if not self.options.rendezvous.has_peers or time.monotonic() > by_s:
-                self._finish(f"this node should not train: {why}", Outcome.UNFIT)
-                return
-            if why != logged:
-                self.console.say(f"this node should not train, and waits: {why}")
-            logged = why
+            self.feed(node.Unfit(why))
             await asyncio.sleep(UNFIT_S)
-        if logged:
+        if self.state.unfit_s is not None:
             self.console.say("this node is clean again")
 
     async def _start_copies(self) -> None:
@@ -254,8 +236,6 @@ class Agent:
                 address,
                 identity=names.identity() if options.rendezvous.has_peers else "",
                 role=options.role,
-                ttl_s=options.rendezvous.ttl_s,
-                connect_timeout_s=options.rendezvous.connect_timeout_s,
             ),
             feed=self.feed,
             fail=self._end_with,
@@ -266,8 +246,7 @@ class Agent:
         )
         self.pool.roles = self.meeting.roles
         self.meeting.start()
-        self._effects.extend(self._first_effects)
-        self._advance()
+        self.feed(node.Opened())
 
     async def _leave(self) -> None:
         """End all workers of this node, and then tell the other nodes."""
@@ -319,25 +298,41 @@ class Agent:
     def _end_with(self, error: Exception) -> None:
         if isinstance(error, RendezvousError) and not isinstance(error, ConfigError):
             # The store has lost its content.
-            self._finish(str(error), Outcome.UNRECOVERABLE)
+            self._give_up(str(error))
         elif isinstance(error, OSError):
             # For example, no file descriptor is left, or a directory has been removed.
             self._give_up(f"this machine refuses what the agent needs: {error}")
         elif not self._done.done():
             self._done.set_exception(error)
 
-    def _finish(
-        self, reason: str, outcome: Outcome, cause: Fault | None = None, signum: int | None = None
-    ) -> None:
-        if not self._done.done():
-            self._done.set_result(node.End(reason, outcome, cause, signum))
+    def _lose_zygote(self) -> None:
+        """End this node. Without the zygote, its workers end, and no others can be started."""
+        self._give_up(LOST_ZYGOTE)
+        self.pool.kill_without_zygote()
+
+    def _give_up(self, reason: str) -> None:
+        """End this node before all events and effects that wait, and record the end of its workers
+        for the report."""
+        if self._done.done():
+            return
+        job = self.leading.job if self.leading is not None else None
+        self._decide(node.Broke(reason, job.outcome, job.root_cause) if job else node.Broke(reason))
+        end = next(effect for effect in self._effects if isinstance(effect, node.End))
+        self._effects.clear()
+        self._done.set_result(end)
+        if self.leading is not None:
+            if self.pool.plan is not None:  # otherwise `_tell_end` prints the reason
+                self.console.say(reason)
+            for exited in self.pool.ends(reason):
+                self.leading.feed(leader.Local(exited))
+            self.leading.stop()  # these decisions are only for the journal
+            if end.outcome is Outcome.UNRECOVERABLE:
+                self.journal.add_giving_up(time.monotonic(), reason)
 
     # ------------------------------------------------------------ event -> decision -> effects
 
     def see(self, event: ev.Event) -> None:
         """Take in an event of a worker or of this machine."""
-        if isinstance(event, ev.DrainRequested):
-            event = replace(event, node=self.options.node)
         self.feed(node.Seen(event))
 
     def feed(self, event: node.NodeEvent) -> None:
@@ -350,7 +345,8 @@ class Agent:
             return  # an effect has caused this event, which comes after the other effects
         self._advancing = True
         try:
-            while not self.pool.is_holding and not self._done.done():
+            # A node that has ended still handles signals, but an agent that has raised does not.
+            while not self.pool.is_holding and (self.state.closed or not self._done.done()):
                 if self._effects:
                     self._carry_out(self._effects.popleft())
                 elif self._events:
@@ -373,7 +369,8 @@ class Agent:
                 "this node has no lease, so its ranks do not train: waits for the rendezvous, for "
                 f"{self.state.config.give_up_s:g} s at most"
             )
-        self.pool.allow_checkpoints(node.may_enter(self.state, now_s))
+        if not self.state.closed:
+            self.pool.allow_checkpoints(node.may_enter(self.state, now_s))
         self._effects.extend(decision.effects)
         if self._wake is not None:
             self._wake.cancel()
@@ -384,10 +381,43 @@ class Agent:
             self._close_stores(event.change.plan.generation)
 
     def _carry_out(self, effect: node.NodeEffect) -> None:
+        match effect:
+            case node.EnterGeneration(plan, in_new_processes):
+                self._enter(plan, in_new_processes)
+            case node.Fence(generation, reason):
+                self.console.say(f"leaves generation {generation}: {reason}")
+                self.pool.abort_all(generation, reason)
+            case node.CarryOut(inner):
+                self._do(inner)
+            case node.ProbeWriters(workers):
+                self.feed(node.WritersProbed(self.pool.stopped_among(workers)))
+            case node.LimitCheckpoints(within_s):
+                self.loop.call_later(within_s, self.copies.cancel)
+                self.loop.call_later(within_s, self.pool.writer.cancel)
+            case node.Say(text):
+                self.console.say(text)
+            case node.End():
+                if not self._done.done():
+                    self._done.set_result(effect)
+            case _:
+                self._request(effect)
+
+    def _request(self, effect: node.NodeEffect) -> None:
+        """Carry out an effect that needs the rendezvous."""
         assert self.meeting is not None
         match effect:
-            case node.Register():
-                self.meeting.register()
+            case node.ProbeLeader():
+                self.meeting.probe_leader()
+            case node.Register(evict):
+                self.meeting.register(evict)
+            case node.Abstain():
+                self.meeting.abstain()
+            case node.Expel(peer, term):
+                self.meeting.expel(peer, term)
+                if term is None:
+                    # The job may have ended, and this agent learns it a moment later. Then no
+                    # message is due.
+                    self.loop.call_later(SHOW_S, self._tell_dead, peer.node)
             case node.Campaign():
                 self.meeting.campaign()
             case node.SendReports(reports):
@@ -400,22 +430,10 @@ class Agent:
                 self._lead(term)
             case node.StepDown():
                 self._step_down()
-            case node.EnterGeneration(plan):
-                self._enter(plan)
-            case node.Fence(generation, reason):
-                self.console.say(f"leaves generation {generation}: {reason}")
-                self.pool.abort_all(generation, reason)
-            case node.CarryOut(inner):
-                self._do(inner)
-            case node.End():
-                if not self._done.done():
-                    self._done.set_result(effect)
 
     def _do(self, effect: ev.Effect) -> None:
         """Carry out an effect of the leader on workers of this node."""
-        if isinstance(effect, ev.Release):
-            self._finish(effect.reason, Outcome.DRAINED)
-        elif isinstance(effect, ev.StartWorker):
+        if isinstance(effect, ev.StartWorker):
             plan = self.state.newest_plan
             self.pool.start_worker(effect, plan)
             if plan is not None and not self.pool.managed:
@@ -426,8 +444,8 @@ class Agent:
             # This frees the workers that are still blocked in the store.
             self._close_stores(effect.generation + 1)
 
-    def _enter(self, plan: Plan) -> None:
-        self.pool.enter(plan)
+    def _enter(self, plan: Plan, in_new_processes: bool) -> None:
+        self.pool.enter(plan, in_new_processes)
         if self.leading is None:
             self.loop.call_soon(self.console.tell_plan, plan)
 
@@ -441,14 +459,17 @@ class Agent:
         assert self.meeting is not None and self.meeting.lease is not None
         if self.options.rendezvous.has_peers:
             self.console.say(f"this node leads (term {term})")
+        mode = self.options.slow_ranks
         self.leading = Leading(
             self.meeting.rendezvous,
             self.meeting.lease,
             term,
             self.options.config,
+            None if mode == "off" else SlowRanks(replaces=mode == "replace"),
             self.stores,
             on_decision=self._on_decision,
             took_over=self._took_over,
+            found_slow=self._tell_slow,
             stopped=self.meeting.campaign,
             fail=self._end_with,
         )
@@ -464,32 +485,13 @@ class Agent:
     def _on_decision(
         self, before: JobState, event: ev.Event, decision: ev.Decision, now_s: float
     ) -> None:
-        if isinstance(event, ev.WorkMeasured):
-            if self.options.slow_ranks != "off":
-                self.loop.call_soon(self._compare_ranks, event)
-            return
         self.journal.add(now_s, event, decision)
         # The message comes after the effects, because a slow terminal must not delay a recovery.
         step = self.pool.newest_step
         self.loop.call_soon(self.console.tell, before, event, decision, now_s, step)
 
-    def _compare_ranks(self, measured: ev.WorkMeasured) -> None:
-        job = self.leading.job if self.leading is not None else None
-        if job is None or job.plan is None:
-            return
-        now_s = time.monotonic()
-        for finding in self.slow_ranks.compare(measured, job.plan, now_s, job.min_world_size):
-            self.console.say(f"step {self.pool.newest_step}: {finding.text}")
-            for rank in finding.ranks if finding.is_slow else ():
-                worker = job.plan.members[rank].worker
-                slow = ev.WorkerSlow(
-                    worker, measured.generation, finding.text, worker in finding.replace
-                )
-                if self.leading is not None:
-                    self.leading.feed(leader.Local(slow))
-            if finding.exclude is not None and self.leading is not None:
-                failed = ev.HealthCheckFailed(finding.exclude, "it is slow with a new process, too")
-                self.leading.feed(leader.Local(failed))
+    def _tell_slow(self, finding: SlownessReport) -> None:
+        self.console.say(f"step {self.pool.newest_step}: {finding.text}")
 
     def _took_over(self, state: JobState, inputs: failover.FailoverInputs, now_s: float) -> None:
         if self.leading is not None and not inputs.is_beginning:
@@ -525,100 +527,9 @@ class Agent:
             nodes = {leader: nodes[leader]} if leader in nodes else {}
         self.peers.watch(k for name, k in nodes.items() if name != self.options.node)
 
-    def _peer_is_dead(self, other: NodeArrived) -> None:
-        """Remove a node whose agent has ended, without waiting for the end of its lease."""
-        # The job may have ended, and this agent learns it a moment later. Then no message is due.
-        self.loop.call_later(SHOW_S, self._tell_dead, other.node)
-        if self.meeting is not None:
-            self.meeting.expel(None, other, certain=True)
-
     def _tell_dead(self, name: str) -> None:
         if not self._done.done():
             self.console.say(f"node {name}: its agent is gone")
-
-    def _peers_are_silent(self, silent_s: dict[NodeArrived, float], num_peers: int) -> None:
-        """Remove the nodes that keep their leases but cannot be reached, or else this node."""
-        leading, meeting = self.leading, self.meeting
-        if leading is None or meeting is None or not meeting.lease_is_renewed:
-            return
-        by_name = {other.node: its_s for other, its_s in silent_s.items()}
-        verdict = judge_silence(by_name, num_peers, self.options.rendezvous.ttl_s)
-        if verdict.abstains:
-            self.console.say("most other nodes cannot be reached: it is this one that is cut off")
-            meeting.abstain()
-        for other in silent_s:
-            if other.node in verdict.expelled:
-                if other not in self._expelled:  # the request is repeated until it succeeds
-                    self._expelled.add(other)
-                    self.console.say(f"node {other.node} cannot be reached: continuing without it")
-                meeting.expel(leading.term, other, certain=False)
-
-    # ------------------------------------------------------------ ends that nobody decides
-
-    def _lose_zygote(self) -> None:
-        """End this node. Without the zygote, its workers end, and no others can be started."""
-        self._give_up(LOST_ZYGOTE)
-        self.pool.kill_without_zygote()
-
-    def _give_up(self, reason: str) -> None:
-        """End this node at once, and record the end of its workers for the report."""
-        if self._done.done():
-            return
-        self.console.say(reason)
-        self._effects.clear()
-        self._events.clear()
-        job = self.leading.job if self.leading is not None else None
-        cause = job.root_cause if job is not None else None
-        outcome, signum = Outcome.UNRECOVERABLE, self._drains[-1][1] if self._drains else None
-        if job is not None and job.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
-            outcome = job.outcome  # the workers had been released, so nothing is lost
-        if self.leading is not None:
-            for exited in self.pool.ends(reason):
-                self.leading.decide(exited)
-            if outcome is Outcome.UNRECOVERABLE:
-                self.journal.add_giving_up(time.monotonic(), reason)
-        self._finish(reason, outcome, cause, signum)
-
-    def _asked_to_stop(self, signum: int) -> None:
-        """Stop the job after the step in progress; after a second signal, stop it at once.
-
-        A signal that arrives twice within SAME_SIGNAL_S counts once.
-        """
-        now_s = time.monotonic()
-        if self._drains and now_s - self._drains[-1][0] < SAME_SIGNAL_S:
-            return
-        self._drains.append((now_s, signum))
-        # The last checkpoint must be written and uploaded within --shutdown-timeout, too.
-        grace_s = self.options.config.grace_s if len(self._drains) == 1 else 0.0
-        self.loop.call_later(grace_s, self.copies.cancel)
-        self.loop.call_later(grace_s, self.pool.writer.cancel)
-        self._leave_by(signum, f"asked to stop by signal {signum}", again=len(self._drains) > 1)
-
-    def _drain_unfit(self, why: str) -> None:
-        """Let this node leave the job after a failed health check, as if it had got SIGTERM.
-
-        The next signal still counts as the first one.
-        """
-        self.console.say(f"this node should not train, and leaves: {why}")
-        self._leave_by(signal.SIGTERM, f"this node should not train: {why}", again=False)
-
-    def _leave_by(self, signum: int, reason: str, *, again: bool) -> None:
-        if self.state.plan is None and not self.pool.processes:
-            self._finish("asked to stop before the start", Outcome.SIGNALLED, signum=signum)
-        elif not self.pool.processes or (again and self.options.rendezvous.has_peers):
-            self._finish(reason, self._when_asked, signum=signum)  # the other nodes continue
-        else:
-            self.see(ev.DrainRequested(signum, force=again))
-            config = self.options.config
-            late = f"{reason}, and no leader has answered"
-            self.loop.call_later(
-                config.grace_s + 2 * config.kill_timeout_s,
-                lambda: self._finish(late, self._when_asked, signum=signum),
-            )
-
-    @property
-    def _when_asked(self) -> Outcome:
-        return Outcome.DRAINED if self.pool.managed else Outcome.SIGNALLED
 
     # ------------------------------------------------------------ for people
 

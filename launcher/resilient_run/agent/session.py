@@ -3,8 +3,9 @@
 `node.step` decides what this node does, and `RendezvousSession` carries out the decisions. Each
 request to the rendezvous is an asyncio task, and each answer becomes an event for `node.step`.
 
-`RendezvousSession` itself repeats a failed request to register, to renew the lease or to campaign
-for the leadership. If reports could not be sent, `node.step` decides whether to send them again.
+`RendezvousSession` itself repeats a failed request to renew the lease, to campaign for the
+leadership or to follow the changes. `node.step` decides whether to register again, and whether to
+send reports again.
 
 This node counts the duration of its lease from the moment when it sends the request, and not from
 the answer. So the node never relies on a lease that has already expired for the other nodes.
@@ -49,9 +50,6 @@ RETRY_S = 0.5
 RENEW_S = 1.0
 REPORT_TIMEOUT_S = 1.0
 LEAVE_TIMEOUT_S = 2.0
-NAME_MARGIN_S = 5.0
-"""A dead agent keeps its name until its lease ends. If the name is still taken this long after
-that, the other agent is alive."""
 
 
 @dataclass(frozen=True)
@@ -62,8 +60,6 @@ class Presence:
         address: "host:port" at which the other agents can reach this one; "" if there are none.
         identity: see Rendezvous.register.
         role: the role of its workers (`--role`).
-        ttl_s: the time that a lease lasts without a renewal.
-        connect_timeout_s: how long to wait for the rendezvous at the start.
     """
 
     node: str
@@ -71,8 +67,6 @@ class Presence:
     address: str = ""
     identity: str = ""
     role: str = ""
-    ttl_s: float = 10.0
-    connect_timeout_s: float = 60.0
 
 
 class RendezvousSession:
@@ -85,8 +79,6 @@ class RendezvousSession:
         is_dead: takes the identity of a process, and returns whether it has ended. See
             names.is_dead.
         reaches: takes the name and the address of a node, and returns whether its agent answers.
-            This node does not register while it cannot reach the leader, because it would only
-            disturb the others.
         changed: is called when a node has joined or left, or when the leader has changed.
 
     Attributes:
@@ -104,7 +96,7 @@ class RendezvousSession:
         fail: Callable[[Exception], None],
         say: Callable[[str], None],
         is_dead: Callable[[str], bool] = lambda identity: False,
-        reaches: Callable[[str, str], Awaitable[bool]] | None = None,
+        reaches: Callable[[str, str], Awaitable[bool]],
         changed: Callable[[], None] = lambda: None,
     ) -> None:
         self.rendezvous = rendezvous
@@ -113,17 +105,13 @@ class RendezvousSession:
         self.addresses: dict[str, NodeArrived] = {}
         self.roles: dict[str, str] = {}
         self.leader: str | None = None
-        self.lease_is_renewed = True
+        self._renews = True
         self._feed, self._fail, self._say = feed, fail, say
         self._is_dead, self._reaches, self._changed = is_dead, reaches, changed
         self._tasks: set[asyncio.Task[None]] = set()
-        self._registering = False
         self._campaigning: Lease | None = None
-        self._was_registered = False
         # Changes that arrive before this node has registered.
         self._early_changes: list[Change] | None = []
-        self._start_s = time.monotonic()
-        self._last_problem = ""
         self._has_logged_standby = False
         self._is_over = False
 
@@ -131,7 +119,6 @@ class RendezvousSession:
 
     def start(self) -> None:
         """Start to follow the stream of changes."""
-        self._start_s = time.monotonic()
         self._spawn(self._follow())
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -163,57 +150,42 @@ class RendezvousSession:
 
     # ------------------------------------------------------------ presence
 
-    def register(self) -> None:
-        """Request a new lease in the background, and feed `Registered` when this node has it."""
+    def probe_leader(self) -> None:
+        """Feed `LeaderProbed` when it is known whether the agent of the leader answers."""
         self.lease = None  # a former lease has ended, and must not be renewed any more
-        if not self._registering:
-            self._registering = True
-            self._spawn(self._register())
+        self._spawn(self._probe_leader())
 
-    async def _register(self) -> None:
-        presence, evict = self.presence, None
-        taken_since: dict[int, float] = {}
-        warning = ""
-        while True:
-            if not await self._leader_is_reached():
-                if not warning:
-                    warning = f"cannot reach the agent of the leader, {self.leader}: waiting"
-                    self._say(warning)
-                await asyncio.sleep(RETRY_S)
-                continue
-            sent_s = time.monotonic()
-            try:
-                lease = await self.rendezvous.register(
-                    presence.node,
-                    presence.num_slots,
-                    address=presence.address,
-                    identity=presence.identity,
-                    role=presence.role,
-                    evict=evict,
-                )
-            except NameTaken as error:
-                if self._is_dead(error.identity):
-                    evict = error.incarnation
-                    continue
-                evict = None
-                since_s = taken_since.setdefault(error.incarnation, time.monotonic())
-                self._raise_if_alive(error, since_s)
-                if not warning:
-                    warning = f"{error}; waiting until its lease ends, because it may be dead"
-                    self._say(warning)
-            except RendezvousClosed as error:
-                if self._was_registered:
-                    return  # `_follow` reports the end of the job
-                self._raise_if_permanent(error)  # an older job with this id is still ending
-            except (RendezvousError, ConfigError) as error:
-                self._raise_if_permanent(error)
-            else:
-                break
-            await asyncio.sleep(RETRY_S)
-        self._was_registered = True
-        self._registering = False
-        self.lease = lease
-        self.lease_is_renewed = True
+    async def _probe_leader(self) -> None:
+        leader = self.addresses.get(self.leader or "")
+        if leader is None or not leader.address or leader.node == self.presence.node:
+            self._feed(node.LeaderProbed())
+        else:
+            answers = await self._reaches(leader.node, leader.address)
+            self._feed(node.LeaderProbed("" if answers else leader.node))
+
+    def register(self, evict: int | None) -> None:
+        """Request a new lease once, and feed the answer."""
+        self._spawn(self._register(evict))
+
+    async def _register(self, evict: int | None) -> None:
+        presence, sent_s = self.presence, time.monotonic()
+        try:
+            lease = await self.rendezvous.register(
+                presence.node,
+                presence.num_slots,
+                address=presence.address,
+                identity=presence.identity,
+                role=presence.role,
+                evict=evict,
+            )
+        except NameTaken as error:
+            is_dead = self._is_dead(error.identity)
+            self._feed(node.NameRefused(str(error), error.incarnation, is_dead))
+            return
+        except RendezvousError as error:
+            self._failed(error, answers_register=True)
+            return
+        self.lease, self._renews = lease, True
         if lease.ttl_s is None:
             self._feed(node.Registered(lease.incarnation, None))
         else:
@@ -223,50 +195,15 @@ class RendezvousSession:
         for change in early:
             self._feed(node.Changed(change))
 
-    async def _leader_is_reached(self) -> bool:
-        leader = self.addresses.get(self.leader or "")
-        if leader is None or not leader.address or self._reaches is None:
-            return True
-        return leader.node == self.presence.node or await self._reaches(leader.node, leader.address)
-
-    def _raise_if_alive(self, error: NameTaken, since_s: float) -> None:
-        """Raise ConfigError if the other agent with this node's name is alive.
-
-        A dead agent would have lost its lease by now, and with it the name.
-
-        Args:
-            since_s: when this node first found its name taken.
-        """
-        if time.monotonic() - since_s > self.presence.ttl_s + NAME_MARGIN_S:
-            raise ConfigError(
-                f"{error}, and it is alive: give this job another --rdzv-id, or end the other job"
-            )
-
-    def _raise_if_permanent(self, error: Exception) -> None:
-        """Raise the error if another attempt cannot succeed.
-
-        After the node has registered once, a ConfigError is only printed. For example, the password
-        of the rendezvous may change while the job runs. If the agent ended then, the state in the
-        memory of this node would be lost.
-        """
-        if isinstance(error, StoreLost) or (
-            isinstance(error, ConfigError) and not self._was_registered
-        ):
+    def _failed(self, error: RendezvousError, *, answers_register: bool) -> None:
+        """Feed the error, or raise it if the job cannot continue."""
+        if isinstance(error, StoreLost):
             raise error
-        if not isinstance(error, RendezvousError):
-            raise error
-        if isinstance(error, ConfigError) and str(error) != self._last_problem:
-            self._last_problem = str(error)
-            self._say(self._last_problem)
-        took_s = time.monotonic() - self._start_s
-        if not self._was_registered and took_s > self.presence.connect_timeout_s:
-            raise ConfigError(
-                f"no rendezvous after {took_s:.0f} s: {error}. Check the address and the port, and "
-                "whether a firewall is in the way"
-            ) from None
+        is_mistake = isinstance(error, ConfigError)
+        self._feed(node.RendezvousFailed(str(error), is_mistake, answers_register))
 
     async def _renew(self, lease: Lease, ttl_s: float) -> None:
-        while self.lease is lease and self.lease_is_renewed:
+        while self.lease is lease and self._renews:
             sent_s = time.monotonic()
             try:
                 await self.rendezvous.keep_alive(lease, timeout_s=min(DEFAULT_TIMEOUT_S, ttl_s))
@@ -291,11 +228,8 @@ class RendezvousSession:
     # ------------------------------------------------------------ leadership, reports
 
     def abstain(self) -> None:
-        """Stop renewing the lease, because this node is cut off from the others.
-
-        Until the lease ends, the workers of this node have time to leave their generation.
-        """
-        self.lease_is_renewed = False
+        """Stop renewing the lease."""
+        self._renews = False
 
     def campaign(self) -> None:
         """Campaign until this node is elected or its lease has ended. Then feed `Elected`."""
@@ -350,12 +284,12 @@ class RendezvousSession:
         if self.lease is not None:
             self._do_best_effort(self.rendezvous.forget(self.lease, up_to))
 
-    def expel(self, term: int | None, other: NodeArrived, *, certain: bool) -> None:
-        """End the lease of another node. If this fails, the lease ends by itself."""
+    def expel(self, other: NodeArrived, term: int | None) -> None:
+        """End the lease of another node. The arguments are those of `node.Expel`."""
         if self.lease is not None:
             self._do_best_effort(
                 self.rendezvous.expel(
-                    self.lease, term, other.node, other.incarnation, certain=certain
+                    self.lease, term, other.node, other.incarnation, certain=term is None
                 )
             )
 
@@ -390,8 +324,8 @@ class RendezvousSession:
                 self._say(str(error))
                 if self._early_changes is None:
                     self._feed(node.LeaseEnded())
-            except (RendezvousError, ConfigError) as error:
-                self._raise_if_permanent(error)
+            except RendezvousError as error:
+                self._failed(error, answers_register=False)
                 await asyncio.sleep(RETRY_S)
             # The next watch begins with everything that is there, and does not say what has gone.
             self.addresses.clear()

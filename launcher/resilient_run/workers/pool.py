@@ -1,8 +1,8 @@
 """Starts, watches and stops the workers of one node.
 
 `WorkerPool` decides nothing. It carries out effects, such as "start this worker". It turns what it
-observes into events, and gives them to the callback `see`. It observes the messages of the workers,
-the end of their processes, and progress pages that do not change any more.
+observes into events, and gives them to the callback `feed`. It observes the messages of the
+workers, the end of their processes, and progress pages that do not change any more.
 
 Some effects take a while. For example, the stacks of the workers must be on the disk before the
 next effect aborts the generation. During such an effect, `is_holding` is True, and the agent keeps
@@ -25,11 +25,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient.control import events as ev
+from resilient.control.cluster import node
 from resilient.control.cluster.hang_detector import Detector
 from resilient.control.job import hangs
 from resilient.control.job.placement import show
 from resilient.control.job.slow_ranks import WorkSummary
-from resilient.control.model import ErrorInfo, Harm, Member, Plan, StateCopy, Worker
+from resilient.control.model import Member, Plan, StateCopy, Worker
 from resilient.errors import ConfigError
 from resilient.health.host import num_oom_kills
 from resilient.imports import IMPORTED_AHEAD
@@ -48,8 +49,6 @@ from resilient_run.zygote import scratch
 from resilient_run.zygote import zygote as zg
 
 POLL_S = 0.1
-FROZEN_WRITER_TIMEOUT_S = 5.0
-"""A worker that writes the last checkpoint is killed if it stays stopped for this long."""
 SPARE_DELAY_S = 0.25
 """Spares start a little later, because their start takes processor time from the first step."""
 MIN_MODULES = 100
@@ -69,7 +68,7 @@ class WorkerPool:
     """All workers of this node.
 
     Args:
-        see: takes the events.
+        feed: takes the events for `node.step`.
         say: prints one line for the user.
         resume: is called when `is_holding` has become False.
         lost: is called when the zygote has ended or does not answer.
@@ -94,7 +93,7 @@ class WorkerPool:
         zygote: ZygoteChannel,
         logs: Logs,
         *,
-        see: Callable[[ev.Event], None],
+        feed: Callable[[node.NodeEvent], None],
         say: Callable[[str], None],
         resume: Callable[[], None],
         lost: Callable[[], None],
@@ -122,15 +121,13 @@ class WorkerPool:
         self.work = WorkSummary()
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
         self._hung_ranks: set[int] = set()  # the ranks that began a hang in the newest generation
-        self._see, self._say, self._resume = see, say, resume
+        self._feed, self._say, self._resume = feed, say, resume
         self._lost, self._fail = lost, fail
         self._zygote_timers: dict[Worker, asyncio.TimerHandle] = {}
         self._delayed_spares: dict[Worker, tuple[asyncio.TimerHandle, ev.StartWorker]] = {}
         self._kill_when_forked: set[Worker] = set()
         self._terminated: set[Worker] = set()
         self._may_persist = True
-        self._enters_once = False  # a process can call the train function only once
-        self._reentry_errors: set[tuple[str, str]] = set()  # the type and the frame of each error
         self._imports: tuple[str, ...] = ()  # modules that the train function needs
         self._rehearses = options.rehearse
         # The order for spares. It exists from the first step of a generation until the next fault.
@@ -150,6 +147,9 @@ class WorkerPool:
             ev.Close: self._close_workers,
             ev.Stop: self._stop_workers,
         }
+
+    def _see(self, event: ev.Event) -> None:
+        self._feed(node.Seen(event))
 
     # ------------------------------------------------------------ life
 
@@ -328,7 +328,7 @@ class WorkerPool:
         """Return the members of the plan that are on this node."""
         return plan.members_on(self.options.node)
 
-    def enter(self, plan: Plan) -> None:
+    def enter(self, plan: Plan, in_new_processes: bool) -> None:
         """Tell this node's members of the plan to enter the generation."""
         self.plan = plan
         self._memory.enter(plan.generation)
@@ -352,7 +352,7 @@ class WorkerPool:
                 injections=injections,
                 mesh=plan.mesh,
                 donors=tuple(rank for _, rank in plan.donors),
-                in_new_process=self._enters_once or plan.in_new_processes,
+                in_new_process=in_new_processes,
             )
             self._send(member.worker, start, () if page is None else (page.fd,))
             process = self.processes.get(member.worker)
@@ -392,24 +392,10 @@ class WorkerPool:
             for rank, page in self.rank_pages.orphaned(effect.step):
                 self._send(effect.worker, wire.LeaveRandom(effect.step, rank), (page.fd,))
         self._send(effect.worker, effect)
-        if process := self.processes.get(effect.worker):
-            process.unanswered_attempt = effect.attempt
 
-    def _kill_frozen_writers(self) -> None:
-        """Kill workers that a signal has stopped while they write the last checkpoint.
-
-        Another worker can then write the checkpoint. This method counts polls instead of seconds,
-        because the agent may have been stopped together with its workers.
-        """
-        if self.plan is None or self.plan.world_size == 1:
-            return  # no other worker has the state
-        for process in self.processes.values():
-            is_frozen = process.unanswered_attempt is not None and diagnostics.is_stopped(
-                process.pid
-            )
-            process.num_frozen_polls = process.num_frozen_polls + 1 if is_frozen else 0
-            if process.num_frozen_polls * POLL_S > FROZEN_WRITER_TIMEOUT_S:
-                process.kill()
+    def stopped_among(self, workers: tuple[Worker, ...]) -> tuple[Worker, ...]:
+        """Return those of the workers that a signal has stopped."""
+        return probe.stopped_among(workers, self.processes)
 
     def _abort_generation(self, effect: ev.AbortGeneration) -> None:
         self._abort(effect.generation, effect.workers, effect.reason)
@@ -429,23 +415,11 @@ class WorkerPool:
         if stopped is not None:
             self._see(stopped)
         for process in processes:
-            if process.left is not None and process.page.read().activity == Activity.STARTING:
-                self._report_for_restarting(process, generation)
+            if process.ready and process.page.read().activity == Activity.STARTING:
+                self._feed(node.Restarting(process.worker))
         for timer, spare in list(self._delayed_spares.values()):
             timer.cancel()
             self._launch_spare(spare)
-
-    def _report_for_restarting(self, process: WorkerProcess, generation: int) -> None:
-        """Report for a rank that is continuing in a new process.
-
-        The rank cannot report by itself before the new process has run the script up to the train
-        function. Without a report, the job would kill it, although it may have the only copy of the
-        state.
-        """
-        left = process.left
-        assert left is not None
-        known = left.step, left.state_copies, left.persisted_step
-        self._see(ev.WorkerInterrupted(process.worker, generation, *known))
 
     def _dump_stacks(self, effect: ev.DumpStacks) -> None:
         """Read the stacks of these workers. Further effects wait until this is done."""
@@ -574,8 +548,7 @@ class WorkerPool:
         match message:
             case ev.WorkerReady():
                 self._on_ready(process, message)
-            case ev.WorkerJoined():
-                process.unanswered_attempt = None  # it has joined a generation, and writes no more
+            case ev.WorkerJoined() | ev.Persisted():
                 self._see(message)
             case ev.WorkerRestored():
                 self.rank_pages.restored(process.worker)
@@ -585,11 +558,7 @@ class WorkerPool:
                 if self._rehearses and message.generation > self._aborted_generation:
                     self._begin_rehearsals()
             case ev.WorkerInterrupted() | ev.WorkerFailed() | ev.WorkerFinished():
-                self._on_left(process, message)
-            case ev.Persisted():
-                if message.attempt == process.unanswered_attempt:
-                    process.unanswered_attempt = None
-                self._see(message)
+                self._on_left(message)
             # If all workers of an unmodified script are restarted, one of them may just have
             # reached a train function. It then takes the SIGTERM of this agent for a request to
             # stop the job.
@@ -618,15 +587,8 @@ class WorkerPool:
         if (self._imports or self._rehearsal) and not self._is_member(process.worker):
             process.send(wire.Import(self._imports, self._rehearsal))
 
-    def _on_left(
-        self,
-        process: WorkerProcess,
-        left: ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished,
-    ) -> None:
-        process.left = left
+    def _on_left(self, left: ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished) -> None:
         self._report_memory_checkpoints()
-        if isinstance(left, ev.WorkerFailed) and left.error.reentered:
-            self._check_reentry_error(left.error)
         # A train function that has returned may have changed the model after the checkpoint of its
         # last step. Only the worker knows this, so the leader must ask the worker to write this
         # step.
@@ -696,24 +658,6 @@ class WorkerPool:
             except ConnectionError:
                 self._lost()
 
-    def _check_reentry_error(self, error: ErrorInfo) -> None:
-        """Find out whether a process can call the train function only once.
-
-        `error` was raised when a process called the train function again. Only the second error of
-        the same kind counts, because the first one may be a coincidence.
-        """
-        if error.harm is Harm.MEMORY:  # the coordinator handles this, see `Plan.in_new_processes`
-            return
-        kind = error.type_name, error.frame
-        if kind in self._reentry_errors and not self._enters_once:
-            self._enters_once = True
-            self._say(
-                f"the train function cannot be called twice in one process ({error.frame}). After "
-                "a fault, each rank therefore continues in a new process, which takes seconds. To "
-                "avoid this, run that line only once in each process, for example before main()"
-            )
-        self._reentry_errors.add(kind)
-
     def _is_member(self, worker: Worker) -> bool:
         """Return whether the worker has a rank in the newest generation."""
         return self.plan is not None and self.plan.rank_of(worker) is not None
@@ -730,8 +674,6 @@ class WorkerPool:
             self._see(findings.pace)
         if findings.hung is not None and self.options.detect_hangs:
             self._see(probe.with_stopped(findings.hung, self.processes))
-        if self.options.detect_hangs:
-            self._kill_frozen_writers()
         self._measure_work()
         self.writer.poll()
 
@@ -796,23 +738,12 @@ class WorkerPool:
         members = self._local_members(self.plan) if self.plan is not None else []
         living = {m.rank: self.processes[m.worker] for m in members if m.worker in self.processes}
         readings = {rank: process.page.read() for rank, process in living.items()}
-        now_ns = time.monotonic_ns()
-        losses = [reading.loss for reading in readings.values() if reading.loss is not None]
         return {
-            "total_steps": max((reading.total_steps for reading in readings.values()), default=0),
-            "loss": sum(loss / len(losses) for loss in losses) if losses else None,
+            **_progress(readings),
             "generation": self.plan.generation if self.plan is not None else -1,
             "world_size": self.plan.world_size if self.plan is not None else 0,
             "mesh": show(self.plan) if self.plan is not None else "",
-            "steps": {
-                rank: reading.ticks if reading.generation < 0 else reading.step
-                for rank, reading in readings.items()
-            },
             "states": {m.rank: _state(readings.get(m.rank)) for m in members},
-            "last_step_s": {
-                rank: (now_ns - reading.step_ns) / 1e9 if reading.step_ns else None
-                for rank, reading in readings.items()
-            },
             "work": {
                 rank: {"data": work.data_s, "compute": work.compute_s, "wait": work.wait_s}
                 for rank, work in self.work.newest.items()
@@ -821,6 +752,24 @@ class WorkerPool:
             "spares": sum(1 for process in self.processes.values() if process.slot is None),
             "pids": {rank: process.pid for rank, process in living.items()},
         }
+
+
+def _progress(readings: Mapping[int, Reading]) -> dict[str, Any]:
+    """Return the part of `describe` that the progress pages of the ranks show."""
+    now_ns = time.monotonic_ns()
+    losses = [reading.loss for reading in readings.values() if reading.loss is not None]
+    return {
+        "total_steps": max((reading.total_steps for reading in readings.values()), default=0),
+        "loss": sum(loss / len(losses) for loss in losses) if losses else None,
+        "steps": {
+            rank: reading.ticks if reading.generation < 0 else reading.step
+            for rank, reading in readings.items()
+        },
+        "last_step_s": {
+            rank: (now_ns - reading.step_ns) / 1e9 if reading.step_ns else None
+            for rank, reading in readings.items()
+        },
+    }
 
 
 def _state(reading: Reading | None) -> str:

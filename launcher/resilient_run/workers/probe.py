@@ -48,12 +48,17 @@ def steps(process: WorkerProcess, generation: int, after: int) -> dict[int, Work
     }
 
 
+def stopped_among(
+    workers: Iterable[Worker], processes: Mapping[Worker, WorkerProcess]
+) -> tuple[Worker, ...]:
+    """Return those of the workers that the kernel has stopped."""
+    return tuple(w for w in workers if w in processes and diagnostics.is_stopped(processes[w].pid))
+
+
 def with_stopped(hung: WorkersHung, workers: Mapping[Worker, WorkerProcess]) -> WorkersHung:
     """Put the workers first that the kernel has stopped, because they cannot leave the
     generation."""
-    stopped = tuple(
-        w for w in hung.workers if w in workers and diagnostics.is_stopped(workers[w].pid)
-    )
+    stopped = stopped_among(hung.workers, workers)
     others = tuple(worker for worker in hung.workers if worker not in stopped)
     return replace(hung, workers=(*stopped, *others), stopped=stopped)
 

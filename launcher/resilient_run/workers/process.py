@@ -19,7 +19,6 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from resilient.control import events as ev
 from resilient.control.model import Slot, Worker
 from resilient.ipc import wire
 from resilient.ipc.page import Page
@@ -40,10 +39,7 @@ class WorkerProcess:
         observed: it writes its stacks when it gets the signal for that. A command (`--no-python`)
             does not.
         is_silent: its end of the socket is closed, so no message can come any more.
-        left: its report when it last left the train function.
         collective: its answer to the last `wire.FindCollective`; None until it has answered.
-        unanswered_attempt: the attempt of a `Persist` that it has not answered.
-        num_frozen_polls: how many consecutive polls have found it stopped in that attempt.
     """
 
     worker: Worker
@@ -56,10 +52,7 @@ class WorkerProcess:
     ready: bool = False
     observed: bool = True
     is_silent: bool = False
-    left: ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished | None = None
     collective: str | None = None
-    unanswered_attempt: int | None = None
-    num_frozen_polls: int = 0
 
     def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:
         """Send a message. Return False if the worker has ended, or if its socket is full because it

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from resilient.control import events as ev
 from resilient.control.cluster import log as ch
 from resilient.control.job import coordinator, failover
+from resilient.control.job.slow_ranks import SlownessReport, SlowRanks, compare
 from resilient.control.model import Config, Outcome, Plan, Worker
 from resilient.control.ranks import from_ranks, spans
 from resilient.control.state import JobState
@@ -57,6 +58,7 @@ class LeaderState(Struct, frozen=True):
     """Everything that a leader remembers between two events.
 
     Attributes:
+        slow_ranks: what the comparison of the ranks remembers. None: ranks are not compared.
         nodes: the nodes that have a lease.
         dead: nodes of the last plan whose processes are known to be gone, with their incarnation.
         leads: the changes have confirmed the election.
@@ -78,6 +80,7 @@ class LeaderState(Struct, frozen=True):
     config: Config
     node: str
     term: int
+    slow_ranks: SlowRanks | None = None
     nodes: Mapping[str, Known] = {}
     dead: Mapping[str, int] = {}
     leads: bool = False
@@ -123,7 +126,7 @@ class WriteRefused(Struct, frozen=True):
 
 
 class Local(Struct, frozen=True):
-    """An event from this agent and not from the changes: the store has been opened."""
+    """An event from this agent and not from the changes, such as a store that has been opened."""
 
     event: ev.Event
 
@@ -147,7 +150,7 @@ class Stopped(Struct, frozen=True):
     """This agent does not lead any more. Its later decisions have no effect."""
 
 
-LeaderEffect = Write | ev.OpenStore | Stopped
+LeaderEffect = Write | ev.OpenStore | SlownessReport | Stopped
 
 
 class LeaderDecision(NamedTuple):
@@ -167,10 +170,16 @@ class LeaderDecision(NamedTuple):
     took_over: tuple[JobState, failover.FailoverInputs] | None = None
 
 
-def initial(config: Config, node: str, term: int) -> LeaderState:
-    """Return the state of a new leader, which must then read all changes from the first one on."""
+def initial(
+    config: Config, node: str, term: int, slow_ranks: SlowRanks | None = None
+) -> LeaderState:
+    """Return the state of a new leader, which must then read all changes from the first one on.
+
+    Args:
+        slow_ranks: the first state of the comparison of the ranks. None: they are not compared.
+    """
     config.check()
-    return LeaderState(config, node, term)
+    return LeaderState(config, node, term, slow_ranks)
 
 
 def step(state: LeaderState, event: LeaderEvent, now_s: float) -> LeaderDecision:
@@ -447,10 +456,31 @@ def _reported(turn: _Turn, change: ch.Reported) -> None:
                         turn.tell(report.event)
                 turn.read[change.node] = change.number
                 turn.set(backlog=tuple(r for r in turn.state.backlog if r.node != change.node))
+    elif isinstance(change.event, ev.WorkMeasured):
+        _compare_ranks(turn, change.event)
     elif turn.state.job is None or known.joined is None:
         turn.set(backlog=(*turn.state.backlog, change))
     else:
         turn.tell(change.event, change)
+
+
+def _compare_ranks(turn: _Turn, measured: ev.WorkMeasured) -> None:
+    """Tell the coordinator which ranks have become slow. It never gets the measurements, which
+    would fill the journal."""
+    turn.flush()
+    job, known = turn.state.job, turn.state.slow_ranks
+    if known is None or job is None or job.plan is None:
+        return
+    known, findings = compare(known, measured, job.plan, turn.now_s, job.min_world_size)
+    turn.set(slow_ranks=known)
+    for finding in findings:
+        turn.effects.append(finding)
+        for rank in finding.ranks if finding.is_slow else ():
+            worker = job.plan.members[rank].worker
+            replaces = worker in finding.replace
+            turn.tell(ev.WorkerSlow(worker, measured.generation, finding.text, replaces))
+        if finding.exclude is not None:
+            turn.tell(ev.HealthCheckFailed(finding.exclude, "it is slow with a new process, too"))
 
 
 def _job_closed(turn: _Turn, change: ch.Closed) -> None:

@@ -1,5 +1,5 @@
-"""The decisions of one agent: what it must report, whether it leads, and whether its ranks may
-train.
+"""The decisions of one agent: when it registers, what it must report, whether it leads, whether its
+ranks may train, and when it ends.
 
 Everything is one pure function, `step(state, event, now_s) -> NodeDecision`. The agent carries out
 its effects, and passes messages between this function and the rendezvous. Two rules explain most of
@@ -35,31 +35,13 @@ from msgspec.structs import replace
 
 from resilient.control import events as ev
 from resilient.control.cluster import log as ch
-from resilient.control.cluster.node_events import (
-    Advise,
-    Campaign,
-    CarryOut,
-    Changed,
-    Elected,
-    End,
-    EnterGeneration,
-    Fence,
-    Forget,
-    Lead,
-    LeaseEnded,
-    NodeEffect,
-    NodeEvent,
-    Register,
-    Registered,
-    Renewed,
-    ReportsStored,
-    Seen,
-    SendReports,
-    StepDown,
-)
+from resilient.control.cluster.liveness import judge_silence
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import (
     INSIDE,
+    ErrorInfo,
+    Fault,
+    Harm,
     Outcome,
     Plan,
     Slot,
@@ -70,35 +52,17 @@ from resilient.control.model import (
 )
 from resilient.errors import ConfigError
 
-__all__ = [
-    "Advise",
-    "Campaign",
-    "CarryOut",
-    "Changed",
-    "Elected",
-    "End",
-    "EnterGeneration",
-    "Fence",
-    "Forget",
-    "Lead",
-    "LeaseEnded",
-    "NodeConfig",
-    "NodeDecision",
-    "NodeEffect",
-    "NodeEvent",
-    "NodeState",
-    "Register",
-    "Registered",
-    "Renewed",
-    "Report",
-    "ReportsStored",
-    "Seen",
-    "SendReports",
-    "StepDown",
-    "initial",
-    "may_enter",
-    "step",
-]
+RETRY_S = 0.5
+"""Time between two attempts to register."""
+NAME_MARGIN_S = 5.0
+"""A dead agent keeps its name until its lease ends. If the name is still taken this long after
+that, the other agent is alive."""
+SIGTERM = 15
+SAME_SIGNAL_S = 0.5
+"""A signal that arrives twice within this time counts once."""
+PROBE_S, NUM_FROZEN_PROBES = 0.1, 50
+"""A worker that writes the last checkpoint is probed at this interval. It is killed if more probes
+in a row than this number have found it stopped."""
 
 _ADVICE = (ev.PaceMeasured, ev.WorkMeasured, ev.TimePassed)
 """Events that are sent once and never repeated. Losing one does not change any decision."""
@@ -116,6 +80,329 @@ gone, or soon will, and then it decides again."""
 _OF_THE_NODE = (ev.DrainRequested,)
 """Events that a new incarnation must report again. The inventory contains everything else."""
 
+# ---------------------------------------------------------------- events
+
+
+class Opened(Struct, frozen=True):
+    """The agent is ready to train, and can send requests to the rendezvous from now on."""
+
+
+class LeaderProbed(Struct, frozen=True):
+    """The answer to ProbeLeader.
+
+    Attributes:
+        silent: the name of the leader if its agent has not answered; otherwise "".
+    """
+
+    silent: str = ""
+
+
+class NameRefused(Struct, frozen=True):
+    """The rendezvous has refused to register this node, because a lease has its name.
+
+    Attributes:
+        incarnation: the incarnation that has the lease.
+        is_dead: the agent of that incarnation ran on this machine, and is known to have ended.
+    """
+
+    problem: str
+    incarnation: int
+    is_dead: bool = False
+
+
+class RendezvousFailed(Struct, frozen=True):
+    """An attempt to register, or to follow the changes, has failed.
+
+    Attributes:
+        is_mistake: the user must change something, for example a password.
+        answers_register: this event is the answer to Register.
+    """
+
+    problem: str
+    is_mistake: bool = False
+    answers_register: bool = True
+
+
+class Registered(Struct, frozen=True):
+    """The rendezvous has given this node a lease, as a new incarnation.
+
+    Attributes:
+        ends_s: when the lease ends; None for a lease without end.
+    """
+
+    incarnation: int
+    ends_s: float | None
+
+
+class Renewed(Struct, frozen=True):
+    """The lease was renewed.
+
+    Attributes:
+        ends_s: the new end. It counts from the time at which the renewal was sent, and not from its
+            answer. The rendezvous may have received the renewal at any time between the two.
+    """
+
+    ends_s: float
+
+
+class LeaseEnded(Struct, frozen=True):
+    """The rendezvous says that the lease has ended, or the agent can no longer follow the
+    changes."""
+
+
+class Elected(Struct, frozen=True):
+    """This node was elected as leader, in this term."""
+
+    term: int
+
+
+class Changed(Struct, frozen=True):
+    """The next change from the rendezvous."""
+
+    change: ch.Change
+
+
+class Seen(Struct, frozen=True):
+    """The agent has observed something that the coordinator must know, whichever node leads."""
+
+    event: ev.Event
+
+
+class ReportsStored(Struct, frozen=True):
+    """The rendezvous has all reports up to that number."""
+
+    number: int
+
+
+class PeerDied(Struct, frozen=True):
+    """The port of another agent refuses connections, so this agent has certainly ended."""
+
+    peer: ch.NodeArrived
+
+
+class PeersSilent(Struct, frozen=True):
+    """Other agents have missed their last pings. The event comes again while they do.
+
+    Attributes:
+        silent_s: for each of these agents, how long it has not answered.
+        num_peers: the number of all agents that this one watches.
+    """
+
+    silent_s: Mapping[ch.NodeArrived, float]
+    num_peers: int
+
+
+class WritersProbed(Struct, frozen=True):
+    """The answer to ProbeWriters: the workers that a signal has stopped."""
+
+    stopped: tuple[Worker, ...]
+
+
+class Restarting(Struct, frozen=True):
+    """A worker that was told to leave its generation is running the script up to the train
+    function."""
+
+    worker: Worker
+
+
+class Signalled(Struct, frozen=True):
+    """The agent has got a signal that asks it to stop."""
+
+    signum: int
+
+
+class Unfit(Struct, frozen=True):
+    """A health check says that this node should not train. Before Opened, the event comes again
+    while this is so."""
+
+    why: str
+
+
+class Broke(Struct, frozen=True):
+    """The agent has lost something without which it cannot continue, such as its zygote.
+
+    Attributes:
+        outcome, cause: what the coordinator has decided so far, if this node leads.
+    """
+
+    reason: str
+    outcome: Outcome | None = None
+    cause: Fault | None = None
+
+
+NodeEvent = (
+    Opened
+    | LeaderProbed
+    | NameRefused
+    | RendezvousFailed
+    | Registered
+    | Renewed
+    | LeaseEnded
+    | Elected
+    | Changed
+    | Seen
+    | ReportsStored
+    | PeerDied
+    | PeersSilent
+    | WritersProbed
+    | Restarting
+    | Signalled
+    | Unfit
+    | Broke
+    | ev.TimePassed
+)
+
+# ---------------------------------------------------------------- effects
+
+
+class ProbeLeader(Struct, frozen=True):
+    """Stop using the last lease. If another node leads, ask its agent for an answer. In any case,
+    answer with LeaderProbed."""
+
+
+class Register(Struct, frozen=True):
+    """Try once to get a lease as a new incarnation. Answer with Registered, NameRefused or
+    RendezvousFailed.
+
+    Attributes:
+        evict: a dead incarnation of this node, whose lease is ended first.
+    """
+
+    evict: int | None = None
+
+
+class Abstain(Struct, frozen=True):
+    """Do not renew the lease any more. Until it ends, the workers have time to leave their
+    generation."""
+
+
+class Expel(Struct, frozen=True):
+    """Try once to end the lease of another node.
+
+    Attributes:
+        term: the term in which this node leads. None: the other agent is known to be dead, which
+            any node may report.
+    """
+
+    peer: ch.NodeArrived
+    term: int | None
+
+
+class Campaign(Struct, frozen=True):
+    """Stand for election, unless the node already does, and answer with Elected when it is won. If
+    the rendezvous takes this node for the leader already, a new term begins."""
+
+
+class SendReports(Struct, frozen=True):
+    """Write these reports to the rendezvous in one transaction, and answer with ReportsStored.
+
+    There is only one such request at a time, and a repeated request contains all earlier reports
+    too. Otherwise a report could overtake an earlier one, and a leader that takes them in order
+    would never see the earlier one.
+    """
+
+    reports: tuple[tuple[int, ev.Event], ...]
+
+
+class Advise(Struct, frozen=True):
+    """Pass the event to the leader. Nothing is lost if it does not arrive."""
+
+    event: ev.Event
+
+
+class Forget(Struct, frozen=True):
+    """Remove the reports of this node up to that number from the rendezvous, because a plan has
+    answered them."""
+
+    up_to: int
+
+
+class Lead(Struct, frozen=True):
+    """Begin to lead: feed control/cluster/leader.py with all changes, from the first one on."""
+
+    term: int
+
+
+class StepDown(Struct, frozen=True):
+    """Stop leading. Give the leadership back if the rendezvous has not taken it away already,
+    because a leader cannot resume a term."""
+
+
+class EnterGeneration(Struct, frozen=True):
+    """Let the members of the plan on this node enter the generation.
+
+    Attributes:
+        in_new_processes: workers that have trained before continue in new processes.
+    """
+
+    plan: Plan
+    in_new_processes: bool = False
+
+
+class Fence(Struct, frozen=True):
+    """Let the workers of this node leave the generation and any older one, and keep their state.
+    They must not write any checkpoint."""
+
+    generation: int
+    reason: str
+
+
+class CarryOut(Struct, frozen=True):
+    """Carry out an effect of the leader that concerns workers of this node."""
+
+    effect: ev.Effect
+
+
+class ProbeWriters(Struct, frozen=True):
+    """Find out which of these workers a signal has stopped, and answer with WritersProbed."""
+
+    workers: tuple[Worker, ...]
+
+
+class LimitCheckpoints(Struct, frozen=True):
+    """Cancel the writes and uploads of checkpoints that are not complete after this time."""
+
+    within_s: float
+
+
+class Say(Struct, frozen=True):
+    """Print one line for the user."""
+
+    text: str
+
+
+class End(Struct, frozen=True):
+    """End the agent, and kill what is left on this node, because the job is over for this node. The
+    attributes are those of log.Closed."""
+
+    reason: str
+    outcome: Outcome | None
+    cause: Fault | None = None
+    signum: int | None = None
+
+
+NodeEffect = (
+    ProbeLeader
+    | Register
+    | Abstain
+    | Expel
+    | Campaign
+    | SendReports
+    | Advise
+    | Forget
+    | Lead
+    | StepDown
+    | EnterGeneration
+    | Fence
+    | CarryOut
+    | ProbeWriters
+    | LimitCheckpoints
+    | Say
+    | End
+)
+
+# ---------------------------------------------------------------- the state
+
 
 class NodeConfig(Struct, frozen=True):
     """The options of one agent. Times are in seconds.
@@ -130,10 +417,15 @@ class NodeConfig(Struct, frozen=True):
             them this time.
         orphan_timeout_s: the longest time that ranks continue to train without a lease.
         give_up_s: how long a node waits if it has no lease and none of its workers is in a
-            generation. Then the job is over for this node.
+            generation, or if it is unfit at the start. Then the job is over for this node.
         grace_s: the time between a request to stop and the end of this node, if no leader can be
             reached.
         persists: the job has a checkpoint directory.
+        kill_timeout_s: the time in which a process must end after SIGKILL.
+        has_peers: the job may have other nodes.
+        ttl_s: the time that a lease lasts without a renewal.
+        connect_timeout_s: how long to wait for the rendezvous at the start.
+        detects_hangs: workers that stand still may be killed.
     """
 
     node: str
@@ -145,6 +437,11 @@ class NodeConfig(Struct, frozen=True):
     give_up_s: float = math.inf
     grace_s: float = 30.0
     persists: bool = False
+    kill_timeout_s: float = 10.0
+    has_peers: bool = True
+    ttl_s: float = 10.0
+    connect_timeout_s: float = 60.0
+    detects_hangs: bool = True
 
     def check(self) -> None:
         """Raise ConfigError if a value is out of range."""
@@ -172,10 +469,49 @@ class Report(Struct, frozen=True):
     stored: bool = False
 
 
+class Attempts(Struct, frozen=True):
+    """The attempts of a node to get a lease.
+
+    Attributes:
+        due_s: when the next attempt begins; None while one is in progress.
+        sent_s: when the last request to register was sent.
+        taken: another incarnation that has the name of this node, and since when the rendezvous has
+            said so without interruption.
+    """
+
+    due_s: float | None = None
+    sent_s: float = 0.0
+    taken: tuple[int, float] | None = None
+
+
+class StopRequest(NamedTuple):
+    """The first request to stop that a node has got."""
+
+    at_s: float
+    signum: int
+    reason: str
+
+
+class Writing(NamedTuple):
+    """An order to write a checkpoint that a worker has not answered.
+
+    Attributes:
+        num_stopped: how many probes in a row have found the worker stopped.
+    """
+
+    attempt: int
+    num_stopped: int = 0
+
+
 class NodeState(Struct, frozen=True):
     """Everything that an agent remembers between two events.
 
     Attributes:
+        opened_s: since when the agent can send requests to the rendezvous.
+        unfit_s: when a health check first kept this node from joining the job.
+        attempts: the attempts to get a lease, since the last lease has ended.
+        said: the lines that the user has got since the last registration. None is printed twice.
+        abstains: the node lets its lease end, because it is cut off from the other nodes.
         incarnation: the incarnation of this node, which comes with the lease; None without one.
         lease_ends_s: None if the lease has no end, or if there is none yet.
         lost_lease: the rendezvous has ended the lease.
@@ -199,19 +535,31 @@ class NodeState(Struct, frozen=True):
         usual_step_s: the usual step time. A rank that computes leaves the generation only after its
             step.
         workers: the living workers of this node.
-        persisted_step: the newest step on disk that one of them has reported.
+        before_entry: the workers as they were before they were told to enter the last generation.
+        reentry_errors: the type and the frame of each error that a process has raised when it
+            called the train function again.
+        enters_once: a process can call the train function only once.
+        writers: the workers that write the last checkpoint, if others could do so instead.
+        probe_s: when to probe these workers next.
+        persisted_step: the newest step on disk that a worker has reported.
         committed_step: the newest step that a worker has reported, even if it has ended since.
         in_memory: the complete checkpoints in the memory of this node, as last reported.
-        managed: one of them has reached the train function.
+        managed: a worker has reached the train function.
         parallel: the meshes that the train function allows.
         deferred: orders that came while there was no lease. They are carried out if it is renewed
             after all.
-        asked: when this node was first asked to stop, and by which signal.
-        has_forwarded: this signal was sent to the processes of an unmodified script.
+        asked: the first request to stop, by a signal, a worker or a health check.
+        signalled_s: when the agent got the last signal that counts.
+        has_forwarded: the signal of the request was sent to the processes of an unmodified script.
         closed: the job is over for this node.
     """
 
     config: NodeConfig
+    opened_s: float | None = None
+    unfit_s: float | None = None
+    attempts: Attempts = Attempts()
+    said: frozenset[str] = frozenset()
+    abstains: bool = False
     incarnation: int | None = None
     lease_ends_s: float | None = None
     lost_lease: bool = False
@@ -235,13 +583,19 @@ class NodeState(Struct, frozen=True):
     waits_s: float | None = None
     usual_step_s: float = 0.0
     workers: Mapping[Worker, WorkerReport] = {}
+    before_entry: Mapping[Worker, WorkerReport] = {}
+    reentry_errors: frozenset[tuple[str, str]] = frozenset()
+    enters_once: bool = False
+    writers: Mapping[Worker, Writing] = {}
+    probe_s: float = 0.0
     persisted_step: int | None = None
     committed_step: int = 0
     in_memory: tuple[StateCopy, ...] = ()
     managed: bool = False
     parallel: Parallel | None = None
     deferred: tuple[ev.Effect, ...] = ()
-    asked: tuple[float, int] | None = None
+    asked: StopRequest | None = None
+    signalled_s: float | None = None
     has_forwarded: bool = False
     closed: bool = False
 
@@ -260,10 +614,10 @@ class NodeDecision(NamedTuple):
     reason: str = ""
 
 
-def initial(config: NodeConfig) -> NodeDecision:
-    """Return the state of a new node, and its first effects."""
+def initial(config: NodeConfig) -> NodeState:
+    """Return the state of a new node."""
     config.check()
-    return NodeDecision(NodeState(config), (Register(config.node, config.num_slots),))
+    return NodeState(config)
 
 
 def step(state: NodeState, event: NodeEvent, now_s: float) -> NodeDecision:
@@ -273,23 +627,27 @@ def step(state: NodeState, event: NodeEvent, now_s: float) -> NodeDecision:
         now_s: the monotonic clock of this node.
 
     Returns:
-        The effects in their order. wake_s is the next time at which a report must be repeated, at
-        which the node must stop because its lease ends, or at which workers that do not stop are
-        killed.
+        The effects in their order. wake_s is the next time at which one of the rules may apply.
     """
-    if state.closed:
+    if state.closed and not isinstance(event, Signalled):
         return NodeDecision(state, reason="the job has ended")
     state, effects, reason = _HANDLERS[type(event)](state, event, now_s)
-    if state.closed:
-        return NodeDecision(state, tuple(effects), None, reason)
-    rules = (_fence_if_due, _kill_if_due, _stop_if_asked, _give_up_if_due, _report_inventory)
+    rules = (
+        _register_if_due,
+        _fence_if_due,
+        _kill_if_due,
+        _probe_if_due,
+        _stop_if_asked,
+        _give_up_if_due,
+        _report_inventory,
+    )
     for rule in rules:
-        result = rule(state, event, now_s)
+        result = None if state.closed else rule(state, event, now_s)
         if result is not None:
             state, more, why = result
             effects, reason = [*effects, *more], why or reason
-        if state.closed:
-            return NodeDecision(state, tuple(effects), None, reason)
+    if state.closed:
+        return NodeDecision(state, tuple(effects), None, reason or "the job has ended")
     state, sends = _send_due(state, now_s)
     return NodeDecision(state, (*effects, *sends), _wake_s(state, now_s), reason or "noted")
 
@@ -300,6 +658,93 @@ def may_enter(state: NodeState, now_s: float) -> bool:
 
 
 _Result = tuple[NodeState, list[NodeEffect], str]
+
+
+def _say_once(state: NodeState, text: str) -> _Result:
+    """Print the line, unless the user has it already."""
+    if text in state.said:
+        return state, [], text
+    return replace(state, said=state.said | {text}), [Say(text)], text
+
+
+def _end(state: NodeState, end: End) -> _Result:
+    """End the agent."""
+    return replace(state, closed=True, outbox=(), term=None), [end], end.reason
+
+
+# ---------------------------------------------------------------- registering
+
+
+def _opened(state: NodeState, event: Opened, now_s: float) -> _Result:
+    """Begin to register."""
+    return replace(state, opened_s=now_s, attempts=Attempts(due_s=now_s)), [], ""
+
+
+def _register_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:
+    """Begin the next attempt to register."""
+    due_s = state.attempts.due_s
+    if due_s is None or now_s < due_s:
+        return None
+    return _attempt(state, due_s=None), [ProbeLeader()], ""
+
+
+def _attempt(state: NodeState, **changes: Any) -> NodeState:
+    return replace(state, attempts=replace(state.attempts, **changes))
+
+
+def _leader_probed(state: NodeState, event: LeaderProbed, now_s: float) -> _Result:
+    """Register only if the leader answers. A node that is cut off from the leader would only
+    disturb the other nodes."""
+    if event.silent:
+        state = _attempt(state, due_s=now_s + RETRY_S, taken=None)
+        return _say_once(state, f"cannot reach the agent of the leader, {event.silent}: waiting")
+    return _attempt(state, sent_s=now_s), [Register()], ""
+
+
+def _name_refused(state: NodeState, event: NameRefused, now_s: float) -> _Result:
+    """Take the name of a dead agent at once, wait for the name of any other agent, and give up if
+    the other agent is alive."""
+    if event.is_dead:
+        return _attempt(state, sent_s=now_s), [Register(evict=event.incarnation)], "evicts"
+    taken = state.attempts.taken
+    if taken is None or taken[0] != event.incarnation:
+        taken = event.incarnation, now_s
+    # A dead agent would have lost its lease before the last request was sent. The time of the
+    # answer proves nothing, because this machine may have been suspended since the request.
+    is_renewed = state.attempts.sent_s > taken[1] + state.config.ttl_s + NAME_MARGIN_S
+    if is_renewed and event.incarnation != state.incarnation:
+        advice = "give this job another --rdzv-id, or end the other job"
+        return _end(
+            state, End(f"{event.problem}, and it is alive: {advice}", Outcome.MISCONFIGURED)
+        )
+    state = _attempt(state, due_s=now_s + RETRY_S, taken=taken)
+    return _say_once(
+        state, f"{event.problem}; waiting until its lease ends, because it may be dead"
+    )
+
+
+def _rendezvous_failed(state: NodeState, event: RendezvousFailed, now_s: float) -> _Result:
+    """Try again, or give up if the node has never been part of the job.
+
+    After the node has registered once, a mistake is only printed. For example, the password of the
+    rendezvous may change while the job runs. If the agent ended then, the state in the memory of
+    this node would be lost.
+    """
+    assert state.opened_s is not None
+    took_s = now_s - state.opened_s
+    if state.incarnation is None and event.is_mistake:
+        return _end(state, End(event.problem, Outcome.MISCONFIGURED))
+    if state.incarnation is None and took_s > state.config.connect_timeout_s:
+        reason = (
+            f"no rendezvous after {took_s:.0f} s: {event.problem}. Check the address and the port, "
+            "and whether a firewall is in the way"
+        )
+        return _end(state, End(reason, Outcome.MISCONFIGURED))
+    if event.answers_register:
+        # A rendezvous that has been down gives each lease its full time again, even a dead one.
+        state = _attempt(state, due_s=now_s + RETRY_S, taken=None)
+    return _say_once(state, event.problem) if event.is_mistake else (state, [], event.problem)
+
 
 # ---------------------------------------------------------------- the lease
 
@@ -312,6 +757,8 @@ def _registered(state: NodeState, event: Registered, now_s: float) -> _Result:
         incarnation=event.incarnation,
         lease_ends_s=event.ends_s,
         lost_lease=False,
+        said=frozenset(),
+        abstains=False,
         fenced=False,
         deferred=(),
         sent_s=None,
@@ -345,7 +792,7 @@ def _renewed(state: NodeState, event: Renewed, now_s: float) -> _Result:
     deferred = state.deferred
     state, effects, _ = _enter_if_due(replace(state, fenced=False, deferred=()), now_s)
     for effect in deferred:
-        state, more = _carry_out(state, effect)
+        state, more = _carry_out(state, effect, now_s)
         effects += more
     return state, [Campaign(), *effects], "the lease was renewed after all"
 
@@ -355,16 +802,42 @@ def _lease_lost(state: NodeState, event: LeaseEnded, now_s: float) -> _Result:
     if state.lost_lease or state.incarnation is None:
         return state, [], ""
     effects: list[NodeEffect] = [StepDown()] if state.term is not None else []
-    effects.append(Register(state.config.node, state.config.num_slots))
     ends_s = now_s if state.lease_ends_s is None else min(state.lease_ends_s, now_s)
     state = replace(state, lost_lease=True, term=None, lease_ends_s=ends_s)
-    return state, effects, "the lease has ended"
+    return replace(state, attempts=Attempts(due_s=now_s)), effects, "the lease has ended"
 
 
 def _is_ending(state: NodeState, now_s: float) -> bool:
     """Return whether the lease is about to end, so that the node must act as if it had none."""
     ends_s = state.lease_ends_s
     return ends_s is not None and now_s >= ends_s - state.config.fence_margin_s
+
+
+# ---------------------------------------------------------------- other agents
+
+
+def _peer_died(state: NodeState, event: PeerDied, now_s: float) -> _Result:
+    """Remove a node whose agent has ended, without waiting for the end of its lease."""
+    return state, [Expel(event.peer, None)], f"the agent of {event.peer.node} is gone"
+
+
+def _peers_silent(state: NodeState, event: PeersSilent, now_s: float) -> _Result:
+    """Let the leader remove the nodes that keep their leases but cannot be reached, or else its own
+    node."""
+    if state.term is None or state.abstains:
+        return state, [], ""
+    by_name = {peer.node: its_s for peer, its_s in event.silent_s.items()}
+    verdict = judge_silence(by_name, event.num_peers, state.config.ttl_s)
+    if verdict.abstains:
+        why = "most other nodes cannot be reached: it is this one that is cut off"
+        return replace(state, abstains=True), [Say(why), Abstain()], why
+    effects: list[NodeEffect] = []
+    for peer in event.silent_s:
+        if peer.node in verdict.expelled:  # this is repeated until the lease has ended
+            who = f"node {peer.node} (incarnation {peer.incarnation})"
+            state, said, _ = _say_once(state, f"{who} cannot be reached: continuing without it")
+            effects += [*said, Expel(peer, state.term)]
+    return state, effects, ""
 
 
 # ---------------------------------------------------------------- leadership and the stream
@@ -448,8 +921,12 @@ def _enter_if_due(state: NodeState, now_s: float) -> _Result:
                 known, status=Status.ENTERED, slot=member.slot, generation=plan.generation,
                 step=plan.resume_point.step, state_copies=(),
             )  # fmt: skip
-    state = replace(state, entered=plan.generation, workers=workers)
-    return state, [EnterGeneration(plan)], f"generation {plan.generation}"
+    state = replace(state, entered=plan.generation, workers=workers, before_entry=state.workers)
+    return (
+        state,
+        [EnterGeneration(plan, state.enters_once or plan.in_new_processes)],
+        f"generation {plan.generation}",
+    )
 
 
 def _ordered(state: NodeState, change: ch.Ordered, now_s: float) -> _Result:
@@ -468,18 +945,28 @@ def _ordered(state: NodeState, change: ch.Ordered, now_s: float) -> _Result:
         if isinstance(effect, ev.AbortGeneration):
             state = _aborted(state, effect.generation, now_s)
         mine = _own_part(state, effect)
+        if isinstance(mine, ev.Release):
+            state, more, reason = _end(state, End(mine.reason, Outcome.DRAINED))
+            return state, effects + more, reason
         if mine is not None and isinstance(mine, _OF_A_LEASE) and not may_enter(state, now_s):
             # The leader may already have replaced the ranks of this node. So do nothing before the
             # lease is renewed.
             state = replace(state, deferred=(*state.deferred, mine))
         elif mine is not None:
-            state, more = _carry_out(state, mine)
+            state, more = _carry_out(state, mine, now_s)
             effects += more
     return state, effects, f"order {change.term}/{change.number}"
 
 
-def _carry_out(state: NodeState, effect: ev.Effect) -> tuple[NodeState, list[NodeEffect]]:
-    """Carry out an effect, and add a new worker to the inventory."""
+def _carry_out(
+    state: NodeState, effect: ev.Effect, now_s: float
+) -> tuple[NodeState, list[NodeEffect]]:
+    """Carry out an effect. Add a new worker to the inventory, and watch a worker that writes."""
+    has_other_writers = state.plan is not None and state.plan.world_size > 1
+    may_kill = has_other_writers and state.config.detects_hangs
+    if isinstance(effect, ev.Persist) and may_kill and effect.worker in state.workers:
+        writers = {**state.writers, effect.worker: Writing(effect.attempt)}
+        state = replace(state, writers=writers, probe_s=now_s + PROBE_S)
     if isinstance(effect, ev.StartWorker):
         if effect.worker in state.workers:
             return state, []
@@ -525,9 +1012,7 @@ def _aborted(state: NodeState, generation: int, now_s: float) -> NodeState:
 
 def _closed(state: NodeState, change: ch.Closed, now_s: float) -> _Result:
     """End the agent, because the job has ended."""
-    state = replace(state, closed=True, outbox=(), term=None)
-    end = End(change.reason, change.outcome, change.cause, change.signum)
-    return state, [end], f"the job has ended: {change.reason}"
+    return _end(state, End(change.reason, change.outcome, change.cause, change.signum))
 
 
 _CHANGES: dict[type[Any], Callable[[NodeState, Any, float], _Result]] = {
@@ -542,31 +1027,107 @@ _CHANGES: dict[type[Any], Callable[[NodeState, Any, float], _Result]] = {
 
 
 def _seen(state: NodeState, event: Seen, now_s: float) -> _Result:
-    """Note what a worker has done, and report it to the leader."""
-    state = replace(state, workers=_note(state.workers, event.event))
-    reported_step = event.event.step if isinstance(event.event, ev.Persisted) else None
-    persisted_step = getattr(event.event, "persisted_step", reported_step)
-    if isinstance(event.event, ev.WorkerReady):
-        parallel = state.parallel or event.event.parallel
-        state = replace(state, managed=True, parallel=parallel)
-    if isinstance(event.event, ev.DrainRequested) and state.asked is None:
-        state = replace(state, asked=(now_s, event.event.signum))
-    if isinstance(event.event, ev.PaceMeasured):
-        state = replace(state, usual_step_s=event.event.usual_step_s)
-    if isinstance(event.event, ev.HealthCheckFailed):
-        state = replace(state, unfit={**state.unfit, event.event.slot: event.event.note})
-    if isinstance(event.event, ev.HealthRestored):
-        rest = {slot: note for slot, note in state.unfit.items() if slot != event.event.slot}
-        state = replace(state, unfit=rest)
-    if isinstance(event.event, _WITH_STEP) and event.event.step > state.committed_step:
-        state = replace(state, committed_step=event.event.step)
-    if isinstance(event.event, ev.CheckpointsInMemory):
-        state = replace(state, in_memory=event.event.state_copies)
+    """Note what a worker or the machine has done, and report it to the leader."""
+    seen = event.event
+    state = _note_steps(replace(state, workers=_note(state.workers, seen)), seen)
+    effects: list[NodeEffect] = []
+    match seen:
+        case ev.WorkerReady():
+            state = replace(state, managed=True, parallel=state.parallel or seen.parallel)
+        case ev.WorkerFailed():
+            state, effects = _note_reentry_error(state, seen.error)
+        case ev.DrainRequested(signum):
+            seen = replace(seen, node=state.config.node)
+            asked = StopRequest(now_s, signum, f"asked to stop by signal {signum}")
+            state = replace(state, asked=state.asked or asked)
+        case ev.PaceMeasured(usual_step_s):
+            state = replace(state, usual_step_s=usual_step_s)
+        case ev.HealthCheckFailed(slot, note):
+            state = replace(state, unfit={**state.unfit, slot: note})
+        case ev.HealthRestored(slot):
+            state = replace(state, unfit={s: note for s, note in state.unfit.items() if s != slot})
+        case ev.CheckpointsInMemory(_, state_copies):
+            state = replace(state, in_memory=state_copies)
+    if isinstance(seen, _ADVICE):
+        return state, [Advise(seen)], ""
+    return _enqueue(_note_written(state, seen), seen), effects, ""
+
+
+def _note_steps(state: NodeState, event: ev.Event) -> NodeState:
+    """Note the newest steps that are committed and on disk."""
+    if isinstance(event, _WITH_STEP) and event.step > state.committed_step:
+        state = replace(state, committed_step=event.step)
+    reported_step = event.step if isinstance(event, ev.Persisted) else None
+    persisted_step = getattr(event, "persisted_step", reported_step)
     if persisted_step is not None and persisted_step > (state.persisted_step or -1):
         state = replace(state, persisted_step=persisted_step)
-    if isinstance(event.event, _ADVICE):
-        return state, [Advise(event.event)], ""
-    return _enqueue(state, event.event), [], ""
+    return state
+
+
+def _note_reentry_error(state: NodeState, error: ErrorInfo) -> tuple[NodeState, list[NodeEffect]]:
+    """Find out whether a process can call the train function only once.
+
+    Only the second error of the same kind counts, because the first one may be a coincidence. The
+    coordinator handles a full memory, see `Plan.in_new_processes`.
+    """
+    if not error.reentered or error.harm is Harm.MEMORY or state.enters_once:
+        return state, []
+    kind = error.type_name, error.frame
+    if kind not in state.reentry_errors:
+        return replace(state, reentry_errors=state.reentry_errors | {kind}), []
+    text = (
+        f"the train function cannot be called twice in one process ({error.frame}). After a fault, "
+        "each rank therefore continues in a new process, which takes seconds. To avoid this, run "
+        "that line only once in each process, for example before main()"
+    )
+    return replace(state, enters_once=True), [Say(text)]
+
+
+def _restarting(state: NodeState, event: Restarting, now_s: float) -> _Result:
+    """Report in the name of a rank that is continuing in a new process.
+
+    The rank cannot report by itself before the new process has run the script up to the train
+    function. Without a report, the job would kill it, although it may have the only copy of the
+    state.
+    """
+    known, before = state.workers.get(event.worker), state.before_entry.get(event.worker)
+    if known is None or known.status is not Status.ENTERED or not before or before.generation < 0:
+        return state, [], ""
+    left = ev.WorkerInterrupted(event.worker, known.generation, before.step, before.state_copies)
+    return _seen(state, Seen(left), now_s)
+
+
+def _note_written(state: NodeState, event: ev.Event) -> NodeState:
+    """Stop watching a writer that has answered, has ended, or has joined a generation."""
+    if not isinstance(event, (ev.Persisted, ev.WorkerExited, ev.WorkerJoined)):
+        return state
+    writing = state.writers.get(event.worker)
+    if writing is None or (isinstance(event, ev.Persisted) and event.attempt != writing.attempt):
+        return state
+    return replace(state, writers={w: its for w, its in state.writers.items() if w != event.worker})
+
+
+def _probe_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:
+    """Probe the workers that write the last checkpoint."""
+    if not state.writers or now_s < state.probe_s:
+        return None
+    return replace(state, probe_s=now_s + PROBE_S), [ProbeWriters(tuple(state.writers))], ""
+
+
+def _writers_probed(state: NodeState, event: WritersProbed, now_s: float) -> _Result:
+    """Kill writers that stay stopped, so that another worker can write the checkpoint.
+
+    The rule counts probes instead of seconds, because the agent may have been stopped together with
+    its workers.
+    """
+    writers, effects = {}, list[NodeEffect]()
+    for worker, (attempt, num_stopped) in state.writers.items():
+        num_stopped = num_stopped + 1 if worker in event.stopped else 0
+        if num_stopped > NUM_FROZEN_PROBES:
+            effects.append(CarryOut(ev.KillWorker(worker, "is stopped while it writes")))
+        else:
+            writers[worker] = Writing(attempt, num_stopped)
+    return replace(state, writers=writers), effects, ""
 
 
 def _enqueue(state: NodeState, event: ev.Event) -> NodeState:
@@ -593,6 +1154,8 @@ def _note(workers: Mapping[Worker, WorkerReport], event: ev.Event) -> Mapping[Wo
         case ev.WorkerStepped():
             known = replace(known, step=event.step)
         case ev.WorkerInterrupted() | ev.WorkerFailed() | ev.WorkerFinished():
+            if event.generation < known.generation:
+                return workers  # the node has reported in its name, and it has a newer order
             finished = isinstance(event, ev.WorkerFinished)
             known = replace(
                 known,
@@ -619,7 +1182,76 @@ def _time_passed(state: NodeState, event: ev.TimePassed, now_s: float) -> _Resul
     return state, [], ""
 
 
+# ---------------------------------------------------------------- ends that no leader decides
+
+
+def _signalled(state: NodeState, event: Signalled, now_s: float) -> _Result:
+    """Stop after the step in progress; after a second signal, stop at once."""
+    if state.signalled_s is not None and now_s - state.signalled_s < SAME_SIGNAL_S:
+        return state, [], "the same signal again"
+    again = state.signalled_s is not None
+    state = replace(state, signalled_s=now_s)
+    # The last checkpoint must be written and uploaded within the grace period, too. This may still
+    # be in progress after the end of the job.
+    limit = LimitCheckpoints(0.0 if again else state.config.grace_s)
+    if state.closed:
+        return state, [limit], ""
+    asked = StopRequest(now_s, event.signum, f"asked to stop by signal {event.signum}")
+    state, effects, reason = _leave(state, asked, at_once=again)
+    return state, [limit, *effects], reason
+
+
+def _unfit(state: NodeState, event: Unfit, now_s: float) -> _Result:
+    """Leave the job as after SIGTERM, although the next signal still counts as the first one.
+
+    Before the start, the node waits for a while until it is healthy, unless the job has no other
+    node.
+    """
+    reason = f"this node should not train: {event.why}"
+    if state.opened_s is not None:
+        asked = StopRequest(now_s, SIGTERM, reason)
+        state, effects, _ = _leave(state, asked, at_once=False)
+        return (
+            state,
+            [Say(f"this node should not train, and leaves: {event.why}"), *effects],
+            reason,
+        )
+    since_s = now_s if state.unfit_s is None else state.unfit_s
+    if not state.config.has_peers or now_s > since_s + state.config.give_up_s:
+        return _end(state, End(reason, Outcome.UNFIT))
+    state = replace(state, unfit_s=since_s)
+    return _say_once(state, f"this node should not train, and waits: {event.why}")
+
+
+def _leave(state: NodeState, asked: StopRequest, *, at_once: bool) -> _Result:
+    """Ask the leader to let this node go, or end it if it has nothing to wait for."""
+    if state.plan is None and not state.workers:
+        before = End("asked to stop before the start", Outcome.SIGNALLED, signum=asked.signum)
+        return _end(state, before)
+    if not state.workers or (at_once and state.config.has_peers):
+        return _end_as_asked(state, asked)  # the other nodes continue
+    request = ev.DrainRequested(asked.signum, at_once, state.config.node)
+    return _enqueue(replace(state, asked=state.asked or asked), request), [], asked.reason
+
+
+def _end_as_asked(state: NodeState, asked: StopRequest, addition: str = "") -> _Result:
+    outcome = Outcome.DRAINED if state.managed else Outcome.SIGNALLED
+    return _end(state, End(asked.reason + addition, outcome, signum=asked.signum))
+
+
+def _broke(state: NodeState, event: Broke, now_s: float) -> _Result:
+    """End this node at once. If the job was stopping on request, this is no failure."""
+    is_stopping = event.outcome in (Outcome.DRAINED, Outcome.SIGNALLED)
+    outcome = event.outcome if is_stopping else Outcome.UNRECOVERABLE
+    signum = state.asked.signum if state.asked is not None else None
+    return _end(state, End(event.reason, outcome, event.cause, signum))
+
+
 _HANDLERS: dict[type[Any], Callable[[NodeState, Any, float], _Result]] = {
+    Opened: _opened,
+    LeaderProbed: _leader_probed,
+    NameRefused: _name_refused,
+    RendezvousFailed: _rendezvous_failed,
     Registered: _registered,
     Renewed: _renewed,
     LeaseEnded: _lease_lost,
@@ -627,6 +1259,13 @@ _HANDLERS: dict[type[Any], Callable[[NodeState, Any, float], _Result]] = {
     Changed: _changed,
     Seen: _seen,
     ReportsStored: _stored,
+    PeerDied: _peer_died,
+    PeersSilent: _peers_silent,
+    WritersProbed: _writers_probed,
+    Restarting: _restarting,
+    Signalled: _signalled,
+    Unfit: _unfit,
+    Broke: _broke,
     ev.TimePassed: _time_passed,
 }
 
@@ -743,42 +1382,49 @@ def _kill_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result | 
 
 
 def _stop_if_asked(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:
-    """Obey a request to stop although no leader can be reached.
+    """Obey a request to stop although no leader can be reached, or none answers.
 
     The state of this node is not written to disk. Without a lease, the other nodes may already have
     continued from an older step, perhaps with another number of ranks. They would write a different
     state for the same step, and a checkpoint could contain files of both. So the node waits for
     half of the grace period: if it gets a lease again, the leader can have the state written.
     """
-    if state.asked is None or state.lease_ends_s is None:
+    asked = state.asked
+    if asked is None:
         return None
-    asked_s, signum = state.asked
-    if now_s < asked_s + state.config.grace_s / 2:
+    half_s, end_s, last_s = _stop_times(state.config, asked)
+    if now_s >= last_s:
+        return _end_as_asked(state, asked, ", and no leader has answered")
+    if now_s < half_s or state.lease_ends_s is None:
         return None
     if not _has_lost_lease(state, now_s) and not _is_unheard(state):
         return None
-    end_s = asked_s + state.config.grace_s
     is_over = now_s >= end_s
     if not state.managed and state.workers and not is_over:
         # An unmodified script may want to clean up, so pass the signal on to it first.
         if state.has_forwarded:
             return None
         signals: list[NodeEffect] = [
-            CarryOut(ev.TerminateWorker(worker, signum)) for worker in sorted(state.workers)
+            CarryOut(ev.TerminateWorker(worker, asked.signum)) for worker in sorted(state.workers)
         ]
-        return replace(state, has_forwarded=True), signals, f"asked to stop by signal {signum}"
+        return replace(state, has_forwarded=True), signals, asked.reason
     generation = _generation_inside(state)
     if generation is not None and not is_over:
         if state.kill_s is not None:
             return None
-        return _fence(state, generation, f"asked to stop by signal {signum}", now_s, end_s)
-    reason = f"asked to stop by signal {signum}, and the rendezvous cannot be reached"
+        return _fence(state, generation, asked.reason, now_s, end_s)
+    addition = ", and the rendezvous cannot be reached"
     step = max((known.step for known in state.workers.values()), default=0)
     if state.config.persists and step > (state.persisted_step or 0):
-        reason += f": step {step} is not written to disk, because other nodes may have continued"
-    outcome = Outcome.DRAINED if state.managed else Outcome.SIGNALLED
-    state = replace(state, closed=True, outbox=(), term=None)
-    return state, [End(reason, outcome, signum=signum)], reason
+        addition += f": step {step} is not written to disk, because other nodes may have continued"
+    return _end_as_asked(state, asked, addition)
+
+
+def _stop_times(config: NodeConfig, asked: StopRequest) -> tuple[float, float, float]:
+    """Return the middle and the end of the grace period, and the time by which a leader has killed
+    all workers that were left."""
+    end_s = asked.at_s + config.grace_s
+    return asked.at_s + config.grace_s / 2, end_s, end_s + 2 * config.kill_timeout_s
 
 
 def _has_lost_lease(state: NodeState, now_s: float) -> bool:
@@ -802,8 +1448,7 @@ def _give_up_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result
     if now_s < state.waits_s + state.config.give_up_s:
         return state, [], ""
     reason = f"no lease for {state.config.give_up_s:g} s: the rendezvous cannot be reached"
-    state = replace(state, closed=True, outbox=(), term=None)
-    return state, [End(reason, Outcome.UNRECOVERABLE)], reason
+    return _end(state, End(reason, Outcome.UNRECOVERABLE))
 
 
 def _report_inventory(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:
@@ -861,5 +1506,9 @@ def _wake_s(state: NodeState, now_s: float) -> float | None:
     if state.kill_s is not None:
         times.append(state.kill_s)
     if state.asked is not None:
-        times += [state.asked[0] + state.config.grace_s / 2, state.asked[0] + state.config.grace_s]
+        times += _stop_times(state.config, state.asked)
+    if state.attempts.due_s is not None:
+        times.append(state.attempts.due_s)
+    if state.writers:
+        times.append(state.probe_s)
     return min([time for time in times if time > now_s], default=None)

@@ -14,9 +14,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import median, median_low
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from resilient.control.events import RankWork, WorkMeasured
 from resilient.control.model import Plan, Slot, Worker
@@ -42,6 +45,8 @@ REPLACE_AGAIN_S = 3600.0
 VERY_SLOW = 2.5
 """A slot is excluded only if its rank is slower by this factor. A smaller factor would not pay off,
 because the remaining ranks may get up to twice as much work."""
+
+_Value = TypeVar("_Value")
 
 
 class WorkTimes(NamedTuple):
@@ -141,105 +146,133 @@ class SlownessReport(NamedTuple):
     exclude: Slot | None = None
 
 
-class SlowRanks:
-    """Compares the ranks of a job. Deterministic: the same calls give the same findings.
+class SlowRanks(Struct, frozen=True):
+    """The memory of a leader that compares the ranks of its job.
+
+    Attributes:
+        replaces: whether the process of a slow rank should be replaced. If the new process computes
+            very slowly, too, its slot is excluded.
+        work: the newest summary of each rank in `generation`.
+        slow: the newest generation in which each slow rank was reported.
+        replaced_s: when a rank was to get a new process.
+        excluded_in: the generation of the last exclusion, until it is known to have helped. The
+            script may give one rank more work, and then the job must not lose one slot after the
+            other.
+    """
+
+    replaces: bool = False
+    generation: int = -1
+    work: Mapping[int, RankWork] = {}
+    slow: Mapping[int, int] = {}
+    replaced_s: Mapping[int, float] = {}
+    excluded_in: int | None = None
+
+
+def compare(
+    known: SlowRanks, measured: WorkMeasured, plan: Plan, now_s: float, min_world_size: int = 1
+) -> tuple[SlowRanks, list[SlownessReport]]:
+    """Take in the summary of a node, and compare its ranks with all others.
 
     A slow rank is reported once in each generation, and once when it is normal again.
 
     Args:
-        replaces: whether the process of a slow rank should be replaced. If the new process
-            computes very slowly, too, its slot is excluded.
+        min_world_size: no exclusion leaves fewer ranks than this.
     """
+    generation = plan.generation
+    if measured.generation != generation:
+        return known, []
+    work = dict(known.work) if known.generation == generation else {}
+    work |= {its.rank: its for its in measured.ranks}
+    known = replace(known, generation=generation, work=work)
+    if 2 * len(work) <= plan.world_size:
+        return known, []
+    slow, normal = _changed_ranks(known, measured.ranks)
+    reported = _without(known.slow, normal) | {its.rank: generation for its in slow}
+    known = replace(known, slow=reported)
+    is_even = len(work) == plan.world_size and generation not in reported.values()
+    if is_even and known.excluded_in != generation:
+        known = replace(known, excluded_in=None)
+    findings = []
+    if slow:
+        known, finding = _relieve(known, slow, measured.node, plan, now_s, min_world_size)
+        findings.append(finding)
+    if normal:
+        who, verb = describe(from_ranks(normal)), "slows" if len(normal) == 1 else "slow"
+        text = f"{who} on {measured.node} no longer {verb} down the other ranks"
+        findings.append(SlownessReport(tuple(normal), False, text))
+    return known, findings
 
-    def __init__(self, *, replaces: bool = False) -> None:
-        # The generation of the last exclusion, until it is known to have helped. The script may
-        # give one rank more work, and then the job must not lose one slot after the other.
-        self._excluded_in: int | None = None
-        self._replaces = replaces
-        self._generation = -1
-        self._work: dict[int, RankWork] = {}  # the newest summary of each rank
-        self._slow: dict[int, int] = {}  # the newest generation in which a rank was reported
-        self._replaced_s: dict[int, float] = {}  # when a rank was to get a new process
 
-    def compare(
-        self, measured: WorkMeasured, plan: Plan, now_s: float, min_world_size: int = 1
-    ) -> list[SlownessReport]:
-        """Take in the summary of a node, and compare its ranks with all others.
+def _changed_ranks(
+    known: SlowRanks, measured: Iterable[RankWork]
+) -> tuple[list[RankWork], list[int]]:
+    """Return the summaries of the ranks that have become slow, and the ranks that are normal
+    again."""
+    usual_s = median_low(work.high_s for work in known.work.values())
+    usual_samples = median_low(work.num_samples for work in known.work.values())
+    slow, normal = [], []
+    for work in measured:
+        # A rank with more samples may need longer.
+        more = max(1.0, work.num_samples / usual_samples) if usual_samples else 1.0
+        limit_s = max(SLOW * usual_s * more, usual_s * more + MIN_DIFFERENCE_S)
+        if known.slow.get(work.rank) != known.generation and work.low_s > limit_s:
+            slow.append(work)
+        elif work.rank in known.slow and work.high_s <= limit_s:
+            normal.append(work.rank)
+    return slow, normal
 
-        Args:
-            min_world_size: no exclusion leaves fewer ranks than this.
-        """
-        if measured.generation != plan.generation:
-            return []
-        if self._generation != plan.generation:
-            self._generation, self._work = plan.generation, {}
-        self._work |= {work.rank: work for work in measured.ranks}
-        if 2 * len(self._work) <= plan.world_size:
-            return []
-        usual_s = median_low(work.high_s for work in self._work.values())
-        usual_samples = median_low(work.num_samples for work in self._work.values())
-        slow, normal = [], []
-        for work in measured.ranks:
-            # A rank with more samples may need longer.
-            more = max(1.0, work.num_samples / usual_samples) if usual_samples else 1.0
-            limit_s = max(SLOW * usual_s * more, usual_s * more + MIN_DIFFERENCE_S)
-            if self._slow.get(work.rank) != plan.generation and work.low_s > limit_s:
-                slow.append(work)
-            elif work.rank in self._slow and work.high_s <= limit_s:
-                normal.append(work)
-        self._slow |= dict.fromkeys([work.rank for work in slow], plan.generation)
-        for work in normal:
-            del self._slow[work.rank]
-        is_even = len(self._work) == plan.world_size and plan.generation not in self._slow.values()
-        if is_even and self._excluded_in != plan.generation:
-            self._excluded_in = None
-        findings = []
-        if slow:
-            findings.append(self._describe_slow(slow, measured.node, plan, now_s, min_world_size))
-        if normal:
-            ranks = tuple(work.rank for work in normal)
-            who, verb = describe(from_ranks(ranks)), "slows" if len(ranks) == 1 else "slow"
-            text = f"{who} on {measured.node} no longer {verb} down the other ranks"
-            findings.append(SlownessReport(ranks, False, text))
-        return findings
 
-    def _describe_slow(
-        self, slow: Sequence[RankWork], node: str, plan: Plan, now_s: float, min_world_size: int
-    ) -> SlownessReport:
-        ranks = tuple(work.rank for work in slow)
-        others = [work for rank, work in self._work.items() if rank not in ranks]
-        data_s, usual_data_s = _median(slow, "data_s"), _median(others, "data_s")
-        work_s = data_s + _median(slow, "compute_s")
-        usual_s = usual_data_s + _median(others, "compute_s")
-        causes = []
-        if any(work.data_s for work in self._work.values()):
-            is_data = data_s - usual_data_s > (work_s - usual_s) / 2
-            causes.append("mostly data loading" if is_data else "mostly computing")
-        num_slow = len(self._slow.keys() & set(plan.ranks_on(node)))
-        is_machine = num_slow > 1 and plan.num_nodes > 1
-        if is_machine:
-            causes.append(f"{num_slow} ranks of this node are slow, so check the machine")
-        # Only the slowest rank is relieved. The others are reported again in the next generation.
-        slowest = max(slow, key=lambda work: work.data_s + work.compute_s)
-        member = plan.members[slowest.rank]
-        was_replaced = now_s < self._replaced_s.get(slowest.rank, -math.inf) + REPLACE_AGAIN_S
-        if was_replaced:
-            causes.append("a new process has not helped")
-        text = (
-            f"{describe(from_ranks(ranks))} on {node} {'is' if len(ranks) == 1 else 'are'} slow: "
-            f"{1000 * work_s:.0f} ms of work in a step, the other ranks need "
-            f"{1000 * usual_s:.0f} ms" + (f" ({'; '.join(causes)})" if causes else "")
+def _relieve(
+    known: SlowRanks,
+    slow: Sequence[RankWork],
+    node: str,
+    plan: Plan,
+    now_s: float,
+    min_world_size: int,
+) -> tuple[SlowRanks, SlownessReport]:
+    """Describe the slow ranks of a node, and decide what happens to the slowest one. The others are
+    reported again in the next generation."""
+    ranks = tuple(work.rank for work in slow)
+    others = list(_without(known.work, ranks).values())
+    data_s, usual_data_s = _median(slow, "data_s"), _median(others, "data_s")
+    work_s = data_s + _median(slow, "compute_s")
+    usual_s = usual_data_s + _median(others, "compute_s")
+    causes = []
+    if any(work.data_s for work in known.work.values()):
+        is_data = data_s - usual_data_s > (work_s - usual_s) / 2
+        causes.append("mostly data loading" if is_data else "mostly computing")
+    num_slow = len(known.slow.keys() & set(plan.ranks_on(node)))
+    is_machine = num_slow > 1 and plan.num_nodes > 1
+    if is_machine:
+        causes.append(f"{num_slow} ranks of this node are slow, so check the machine")
+    slowest = max(slow, key=lambda work: work.data_s + work.compute_s)
+    member = plan.members[slowest.rank]
+    was_replaced = now_s < known.replaced_s.get(slowest.rank, -math.inf) + REPLACE_AGAIN_S
+    if was_replaced:
+        causes.append("a new process has not helped")
+    text = (
+        f"{describe(from_ranks(ranks))} on {node} {'is' if len(ranks) == 1 else 'are'} slow: "
+        f"{1000 * work_s:.0f} ms of work in a step, the other ranks need "
+        f"{1000 * usual_s:.0f} ms" + (f" ({'; '.join(causes)})" if causes else "")
+    )
+    if known.replaces and not is_machine and not was_replaced:
+        known = replace(known, replaced_s={**known.replaced_s, slowest.rank: now_s})
+        return known, SlownessReport(ranks, True, text, replace=(member.worker,))
+    is_very_slow = slowest.compute_s > VERY_SLOW * usual_s
+    can_shrink = plan.mesh is None and plan.world_size > min_world_size
+    if was_replaced and is_very_slow and can_shrink and known.excluded_in is None:
+        known = replace(
+            known,
+            excluded_in=plan.generation,
+            slow=_without(known.slow, [slowest.rank]),
+            replaced_s=_without(known.replaced_s, [slowest.rank]),
         )
-        if self._replaces and not is_machine and not was_replaced:
-            self._replaced_s[slowest.rank] = now_s
-            return SlownessReport(ranks, True, text, replace=(member.worker,))
-        is_very_slow = slowest.compute_s > VERY_SLOW * usual_s
-        can_shrink = plan.mesh is None and plan.world_size > min_world_size
-        if was_replaced and is_very_slow and can_shrink and self._excluded_in is None:
-            self._excluded_in = plan.generation
-            del self._slow[slowest.rank], self._replaced_s[slowest.rank]
-            return SlownessReport(ranks, True, text, exclude=member.slot)
-        return SlownessReport(ranks, True, text)
+        return known, SlownessReport(ranks, True, text, exclude=member.slot)
+    return known, SlownessReport(ranks, True, text)
+
+
+def _without(by_rank: Mapping[int, _Value], ranks: Sequence[int]) -> dict[int, _Value]:
+    return {rank: value for rank, value in by_rank.items() if rank not in ranks}
 
 
 def _median(works: Iterable[RankWork], name: str) -> float:

@@ -40,13 +40,15 @@ def test_a_node_does_not_wait_for_a_leader_whose_end_it_has_missed() -> None:
         def feed(event: node.NodeEvent) -> None:
             events.append(type(event))
             if isinstance(event, node.LeaseEnded):
-                session.register()
+                session.probe_leader()
+            elif event == node.LeaderProbed():
+                session.register(None)
 
         session = RendezvousSession(
             rendezvous, Presence("b", 1), feed=feed, fail=events.append, say=print, reaches=reaches
         )
         session.start()
-        session.register()
+        session.register(None)
         await wait_until_async(lambda: session.leader == "a" and session.lease, "it has joined")
         rendezvous.misses = True
         living.clear()

@@ -16,6 +16,7 @@ from resilient.control import events as ev
 from resilient.control.cluster import leader, node
 from resilient.control.cluster import log as ch
 from resilient.control.model import ErrorInfo, Phase, Plan, ResumeKind, Slot, Worker
+from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
 from tests.simulation.world.state_lineage import ROOT
 
@@ -58,6 +59,7 @@ class Checks:
         self.plans: dict[int, Plan] = {}
         self.bases: dict[int, int] = {}
         self.outcome_checks = OutcomeChecks(cluster, self)
+        self.node_checks = NodeChecks(cluster, self)
         self._excluded: frozenset[Slot] = frozenset()
         self._workers: set[Worker] = set()
         self._arrived_s: dict[str, float] = {}
@@ -80,6 +82,7 @@ class Checks:
                 self._arrived_s[change.node] = self.cluster.timeline.now_s
             case ch.NodeGone():
                 self._arrived_s.pop(change.node, None)
+                self.node_checks.on_gone(change)
             case ch.Published():
                 self._on_plan(change)
             case ch.Closed():
@@ -312,8 +315,13 @@ class Checks:
     # ------------------------------------------------------------ agents
 
     def on_node_decision(
-        self, agent: SimulatedAgent, decision: node.NodeDecision, now_s: float
+        self,
+        agent: SimulatedAgent,
+        event: node.NodeEvent,
+        decision: node.NodeDecision,
+        now_s: float,
     ) -> None:
+        self.node_checks.on_decision(agent, event, decision)
         if decision.wake_s is not None and decision.wake_s <= now_s:
             when = f"asks to be woken at {decision.wake_s}, but it is {now_s} already"
             self.fail("no spinning", f"{agent.name} {when}: {decision.reason}")
@@ -378,6 +386,9 @@ class Checks:
         )
         for cause, inner in decision.decisions:
             state = inner.state
+            if isinstance(cause, ev.WorkerSlow):
+                lags = self.cluster.processes[cause.worker].lags
+                self.ensure(lags, "slow ranks", f"{cause.worker} is not slow: {cause.note}")
             self.ensure(
                 inner.wake_s is None or inner.wake_s > now_s,
                 "no spinning",

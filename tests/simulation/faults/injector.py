@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from resilient.control import events as ev
+from resilient.control.cluster import node
 from resilient.control.model import Slot
 from tests.simulation.faults.kinds import HURT_S, PHASES, InjectedFault
 from tests.simulation.show import show
@@ -68,6 +69,8 @@ class FaultInjector:
         self._lasting = []
         cluster = self._cluster
         cluster.bad_starts.clear()
+        cluster.slow_slots.clear()
+        cluster.num_writers_to_stop = 0
         for host in cluster.hosts:
             host.frozen_until_s = min(host.frozen_until_s, cluster.timeline.now_s)
             host.thawed_s = min(host.thawed_s, cluster.timeline.now_s)
@@ -165,6 +168,24 @@ class FaultInjector:
 
         self._lasts(fault, end)
 
+    def _lag(self, fault: InjectedFault) -> None:
+        """Make one process slow, or every process in its slot."""
+        cluster, process = self._cluster, self._process(fault)
+        if process is None or process.slot is None:
+            return
+        process.lags = cluster.has_slow_ranks = True
+        if fault.arg % 2:
+            cluster.slow_slots.add(process.slot)
+        for host in cluster.hosts:
+            if host.agent is not None:
+                host.later(0.0, host.agent.measure_work)
+
+    def _once(self, fault: InjectedFault) -> None:
+        self._cluster.enters_once = True
+
+    def _writer(self, fault: InjectedFault) -> None:
+        self._cluster.num_writers_to_stop += 1
+
     # ------------------------------------------------------------ nodes
 
     def _power(self, fault: InjectedFault) -> None:
@@ -242,11 +263,59 @@ class FaultInjector:
             slot = Slot(host.name, fault.slot % host.num_slots)
             host.agent.see(ev.HealthCheckFailed(slot, "bad memory"))
 
+    def _ask(
+        self, host: SimulatedHost, event: node.NodeEvent, after_s: float, *, twice: bool = False
+    ) -> None:
+        """Ask the agent that runs on this host now to stop."""
+        cluster, agent = self._cluster, host.agent
+
+        def ask() -> None:
+            if agent is not None and agent.runs:
+                cluster.asked_to_drain = True
+                agent.note(show(event))
+                cluster.checks.node_checks.on_asked(agent, twice=twice)
+                agent.feed(event)
+
+        host.later(after_s, ask)
+
     def _drain(self, fault: InjectedFault) -> None:
+        """Cancel the job as a scheduler does, with a signal to each agent."""
+        self._cluster.is_cancelled = True
+        for host in self._cluster.hosts:
+            self._ask(host, node.Signalled(15), self._cluster.rng.uniform(0.0, 0.1))
+
+    def _signal(self, fault: InjectedFault) -> None:
+        """Send a signal to one agent: once, with an echo, or a second time on purpose."""
+        host = self._host(fault)
+        if host is None or host.is_frozen:
+            return
+        agent = host.agent
+        self._ask(host, node.Signalled(15), 0.0)
+
+        def repeat(twice: bool) -> None:
+            if host.agent is agent and not host.is_frozen:
+                self._ask(host, node.Signalled(15), 0.0, twice=twice)
+
+        if fault.arg % 3:
+            twice = fault.arg % 3 == 2
+            self._cluster.timeline.after(1.0 if twice else 0.1, lambda: repeat(twice))
+
+    def _unfit(self, fault: InjectedFault) -> None:
+        """Let a whole node fail its health checks for a while."""
+        host = self._cluster.hosts[fault.node % len(self._cluster.hosts)]
+        host.num_ailments += 1
+        if host.agent is not None and host.agent.watch is not None:
+            self._ask(host, node.Unfit("it is too hot"), 0.0)
+
+        def end() -> None:
+            host.num_ailments -= 1
+
+        self._lasts(fault, end)
+
+    def _zygote(self, fault: InjectedFault) -> None:
         host = self._host(fault)
         if host is not None and host.agent is not None and not host.is_frozen:
-            self._cluster.asked_to_drain = True
-            host.agent.see(ev.DrainRequested(15))
+            host.agent.feed(node.Broke("the zygote has ended"))
 
     # ------------------------------------------------------------ the network and the store
 
@@ -303,6 +372,12 @@ class FaultInjector:
             network.cut_pair(a, b, 1)
             self._lasts(fault, lambda: network.cut_pair(a, b, -1))
 
+    def _isolate(self, fault: InjectedFault) -> None:
+        """Cut the leader off from all other nodes, but not from the store."""
+        agent = self._cluster.leading()
+        if agent is not None:
+            self._cut_apart(fault, [agent.name])
+
     def _delay(self, fault: InjectedFault) -> None:
         network = self._cluster.network
         for name in self._names(fault):
@@ -330,7 +405,7 @@ class FaultInjector:
         self._lasts(fault, end)
 
     def _cut_apart(self, fault: InjectedFault, names: list[str]) -> None:
-        """Cut the connections between the ranks on these nodes and all other ranks."""
+        """Cut the connections between these nodes and all other nodes."""
         network = self._cluster.network
         others = [h.name for h in self._cluster.hosts if h.name not in names]
         pairs = [(a, b) for a in names for b in others]

@@ -60,6 +60,9 @@ NETWORK_KINDS = (
 )
 START_KINDS = ("badstart", "slowstart", "stuckstart")
 KINDS = (*WORKER_KINDS, *NODE_KINDS, *NETWORK_KINDS, *START_KINDS, "health")
+RARE_KINDS = ("isolate", "signal", "unfit", "zygote", "lag", "once", "writer")
+"""A run has at most three of these faults, because several of them may end the job or slow down all
+of its recoveries."""
 ENDING_KINDS = ("drain", "bug")
 """These faults end the job. A run rarely has one of them, and never more than one."""
 
@@ -74,6 +77,8 @@ _TRIGGERED = (
     "answers",
     "outage",
     "wipe",
+    "isolate",
+    "signal",
 )
 """The kinds of faults that may wait for a phase."""
 
@@ -92,6 +97,9 @@ def draw(seed: int, num_nodes: int) -> tuple[InjectedFault, ...]:
     if rng.random() < 0.2:
         kind = rng.choice(ENDING_KINDS)
         faults.append(_one(rng, kind, rng.uniform(20.0, HURT_S), num_nodes, triggered))
+    rng = Random(f"{seed}/rare")
+    rare = rng.choices(RARE_KINDS, k=rng.choice([0, 0, 1, 3]))
+    faults += [_one(rng, kind, rng.uniform(5.0, HURT_S), num_nodes, triggered) for kind in rare]
     return tuple(sorted(faults, key=lambda fault: (fault.at_s, fault.kind)))
 
 
@@ -121,6 +129,8 @@ def _one(rng: Random, kind: str, at_s: float, num_nodes: int, triggered: float) 
         "split": [5.0, 15.0, 40.0, 100.0],
         "orphans": [15.0, 40.0, 100.0],
         "datacut": [1.0, 10.0, 60.0],
+        "isolate": [5.0, 15.0, 40.0, 100.0],
+        "unfit": [5.0, 40.0, 100.0],
         "delay": [5.0, 20.0, 60.0],
         "badstart": [10.0, 60.0],
         "slowstart": [20.0, 60.0],
@@ -163,6 +173,7 @@ class Settings:
         group_timeout_s: a collective fails after this time if a rank cannot be reached; 0: never.
         memory_steps: number of steps between two memory checkpoints; 0: there are none.
         parallel: the meshes that the train function allows; None: each rank has the whole state.
+        restart_s: the times that a worker may need to continue in a new process.
     """
 
     config: Config
@@ -177,6 +188,7 @@ class Settings:
     group_timeout_s: float
     memory_steps: int = 0
     parallel: Parallel | None = None
+    restart_s: tuple[float, ...] = (1.0, 3.0, 3.0, 45.0)
     ttl_s: float = 10.0
     renew_s: float = 2.0
     request_timeout_s: float = 1.0

@@ -14,16 +14,21 @@ from typing import TYPE_CHECKING
 from resilient.control import events as ev
 from resilient.control.cluster import leader, node
 from resilient.control.cluster import log as ch
-from resilient.control.cluster.job_store import Lease, LeaseLost
+from resilient.control.cluster.job_store import Lease, LeaseLost, NameTaken
+from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
 from resilient.control.model import Outcome, Plan, Worker
 from resilient.errors import RendezvousError
 from tests.simulation.world.link import SimulatedWatch, call
+from tests.simulation.world.peers import SimulatedPeers
 from tests.simulation.world.processes import Process, SimulatedCopy
 
 if TYPE_CHECKING:
     from tests.simulation.world.cluster import Cluster, SimulatedHost
 
-RETRY_S = 1.0
+UNFIT_S = 3.0
+WORK_AGAIN_S = 5.0
+LAG = 4.0
+"""A slow rank needs this many times as long for its work as the other ranks."""
 CAMPAIGN_AGAIN_S = 5.0
 
 
@@ -41,6 +46,9 @@ class SimulatedAgent:
         self.has_ended = False
         self.outcome: Outcome | None = None  # the outcome with which this node has ended
         self.is_dead = False
+        self.has_lost_power = False
+        self.booted_s = cluster.timeline.now_s
+        self.peers = SimulatedPeers(self)
         self.leader: leader.LeaderState | None = None
         self._config = node.NodeConfig(
             host.name,
@@ -48,16 +56,19 @@ class SimulatedAgent:
             fence_margin_s=cluster.settings.fence_margin_s,
             interrupt_timeout_s=cluster.settings.config.interrupt_timeout_s,
             orphan_timeout_s=cluster.settings.config.orphan_timeout_s,
+            give_up_s=cluster.settings.config.min_nodes_timeout_s,
             grace_s=cluster.settings.config.grace_s,
             persists=cluster.settings.config.persists,
+            kill_timeout_s=cluster.settings.config.kill_timeout_s,
+            ttl_s=cluster.settings.ttl_s,
         )
-        self.state = node.initial(self._config).state
+        self.state = node.initial(self._config)
         # The time for which a timer is needed, and the time for which it is set.
         self._wake_s: float | None = None
         self._timer_s: float | None = None
         self._leader_wake_s: float | None = None
         self._leader_timer_s: float | None = None
-        self._is_registering = False
+        self._renews = True
         self._campaign_since: float | None = None
         self._watched_hang = -1
         self._measured = -1
@@ -74,8 +85,15 @@ class SimulatedAgent:
         return self.state.incarnation
 
     def boot(self) -> None:
-        self.watch = SimulatedWatch(self, self._on_changes, self._on_compacted)
-        self._apply(node.initial(self._config))
+        """Join the job as soon as the machine passes its health checks."""
+        if not self.runs:
+            return
+        if self.host.num_ailments:
+            self.feed(node.Unfit("it is too hot"))
+            self.host.later(UNFIT_S, self.boot)
+        else:
+            self.watch = SimulatedWatch(self, self._on_changes, self._on_compacted)
+            self.feed(node.Opened())
 
     def watches(self) -> list[SimulatedWatch]:
         return [watch for watch in (self.watch, self.leader_watch) if watch is not None]
@@ -87,7 +105,7 @@ class SimulatedAgent:
 
     def feed(self, event: node.NodeEvent) -> None:
         if self.runs:
-            self._apply(node.step(self.state, event, self.host.clock_s))
+            self._apply(event, node.step(self.state, event, self.host.clock_s))
 
     def see(self, event: ev.Event) -> None:
         """Report what a worker of this node or the machine has done."""
@@ -109,11 +127,31 @@ class SimulatedAgent:
         if self._measured != generation:
             self._measured = generation
             self.see(ev.PaceMeasured(self.cluster.settings.step_s))
+            self.measure_work()
 
-    def _apply(self, decision: node.NodeDecision) -> None:
+    def measure_work(self) -> None:
+        """Report the work of the ranks on this node, and repeat the report a little later. Runs
+        without a slow rank save this time."""
+        if self.cluster.has_slow_ranks:
+            self._report_work()
+            self.host.later(WORK_AGAIN_S, self._report_work)
+
+    def _report_work(self) -> None:
+        plan = self.state.plan
+        if plan is None or plan.generation != self._measured:
+            return
+        ranks = []
+        for member in plan.members_on(self.name):
+            process = self.processes[member.worker]
+            process.lags |= member.slot in self.cluster.slow_slots
+            work_s = self.cluster.settings.step_s / (1.0 if process.lags else LAG)
+            ranks.append(ev.RankWork(member.rank, work_s, work_s, 0.0, work_s, 0.0, 1.0))
+        self.see(ev.WorkMeasured(self.name, plan.generation, tuple(ranks)))
+
+    def _apply(self, event: node.NodeEvent, decision: node.NodeDecision) -> None:
         self.state = decision.state
         now_s = self.host.clock_s
-        self.cluster.checks.on_node_decision(self, decision, now_s)
+        self.cluster.checks.on_node_decision(self, event, decision, now_s)
         self._wake_s = decision.wake_s
         if decision.wake_s is not None and (
             self._timer_s is None or decision.wake_s < self._timer_s
@@ -136,8 +174,42 @@ class SimulatedAgent:
 
     def _carry_out(self, effect: node.NodeEffect) -> None:
         match effect:
-            case node.Register():
-                self._register()
+            case node.EnterGeneration(plan, in_new_processes):
+                self._enter(plan, in_new_processes)
+            case node.Fence(generation, reason):
+                self.note(f"fences generation {generation}: {reason}")
+                self._abort(generation, sorted(self.processes))
+            case node.CarryOut(inner):
+                self._order(inner)
+            case node.ProbeWriters(workers):
+                stopped = tuple(worker for worker in workers if self.processes[worker].stopped)
+                self._feed_next(node.WritersProbed(stopped))
+            case node.LimitCheckpoints():
+                pass  # simulated checkpoints are not uploaded
+            case node.Say(text):
+                self.note(f"says: {text}")
+            case node.End(reason, outcome):
+                self.note(f"ends: {outcome.value if outcome else None}: {reason}")
+                self.outcome = outcome
+                self._end()
+            case _:
+                self._request(effect)
+
+    def _feed_next(self, event: node.NodeEvent) -> None:
+        """Feed the answer to an effect after the other effects of the same decision."""
+        self.host.later(0.0, lambda: self.feed(event))
+
+    def _request(self, effect: node.NodeEffect) -> None:
+        """Carry out an effect that needs the store."""
+        match effect:
+            case node.ProbeLeader():
+                self._feed_next(node.LeaderProbed(self.peers.silent_leader()))
+            case node.Register(evict):
+                self._register(evict)
+            case node.Abstain():
+                self._renews = False
+            case node.Expel(peer, term):
+                self._expel(peer, term)
             case node.Campaign():
                 self._campaign()
             case node.SendReports(reports):
@@ -153,23 +225,10 @@ class SimulatedAgent:
             case node.StepDown():
                 self._drop_leader()
                 self._resign()
-            case node.EnterGeneration(plan):
-                self._enter(plan)
-            case node.Fence(generation, reason):
-                self.note(f"fences generation {generation}: {reason}")
-                for _, process in sorted(self.processes.items()):
-                    process.abort(generation)
-                self._watched_hang = -1
-            case node.CarryOut(inner):
-                self._order(inner)
-            case node.End(reason, outcome):
-                self.note(f"ends: {outcome.value if outcome else None}: {reason}")
-                self.outcome = outcome
-                self._end()
 
     # ------------------------------------------------------------ workers
 
-    def _enter(self, plan: Plan) -> None:
+    def _enter(self, plan: Plan, in_new_processes: bool) -> None:
         self.note(f"enters generation {plan.generation}")
         self.cluster.checks.on_enter(self, plan)
         for member in plan.members:
@@ -177,7 +236,7 @@ class SimulatedAgent:
             if process is not None and process.stage != "gone":
                 process.slot, process.requested_generation = member.slot, plan.generation
                 process.progress()
-                process.enter(plan)
+                process.enter(plan, in_new_processes)
         self._watched_hang = plan.generation
         hang_s = self.cluster.settings.hang_timeout_s
         self.host.later(hang_s, lambda: self._look_for_hangs(plan.generation))
@@ -221,9 +280,7 @@ class SimulatedAgent:
             case ev.TerminateWorker(worker, signum):
                 self._with(worker, lambda process: process.terminate(signum))
             case ev.AbortGeneration(generation, workers):
-                self._watched_hang = -1
-                for worker in workers:
-                    self._with(worker, lambda process: process.abort(generation))
+                self._abort(generation, workers)
             case ev.Persist(worker, step, attempt=attempt):
                 self.cluster.checks.on_persist(self)
                 self._with(worker, lambda process: process.persist(step, attempt))
@@ -233,8 +290,15 @@ class SimulatedAgent:
                 self._let_go(workers, 0)
             case ev.Stop(workers):
                 self._let_go(workers, 1)
-            case ev.Release():
-                self.leave_job()
+
+    def _abort(self, generation: int, workers: Sequence[Worker]) -> None:
+        self._watched_hang = -1
+        for worker in workers:
+            process = self.processes.get(worker)
+            if process is not None and process.stage != "gone":
+                process.abort(generation)
+                if process.is_restarting:
+                    self._feed_next(node.Restarting(worker))
 
     def _kill(self, worker: Worker) -> None:
         self._with(worker, lambda process: process.kill())
@@ -266,6 +330,9 @@ class SimulatedAgent:
                 process.exit(-9)
         for watch in self.watches():
             watch.is_closed = True
+        if self.cluster.store.closed is None:
+            self.leave_job()
+            self.cluster.on_ended_alone(self.host)
 
     def die(self, *, silent: bool) -> None:
         """End the agent and all of its workers.
@@ -273,7 +340,9 @@ class SimulatedAgent:
         Args:
             silent: the machine has lost its power, so no connection is reset.
         """
-        self.is_dead = True
+        self.is_dead, self.has_lost_power = True, silent
+        if not silent:
+            self.cluster.on_connections_closed()
         for _, process in sorted(self.processes.items()):
             if process.stage == "gone":
                 continue
@@ -288,44 +357,46 @@ class SimulatedAgent:
     def _lease(self, incarnation: int) -> Lease:
         return Lease(self.name, incarnation, self.cluster.store.ttl_s)
 
-    def _register(self) -> None:
-        if self._is_registering:
-            return
-        self._is_registering = True
-        self._try_register()
+    def _register(self, evict: int | None) -> None:
+        cluster = self.cluster
+        ends_s = self.host.clock_s + cluster.settings.ttl_s
 
-    def _try_register(self) -> None:
-        if not self.runs:
-            return
-        store, ttl_s = self.cluster.store, self.cluster.settings.ttl_s
-        sent_s = self.host.clock_s
-
-        def again() -> None:
-            self.host.later(RETRY_S, self._try_register)
+        def register() -> Lease:
+            num_slots, now_s = self.host.num_slots, cluster.timeline.now_s
+            lease = cluster.store.register(self.name, num_slots, evict=evict, now_s=now_s)
+            cluster.agents[lease.incarnation] = self
+            return lease
 
         def answered(lease: Lease) -> None:
             incarnation = lease.incarnation
-            self._is_registering = False
-            self._campaign_since = None
+            self._renews, self._campaign_since = True, None
             self.note(f"registered as incarnation {incarnation}")
-            self.feed(node.Registered(incarnation, sent_s + ttl_s))
-            self.host.later(self.cluster.settings.renew_s, lambda: self._renew(incarnation))
+            self.feed(node.Registered(incarnation, ends_s))
+            self.host.later(cluster.settings.renew_s, lambda: self._renew(incarnation))
 
         def refused(error: RendezvousError) -> None:
-            again()
+            if isinstance(error, NameTaken):
+                # After a loss of power, the machine knows nothing about its former processes.
+                other = cluster.agents[error.incarnation]
+                is_dead = not other.runs and not other.has_lost_power
+                self.feed(node.NameRefused(str(error), error.incarnation, is_dead))
+            else:
+                self.feed(node.RendezvousFailed(str(error)))
 
-        num_slots = self._config.num_slots
-        now = self.cluster.timeline
         call(
-            self,
-            lambda: store.register(self.name, num_slots, now_s=now.now_s),
-            answered,
-            refused,
-            again,
+            self, register, answered, refused, lambda: self.feed(node.RendezvousFailed("no answer"))
         )
+
+    def _expel(self, peer: ch.NodeArrived, term: int | None) -> None:
+        if self.incarnation is not None:
+            self.note(f"expels {peer.node}" + ", which is dead" * (term is None))
+            lease, store = self._lease(self.incarnation), self.cluster.store
+            call(self, lambda: store.expel(lease, term, peer.node, peer.incarnation, term is None))
 
     def _renew(self, incarnation: int) -> None:
         if not self.runs or self.state.lost_lease or self.incarnation != incarnation:
+            return
+        if not self._renews:
             return
         cluster = self.cluster
         ends_s = self.host.clock_s + cluster.settings.ttl_s
@@ -412,6 +483,7 @@ class SimulatedAgent:
 
     def _on_changes(self, changes: Sequence[ch.Change]) -> None:
         for change in changes:
+            self.peers.follow(change)
             self.feed(node.Changed(change))
 
     def _on_compacted(self) -> None:
@@ -421,6 +493,7 @@ class SimulatedAgent:
         workers have left their generation.
         """
         self.note("its watch is compacted")
+        self.peers = SimulatedPeers(self)
         if self.incarnation is not None:
             self._lease_lost(self.incarnation)
         if self.runs:
@@ -439,7 +512,8 @@ class SimulatedAgent:
         self._drop_leader()
         self.note(f"leads, term {term}")
         self._led_term = term
-        self.leader = leader.initial(self.cluster.settings.config, self.name, term)
+        config = self.cluster.settings.config
+        self.leader = leader.initial(config, self.name, term, SlowRanks(replaces=config.replace))
         self.leader_watch = SimulatedWatch(self, self._on_leader_changes, self._on_compacted)
         self.cluster.on_failover(self)
 
@@ -475,6 +549,8 @@ class SimulatedAgent:
                     self._write(record)
                 case ev.OpenStore(generation):
                     self.host.later(0.01, lambda g=generation: self._store_opened(g))  # type: ignore[misc]
+                case SlownessReport():
+                    self.note(f"says: {effect.text}")
                 case leader.Stopped():
                     self._drop_leader()
         for _, inner in decision.decisions:

@@ -22,12 +22,15 @@ from tests.simulation.show import settings_lines, show
 from tests.simulation.world.agent import SimulatedAgent
 from tests.simulation.world.generation_model import GenerationModel
 from tests.simulation.world.network import Network
+from tests.simulation.world.peers import PING_S
 from tests.simulation.world.processes import Process
 from tests.simulation.world.state_lineage import StateLineage
 from tests.simulation.world.store import SimulatedStore
 from tests.simulation.world.timeline import Timeline
 
 EXPIRE_EVERY_S = 0.25
+RESTART_S = 15.0
+"""After this time, the scheduler restarts an agent that has ended while the job continues."""
 STEPS_AFTER_HEAL = 10
 SETTLE_S = 20.0
 """If a run has no fixed training length, the length is set this long after all faults were
@@ -46,6 +49,7 @@ class SimulatedHost:
         self.agent: SimulatedAgent | None = None
         self.frozen_until_s = -1.0
         self.thawed_s = 0.0
+        self.num_ailments = 0  # while there is one, the machine fails its health checks
         self._origin_s = cluster.rng.uniform(-1e5, 1e6)
         self._rate = 1.0 + cluster.rng.uniform(-1e-4, 1e-4)
 
@@ -100,9 +104,14 @@ class Cluster:
 
     Attributes:
         processes: all processes that have ever been started.
+        agents: the agent of each incarnation.
         length: number of committed steps after which the train function returns; None: not known
             yet.
         bug: (step, rank) at which the train function always raises.
+        asked_to_drain: a node was asked to stop, which may end the job.
+        is_cancelled: the scheduler has asked all nodes to stop, and restarts none.
+        enters_once: a process raises an error if it calls the train function a second time.
+        num_writers_to_stop: this many workers will be stopped when they write a checkpoint.
     """
 
     def __init__(self, seed: int, settings: Settings, faults: tuple[InjectedFault, ...]) -> None:
@@ -114,9 +123,15 @@ class Cluster:
         self.lineage = StateLineage()
         self.trace: list[str] = []
         self.processes: dict[Worker, Process] = {}
+        self.agents: dict[int, SimulatedAgent] = {}
         self.length = settings.length
         self.bug: tuple[int, int] | None = None
         self.asked_to_drain = False
+        self.is_cancelled = False
+        self.enters_once = False
+        self.num_writers_to_stop = 0
+        self.has_slow_ranks = False
+        self.slow_slots: set[Slot] = set()
         self.starts_were_bad = False
         self.excluded: frozenset[Slot] = frozenset()
         self.slowness = 1.0
@@ -148,6 +163,7 @@ class Cluster:
         for host in self.hosts:
             self.timeline.after(self.rng.uniform(0.0, 3.0), lambda host=host: self.boot(host))  # type: ignore[misc]
         self.timeline.after(EXPIRE_EVERY_S, self._expire)
+        self.timeline.after(PING_S, self._ping)
         self.fault_injector.begin()
         self.timeline.at(HURT_S, self._heal)
         while not self.is_over():
@@ -168,17 +184,19 @@ class Cluster:
         if self.store.closed is not None:
             return self.store.closed.outcome
         # A node that cannot reach the rendezvous stops when it is asked to, and records no outcome.
-        stopped = (Outcome.DRAINED, Outcome.SIGNALLED)
-        if all(host.agent is not None and host.agent.outcome in stopped for host in self.hosts):
+        if self.is_cancelled and not any(host.is_up for host in self.hosts):
             return Outcome.DRAINED
         return None
 
     def boot(self, host: SimulatedHost) -> None:
-        if host.is_up or self.hosts[host.index] is not host:
+        if host.is_up or self.hosts[host.index] is not host or self.is_cancelled:
             return
         self.note(host.name, "boots")
         host.agent = SimulatedAgent(self, host)
         host.agent.boot()
+
+    def on_ended_alone(self, host: SimulatedHost) -> None:
+        self.timeline.after(RESTART_S, lambda: self.boot(host))
 
     def _heal(self) -> None:
         self.is_healed = True
@@ -202,6 +220,18 @@ class Cluster:
         if not self.network.store_down:
             self.store.expire(self.timeline.now_s)
         self.timeline.after(EXPIRE_EVERY_S, self._expire)
+
+    def _ping(self) -> None:
+        self._let_agents_ping(PING_S)
+        self.timeline.after(PING_S, self._ping)
+
+    def on_connections_closed(self) -> None:
+        self.timeline.after(0.01, lambda: self._let_agents_ping(0.0))
+
+    def _let_agents_ping(self, waited_s: float) -> None:
+        for host in self.hosts:
+            if host.agent is not None and host.agent.runs and not host.is_frozen:
+                host.agent.peers.ping(waited_s)
 
     def poke(self) -> None:
         """Let everything continue that has waited for a connection, a host or the store."""

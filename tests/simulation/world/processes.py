@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from tests.simulation.world.generation_model import GenerationModel
 
 COLLECTIVE_ERROR = ErrorInfo("builtins.RuntimeError", "train.py:9 in step")
+REENTRY_ERROR = ErrorInfo("builtins.RuntimeError", "train.py:4 in main", reentered=True)
 _LEAVING = (ev.WorkerExited, ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
 
 
@@ -53,6 +54,9 @@ class Process:
         stuck: the process does nothing by itself any more.
         stopped: the kernel has stopped the process.
         doomed: the process is about to end.
+        lags: the process needs longer for its work than the others.
+        is_restarting: the worker continues in a new process, which keeps its copies. It reads no
+            order until it has run the script up to the train function.
         requested_generation: the newest generation that the agent has told it to enter.
         progress_s: time of the last progress, on the timeline.
     """
@@ -74,12 +78,18 @@ class Process:
         self.stopped = False
         self.unkillable = False
         self.doomed = False
+        self.lags = False
+        self.is_restarting = False
         self.error: ErrorInfo | None = None
         self.step = 0
         self.persisted: int | None = None
         self.reported_persisted: int | None = None
         self.progress_s = self.cluster.timeline.now_s
         self._next_plan: Plan | None = None
+        self._in_new_process = False  # for the newest order to enter a generation
+        self._has_trained = False
+        self._told_to_leave = -1  # the newest generation, even if the process has not read this
+        self._unread: list[Callable[[], None]] = []
         self._stepped = -1
         self._copying: SimulatedCopy | None = None  # the memory checkpoint that is being written
 
@@ -92,12 +102,13 @@ class Process:
     @property
     def acts(self) -> bool:
         """Whether the process runs, and could take part in a collective now."""
-        return not (self.stuck or self.doomed or self.stage == "gone" or self.agent.host.is_frozen)
+        is_away = self.is_restarting or self.stage == "gone" or self.agent.host.is_frozen
+        return not (self.stuck or self.doomed or is_away)
 
     def is_due(self, generation: int) -> bool:
         """Return whether the process must show progress, because it is in this generation or was
         told to enter it."""
-        if self.stage == "gone" or self.requested_generation != generation:
+        if self.stage == "gone" or self.is_restarting or self.requested_generation != generation:
             return False
         return self.generation < generation or (self.inside and self.generation == generation)
 
@@ -109,7 +120,9 @@ class Process:
         """
 
         def act() -> None:
-            if self.stage != "gone" and (forced or not self.stuck):
+            if self.is_restarting and not forced:
+                self._unread.append(action)
+            elif self.stage != "gone" and (forced or not self.stuck):
                 action()
 
         self.agent.host.later(delay_s, act)
@@ -159,16 +172,43 @@ class Process:
 
     # ------------------------------------------------------------ a generation
 
-    def enter(self, plan: Plan) -> None:
+    def enter(self, plan: Plan, in_new_process: bool) -> None:
         """Order the process to enter a generation. If it is still in an older one, it enters after
         it has left this one."""
+        self._in_new_process = in_new_process
         self.later(self.cluster.rng.uniform(0.001, 0.02), lambda: self._take(plan))
 
     def _take(self, plan: Plan) -> None:
         if self.inside:
             self._next_plan = plan
         elif self.stage in ("ready", "finished") and not self.doomed:
-            self._enter(plan)
+            if self._in_new_process and self._has_trained:
+                self._restart(plan)
+            else:
+                self._enter(plan)
+
+    def _restart(self, plan: Plan) -> None:
+        """Continue in a new process, which then enters the generation unless it was aborted."""
+        self.stage, self.is_restarting, self._has_trained = "ready", True, False
+        self._next_plan = None
+        self.agent.note(f"{self.cluster.show(self.worker)} continues in a new process")
+
+        def restarted() -> None:
+            if self.stuck or self.doomed:
+                return
+            self.is_restarting = False
+            self.progress()
+            if self._told_to_leave < plan.generation:
+                self._enter(plan)
+            else:
+                copies = self.state_copies()
+                self.say(ev.WorkerInterrupted(self.worker, plan.generation, self.step, copies))
+            unread, self._unread = self._unread, []
+            for action in unread:
+                self.later(0.0, action)
+            self.cluster.poke()
+
+        self.later(self.cluster.rng.choice(self.cluster.settings.restart_s), restarted, forced=True)
 
     def _enter(self, plan: Plan) -> None:
         self._next_plan = self._copying = None
@@ -178,6 +218,9 @@ class Process:
         self.model.entered(self)
         if self.aborted >= plan.generation:
             self.later(0.001, self._leave)
+        elif self._has_trained and self.cluster.enters_once and self.inside:
+            self.cluster.checks.node_checks.on_reentry_error(self)
+            self.fail(REENTRY_ERROR, in_collective=False)
 
     def progress(self) -> None:
         self.progress_s = self.cluster.timeline.now_s
@@ -185,7 +228,7 @@ class Process:
     def restored(self, copy: SimulatedCopy) -> None:
         self.step = self.cluster.lineage.steps[copy.content]
         self.live, self.dirty = copy, False
-        self.stage = "training"
+        self.stage, self._has_trained = "training", True
         self.progress()
         self.say(ev.WorkerRestored(self.worker, self.generation))
 
@@ -246,6 +289,7 @@ class Process:
     def abort(self, generation: int) -> None:
         """Let the process leave this generation, as ordered by its agent."""
         rng = self.cluster.rng
+        self._told_to_leave = max(self._told_to_leave, generation)
 
         def seen() -> None:
             self.aborted = max(self.aborted, generation)
@@ -340,6 +384,10 @@ class Process:
 
     def persist(self, step: int, attempt: int) -> None:
         rng = self.cluster.rng
+        if self.cluster.num_writers_to_stop:
+            self.cluster.num_writers_to_stop -= 1
+            self.stuck = self.stopped = True
+            self.cluster.checks.node_checks.on_frozen_writer(self)
         content = self.copy_at(step, or_memory=self.cluster.settings.parallel is not None)
 
         def done() -> None:

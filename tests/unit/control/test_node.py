@@ -61,9 +61,9 @@ def inventory(effect: n.NodeEffect) -> ev.NodeJoined:
 
 class Agent:
     def __init__(self, *, ends_s: float | None = None) -> None:
-        decision = n.initial(CONFIG)
-        assert decision.effects == (n.Register("n0", 2),)
-        self.state, self.now_s, self.wake_s = decision.state, 0.0, decision.wake_s
+        self.state, self.now_s = n.initial(CONFIG), 0.0
+        assert self.tell(n.Opened()) == [n.ProbeLeader()]
+        assert self.tell(n.LeaderProbed()) == [n.Register()]
         assert self.tell(n.Registered(1, ends_s)) == [n.Campaign()]
 
     def tell(self, event: n.NodeEvent) -> list[n.NodeEffect]:
@@ -123,7 +123,7 @@ def test_orders_to_a_former_life_are_none_of_this_one() -> None:
     agent.tell(n.Registered(2, 30.0))
     start = ev.StartWorker(W0, Slot("n0", 0))
     assert agent.tell(ordered(start)) == []
-    reborn = n.initial(CONFIG).state  # reads the stream before it is registered
+    reborn = n.initial(CONFIG)  # reads the stream before it is registered
     for order in (ordered(start), n.Changed(ch.Ordered(1, 2, (start,)))):
         assert n.step(reborn, order, 0.0).effects == ()
 
@@ -143,11 +143,11 @@ def test_a_report_is_kept_until_a_plan_answers_it() -> None:
 def test_a_new_incarnation_tells_what_it_runs_and_what_the_node_was_asked() -> None:
     agent = Agent(ends_s=10.0)
     agent.tell(n.Changed(ch.LeaderChanged("n1", 1)))
-    drain = ev.DrainRequested(15)
+    drain = ev.DrainRequested(15, node="n0")
     agent.tell(n.Seen(drain))
     agent.tell(n.Seen(EXIT))
     agent.tell(n.ReportsStored(1))
-    assert agent.tell(n.LeaseEnded()) == [n.Register("n0", 2)]
+    assert agent.tell(n.LeaseEnded()) == [n.ProbeLeader()]
     assert agent.tell(n.Seen(STEPPED)) == []  # nowhere to tell it to
     effects = agent.tell(n.Registered(2, 30.0))
     assert effects[0] == n.Campaign()
@@ -417,7 +417,7 @@ def test_orders_that_come_after_the_lease_has_ended_are_never_carried_out(lost: 
     assert agent.tell(ordered(KILL, START, PERSIST, number=5)) == []
     if not lost:
         gone = agent.tell(n.Changed(ch.NodeGone("n0", 1)))
-        assert n.Register("n0", 2) in gone
+        assert n.ProbeLeader() in gone
     effects = agent.tell(n.Registered(2, 330.0))
     assert not [effect for effect in effects if isinstance(effect, n.CarryOut)]
     effects = agent.tell(n.Renewed(340.0))
@@ -449,7 +449,7 @@ def test_the_end_of_its_own_lease_in_the_stream_is_its_end() -> None:
     agent.tell(n.Elected(1))
     assert agent.tell(n.Changed(ch.NodeGone("n1", 1))) == []
     assert agent.tell(n.Changed(ch.NodeGone("n0", 7))) == []  # of another incarnation
-    assert agent.tell(n.Changed(ch.NodeGone("n0", 1))) == [n.StepDown(), n.Register("n0", 2)]
+    assert agent.tell(n.Changed(ch.NodeGone("n0", 1))) == [n.StepDown(), n.ProbeLeader()]
     assert agent.tell(n.LeaseEnded()) == []  # it knows
     assert agent.tell(n.Renewed(99.0)) == []  # an answer that comes too late
 
@@ -572,7 +572,7 @@ def test_who_does_not_end_after_a_kill_is_reported() -> None:
 
 def test_without_a_rendezvous_nobody_waits_for_ever() -> None:
     config = n.NodeConfig("n0", 1, give_up_s=60.0)
-    state = n.step(n.initial(config).state, n.Registered(1, 10.0), 0.0).state
+    state = n.step(n.initial(config), n.Registered(1, 10.0), 0.0).state
     decision = n.step(state, ev.TimePassed(), 8.0)
     assert not decision.effects and decision.wake_s is not None
     state = decision.state
@@ -657,3 +657,108 @@ def test_a_script_without_a_train_function_gets_the_signal_itself() -> None:
     assert [signalled in agent.at(now_s) for now_s in (34.9, 35.0, 36.0)] == [False, True, False]
     (end,) = ends(agent.tell(n.Seen(ev.WorkerExited(W0, -15))))
     assert end.outcome is Outcome.SIGNALLED
+
+
+# ---------------------------------------------------------------- registering, and giving up
+
+
+def newcomer() -> Agent:
+    """An agent that has sent its first request to register."""
+    agent = Agent()
+    agent.state = n.initial(CONFIG)
+    agent.tell(n.Opened())
+    agent.tell(n.LeaderProbed())
+    return agent
+
+
+def refuse(agent: Agent, answer: n.NodeEvent, until_s: float) -> list[n.NodeEffect]:
+    """Give this answer to each request to register, and return the other effects."""
+    effects = agent.tell(answer)
+    while not agent.state.closed and agent.now_s < until_s:
+        assert n.ProbeLeader() in agent.at(agent.now_s + n.RETRY_S)
+        assert agent.tell(n.LeaderProbed()) == [n.Register()]
+        effects += agent.tell(answer)
+    return effects
+
+
+def test_a_name_that_stays_taken_for_longer_than_a_lease_is_a_mistake() -> None:
+    agent = newcomer()
+    said, end = refuse(agent, n.NameRefused("taken", 7), 100.0)
+    assert said == n.Say("taken; waiting until its lease ends, because it may be dead")
+    assert isinstance(end, n.End) and end.outcome is Outcome.MISCONFIGURED
+    assert agent.now_s == CONFIG.ttl_s + n.NAME_MARGIN_S + n.RETRY_S
+
+
+def test_a_refusal_that_is_read_late_proves_nothing() -> None:
+    agent = newcomer()
+    agent.tell(n.NameRefused("taken", 7))
+    agent.at(0.5)
+    agent.tell(n.LeaderProbed())
+    agent.now_s = 70.0  # the machine was suspended
+    assert agent.tell(n.NameRefused("taken", 7)) == []
+
+
+def test_a_node_waits_for_its_own_old_lease_however_long_it_lasts() -> None:
+    agent = Agent(ends_s=10.0)
+    agent.tell(n.LeaseEnded())
+    agent.tell(n.LeaderProbed())
+    assert not ends(refuse(agent, n.NameRefused("taken", 1), 30.0))
+
+
+def test_only_a_node_that_has_never_registered_gives_the_rendezvous_up() -> None:
+    silence, mistake = n.RendezvousFailed("no answer"), n.RendezvousFailed("wrong password", True)
+    agent = newcomer()
+    (end,) = ends(refuse(agent, silence, 100.0))
+    assert end.reason.startswith("no rendezvous after 60 s: no answer") and agent.now_s == 60.5
+    assert newcomer().tell(mistake) == [n.End("wrong password", Outcome.MISCONFIGURED)]
+    agent = Agent(ends_s=10.0)
+    agent.tell(n.LeaseEnded())
+    agent.tell(n.LeaderProbed())
+    assert refuse(agent, mistake, 100.0) == [n.Say("wrong password")]
+
+
+def test_a_failed_watch_starts_no_second_attempt_to_register() -> None:
+    agent = newcomer()
+    agent.tell(n.RendezvousFailed("no answer", answers_register=False))
+    assert agent.at(5.0) == []
+
+
+def test_signals_limit_the_last_upload_even_after_the_end() -> None:
+    agent = Agent()
+    agent.tell(n.Changed(ch.Closed("over", Outcome.DONE)))
+    assert agent.tell(n.Signalled(15)) == [n.LimitCheckpoints(CONFIG.grace_s)]
+    agent.now_s = 1.0
+    assert agent.tell(n.Signalled(15)) == [n.LimitCheckpoints(0.0)]
+
+
+def test_an_unfit_node_waits_before_the_start_only_if_it_has_peers() -> None:
+    unfit = n.Unfit("hot")
+    end = n.End("this node should not train: hot", Outcome.UNFIT)
+    assert n.step(n.initial(replace(CONFIG, has_peers=False)), unfit, 0.0).effects == (end,)
+    state = n.step(n.initial(replace(CONFIG, give_up_s=60.0)), unfit, 0.0).state
+    assert [n.step(state, unfit, now_s).effects for now_s in (60.0, 61.0)] == [(), (end,)]
+
+
+def test_a_writer_that_continues_now_and_then_is_not_killed() -> None:
+    agent = Agent()
+    agent.enter(plan(0, "n0", "n1"))
+    agent.tell(ordered(PERSIST, number=5))
+    assert agent.at(n.PROBE_S) == [n.ProbeWriters((W0,))]
+    stopped = [n.WritersProbed((W0,))] * n.NUM_FROZEN_PROBES
+    assert not any(map(agent.tell, [*stopped, n.WritersProbed(()), *stopped]))
+    agent.tell(n.Seen(ev.Persisted(W0, 5)))
+    assert agent.tell(stopped[0]) == [] and not agent.state.writers
+
+
+def test_the_late_report_of_a_restarted_worker_does_not_hide_its_new_generation() -> None:
+    """Otherwise the node would take the worker for one that waits, and would never fence it."""
+    agent = Agent(ends_s=10.0)
+    agent.enter(plan(0, "n0"))
+    agent.tell(LEFT)
+    agent.tell(published(plan(1, "n0")))
+    agent.tell(n.Restarting(W0))
+    left = ev.WorkerInterrupted(W0, 1, 5, (StateCopy(5, "live", 0),))
+    assert agent.state.outbox[-1].event == left
+    agent.tell(published(plan(2, "n0")))
+    agent.tell(n.Seen(left))
+    assert n.Fence(2, "the lease is ending") in agent.at(8.0)

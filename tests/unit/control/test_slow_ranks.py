@@ -8,7 +8,13 @@ from pathlib import Path
 import pytest
 
 from resilient.control.events import WorkMeasured
-from resilient.control.job.slow_ranks import SlownessReport, SlowRanks, WorkSummary, WorkTimes
+from resilient.control.job.slow_ranks import (
+    SlownessReport,
+    SlowRanks,
+    WorkSummary,
+    WorkTimes,
+    compare,
+)
 from resilient.control.model import Member, Plan, ResumeKind, ResumePoint, Slot, Worker, runs_of
 
 BUSY = Path(__file__).with_name("testdata") / "busy_machine.csv"
@@ -60,8 +66,8 @@ class Job:
                 if ranks:
                     self.num_sent += 1
                     measured = WorkMeasured(node, self.plan.generation, ranks)
-                    findings = self.slow_ranks.compare(
-                        measured, self.plan, self.now_s, self.min_world_size
+                    self.slow_ranks, findings = compare(
+                        self.slow_ranks, measured, self.plan, self.now_s, self.min_world_size
                     )
                     found += [(number, finding) for finding in findings]
         return found

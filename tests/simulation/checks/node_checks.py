@@ -1,0 +1,132 @@
+"""The checks of what a node decides without the coordinator: whom it expels, when it ends, and what
+it does about its own workers."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from resilient.control.cluster import log as ch
+from resilient.control.cluster import node
+from resilient.control.model import Outcome
+
+if TYPE_CHECKING:
+    from tests.simulation.checks.checkers import Checks
+    from tests.simulation.world.agent import SimulatedAgent
+    from tests.simulation.world.cluster import Cluster
+    from tests.simulation.world.processes import Process
+
+SLACK_S = 1.0
+FROZEN_WRITER_S = 6.0
+ATTEMPT_S = 5.0
+"""An attempt to register and the pause after it take less than this time."""
+
+
+class NodeChecks:
+    """The checks of the nodes of one job."""
+
+    def __init__(self, cluster: Cluster, checks: Checks) -> None:
+        self.cluster = cluster
+        self.checks = checks
+        # By agent: when it was asked to stop, when it last heard that it has a lease, and when it
+        # last tried to get one.
+        self._asked_s: dict[SimulatedAgent, float] = {}
+        self._leased_s: dict[SimulatedAgent, float] = {}
+        self._tried_s: dict[SimulatedAgent, float] = {}
+        self._asked_twice: set[SimulatedAgent] = set()
+        self._reentry_errors: Counter[tuple[SimulatedAgent, int]] = Counter()  # by generation
+
+    def on_decision(
+        self, agent: SimulatedAgent, event: node.NodeEvent, decision: node.NodeDecision
+    ) -> None:
+        if isinstance(event, (node.Opened, node.Registered, node.Renewed)):
+            self._leased_s[agent] = self.cluster.timeline.now_s
+        for effect in decision.effects:
+            if isinstance(effect, node.ProbeLeader):
+                self._tried_s[agent] = self.cluster.timeline.now_s
+            elif isinstance(effect, node.Expel) and effect.term is not None:
+                self._on_expel(agent, effect.peer)
+            elif isinstance(effect, node.Abstain):
+                text = f"{agent.name} gives up its lease, although it reaches most nodes"
+                self.checks.ensure(_is_cut_off(agent), "expulsion", text)
+            elif isinstance(effect, node.End) and not isinstance(event, node.Changed):
+                text = f"{agent.name} ends as {effect.outcome}: {effect.reason}"
+                self.checks.ensure(self._may_end(agent, event, effect), "end of a node", text)
+
+    # ------------------------------------------------------------ other nodes
+
+    def _on_expel(self, agent: SimulatedAgent, peer: ch.NodeArrived) -> None:
+        text = f"{agent.name} expels {peer.node}"
+        self.checks.ensure(
+            agent.peers.dial(peer) != "answers", "expulsion", f"{text}, which answers"
+        )
+        self.checks.ensure(not _is_cut_off(agent), "expulsion", f"{text}, but is itself cut off")
+
+    def on_gone(self, gone: ch.NodeGone) -> None:
+        is_wrong = gone.certain and self.cluster.agents[gone.incarnation].runs
+        self.checks.ensure(not is_wrong, "expulsion", f"{gone.node} runs, but is declared dead")
+
+    # ------------------------------------------------------------ the end of a node
+
+    def on_asked(self, agent: SimulatedAgent, *, twice: bool = False) -> None:
+        """Note that somebody wants this node to stop, and check later that it has stopped."""
+        self._asked_s.setdefault(agent, self.cluster.timeline.now_s)
+        if twice:
+            self._asked_twice.add(agent)
+        config = self.cluster.settings.config
+        within_s = (0.0 if twice else config.grace_s + 2 * config.kill_timeout_s) + SLACK_S
+        text = f"{agent.name} still runs {within_s:g} s after it was asked to stop"
+        agent.host.later(
+            within_s, lambda: self.checks.ensure(not agent.runs, "end of a node", text)
+        )
+
+    def _may_end(self, agent: SimulatedAgent, event: node.NodeEvent, end: node.End) -> bool:
+        """Return whether the node has a true reason to end, although no leader has said so."""
+        config, now_s = self.cluster.settings.config, self.cluster.timeline.now_s
+        if isinstance(event, node.Broke):
+            return True
+        if end.outcome is Outcome.UNFIT:
+            return now_s - agent.booted_s >= config.min_nodes_timeout_s - SLACK_S
+        if end.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
+            # A node with workers first gives the leader time to save their state.
+            has_workers = any(process.stage != "gone" for process in agent.processes.values())
+            may_hurry = agent in self._asked_twice or not has_workers
+            patience_s = 0.0 if may_hurry else config.grace_s / 2 - SLACK_S
+            return agent in self._asked_s and now_s - self._asked_s[agent] >= patience_s
+        without_s = now_s - self._leased_s[agent] + SLACK_S
+        if end.outcome is Outcome.MISCONFIGURED:
+            # No two simulated agents with the same name run at the same time.
+            is_unanswered = isinstance(event, node.RendezvousFailed) and agent.incarnation is None
+            return is_unanswered and without_s >= agent.state.config.connect_timeout_s
+        tried_s = max(self._tried_s[agent], agent.host.thawed_s)
+        has_tried = not agent.state.lost_lease or now_s - tried_s < ATTEMPT_S
+        return has_tried and without_s >= config.min_nodes_timeout_s
+
+    # ------------------------------------------------------------ its workers
+
+    def on_frozen_writer(self, process: Process) -> None:
+        """Check later that the process was killed, if another one could write instead."""
+        agent, began_s = process.agent, self.cluster.timeline.now_s
+
+        def check() -> None:
+            could_act = agent.runs and agent.host.thawed_s < began_s and not process.unkillable
+            is_left = could_act and process.stage != "gone"
+            self.checks.ensure(not is_left, "frozen writer", f"{process.worker} is not killed")
+
+        if self.checks.plans[max(self.checks.plans)].world_size > 1:
+            agent.host.later(FROZEN_WRITER_S, check)
+
+    def on_reentry_error(self, process: Process) -> None:
+        agent, generation = process.agent, process.generation
+        errors = self._reentry_errors
+        num_before = sum(num for (its, g), num in errors.items() if its is agent and g < generation)
+        text = f"{process.worker} calls the train function again, after {num_before} such errors"
+        self.checks.ensure(num_before < 2, "new processes", text)
+        errors[agent, generation] += 1
+
+
+def _is_cut_off(agent: SimulatedAgent) -> bool:
+    """Return whether most of the other nodes do not answer this leader. Of two nodes, the leader is
+    never the one that is cut off."""
+    peers = agent.peers.watched()
+    return 2 * sum(agent.peers.dial(peer) == "silent" for peer in peers) > len(peers) > 1

@@ -1,0 +1,83 @@
+"""The connections of a simulated agent to the agents that it watches.
+
+The leader watches all other agents, and each of them watches the leader. The port of an agent that
+has ended refuses connections, if its machine runs and can be reached. Otherwise, and while a
+machine is frozen, pings get no answer.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal
+
+from resilient.control.cluster import log as ch
+from resilient.control.cluster import node
+
+if TYPE_CHECKING:
+    from tests.simulation.world.agent import SimulatedAgent
+
+PING_S = 1.0
+
+
+class SimulatedPeers:
+    """The other agents, as one agent knows them from the changes of the store.
+
+    Attributes:
+        silent_s: for each watched agent that has missed its last ping, for how long.
+    """
+
+    def __init__(self, agent: SimulatedAgent) -> None:
+        self._agent = agent
+        self._nodes: dict[str, ch.NodeArrived] = {}
+        self._leader: str | None = None
+        self._dead: set[ch.NodeArrived] = set()
+        self.silent_s: dict[ch.NodeArrived, float] = {}
+
+    def follow(self, change: ch.Change) -> None:
+        if isinstance(change, ch.NodeArrived):
+            self._nodes[change.node] = change
+        elif isinstance(change, ch.LeaderChanged):
+            self._leader = change.node
+        elif isinstance(change, ch.NodeGone):
+            known = self._nodes.get(change.node)
+            if known is not None and known.incarnation == change.incarnation:
+                del self._nodes[change.node]
+
+    def watched(self) -> list[ch.NodeArrived]:
+        name = self._agent.name
+        if self._leader == name:
+            return [peer for peer in self._nodes.values() if peer.node != name]
+        return [self._nodes[self._leader]] if self._leader in self._nodes else []
+
+    def silent_leader(self) -> str:
+        """Return the name of the leader if it is another node and does not answer, otherwise ""."""
+        peers = self.watched() if self._leader != self._agent.name else []
+        return peers[0].node if peers and self.dial(peers[0]) != "answers" else ""
+
+    def dial(self, peer: ch.NodeArrived) -> Literal["answers", "refuses", "silent"]:
+        cluster = self._agent.cluster
+        other = cluster.agents[peer.incarnation]
+        if other.host.is_frozen or not cluster.network.can_reach(self._agent.name, peer.node):
+            return "silent"
+        if other.runs:
+            return "answers"
+        return "silent" if other.has_lost_power and not other.host.is_up else "refuses"
+
+    def ping(self, waited_s: float = PING_S) -> None:
+        """Ping all watched agents, and tell the node what has happened.
+
+        Args:
+            waited_s: the time since the last pings. 0: a connection has just ended.
+        """
+        agent, watched = self._agent, self.watched()
+        before, self.silent_s = self.silent_s, {}
+        for peer in watched:
+            answer = self.dial(peer)
+            if answer == "refuses" and peer not in self._dead:
+                self._dead.add(peer)
+                agent.feed(node.PeerDied(peer))
+            elif answer == "silent" and (waited_s or peer in before):
+                # The pings of the peers are not in step, so the first silence differs in length.
+                first_s = waited_s * (1 + peer.incarnation % 3) / 2
+                self.silent_s[peer] = before[peer] + waited_s if peer in before else first_s
+        if self.silent_s:
+            agent.feed(node.PeersSilent(self.silent_s, len(watched)))
