@@ -150,7 +150,7 @@ def live(script: Script) -> None:
     script.train()
 
     stuck = script.plan.members[100].worker
-    hung = ev.WorkersHung(script.plan.generation, (stuck,), script.step, script.now_s)
+    hung = ev.WorkersHung(script.plan.generation, (stuck,), script.step, age_s=0.0)
     script.tell("a rank hangs", hung)
     script.now_s += 100
     script.tell("last holders get more time", ev.TimePassed())

@@ -185,6 +185,7 @@ class WorkerExited(Message, frozen=True):
         status: the exit code, or minus the number of the signal.
         step: number of committed steps, which the agent reads from the shared-memory page of the
             worker.
+        age_s: how long ago an injected fault began, or None. See `WorkersHung`.
         optimizer_steps: number of optimizer steps of an unmodified script, for the report; None for
             a managed script.
         place: the line of the user's code at which a signal such as SIGSEGV has ended the process,
@@ -195,7 +196,7 @@ class WorkerExited(Message, frozen=True):
     status: int
     step: int = 0
     persisted_step: int | None = None
-    began_s: float | None = None
+    age_s: float | None = None
     note: str = ""
     error: ErrorInfo | None = None
     optimizer_steps: int | None = None
@@ -217,13 +218,15 @@ class WorkersHung(Message, frozen=True):
 
     Attributes:
         workers: the workers without progress. The first one is the most likely cause.
+        age_s: how long ago the first of them stopped. An event never has a time, because the
+            clock of its node cannot be compared with that of the leader.
         stopped: those of them that the kernel has stopped. They cannot leave the generation.
     """
 
     generation: int
     workers: tuple[Worker, ...]
     step: int
-    began_s: float
+    age_s: float
     note: str = ""
     stopped: tuple[Worker, ...] = ()
 

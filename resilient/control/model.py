@@ -174,7 +174,8 @@ class Fault(Struct, frozen=True):
         worker, rank, generation, step: where the fault was. The step counts committed steps.
         seen_s: when the fault was noticed.
         began_s: when the fault began, if that is known. For a hang, this is the time of the last
-            progress. For an injected fault, it is the time of the injection.
+            progress. For an injected fault, it is the time of the injection. It is on the clock
+            of the leader, and is late by the time that the report was on its way.
         status: the exit code, or minus the number of the signal. None if the process has not ended.
         error: the exception, if there was one.
         note: evidence for people, such as the last lines of the log or "out of memory".

@@ -119,6 +119,10 @@ class Reading:
         progress."""
         return self.commit_ns or (self.progress_ns if self.ticks else 0)
 
+    def fault_age_s(self, now_ns: int) -> float | None:
+        """Return the age of an injected fault, unless the worker has committed a step since."""
+        return (now_ns - self.fault_ns) / 1e9 if self.fault_ns > self.commit_ns else None
+
 
 class Page:
     """One progress page. The agent creates it, and the worker maps the same memory."""

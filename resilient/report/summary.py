@@ -484,8 +484,7 @@ class Summarizer:
         assert self.open is not None
         began_s = self.open.first_seen_s
         if self.open.has_faults:
-            since_s = self.generations[self.open.generation].began_s
-            self.recoveries.append(_recovery(self.open, since_s, ended_s, restart))
+            self.recoveries.append(_recovery(self.open, ended_s, restart))
             began_s = self.recoveries[-1].began_s
         elif self.open.world_size is not None:  # else the job was over
             self.scale_ups.append(_scale_up(self.open, ended_s))
@@ -561,8 +560,8 @@ def summarize(journal: Journal, now_s: float | None = None) -> Summary:
     return reader.summary(journal, now_s)
 
 
-def _recovery(opened: _Open, since_s: float, ended_s: float | None, restart: bool) -> Recovery:
-    """Return the numbers of a recovery. since_s: when the generation began that it has ended."""
+def _recovery(opened: _Open, ended_s: float | None, restart: bool) -> Recovery:
+    """Return the numbers of a recovery."""
     causes, collateral = [], []
     for attempt in opened.attempts:
         if not attempt.faults:
@@ -573,8 +572,7 @@ def _recovery(opened: _Open, since_s: float, ended_s: float | None, restart: boo
         causes.append(cause)
         collateral += [fault for fault in attempt.faults if not _is_part_of(fault, cause)]
     began_s, detect_s = opened.first_seen_s, None
-    # An earlier time is from the clock of another node, and cannot be compared.
-    if causes[0].began_s is not None and causes[0].began_s >= since_s:
+    if causes[0].began_s is not None:
         began_s = min(began_s, causes[0].began_s)
         detect_s = opened.first_seen_s - began_s
     resume_step = opened.resume_step

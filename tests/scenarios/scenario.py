@@ -278,7 +278,7 @@ def _hung(line: Line, state: JobState) -> ev.Event:
         parse_worker(word) for word in line.options.get("stopped", "").split(",") if word
     )
     step = line.number("step", 0)
-    return ev.WorkersHung(_generation(line, state), workers, step, began_s=0.0, stopped=stopped)
+    return ev.WorkersHung(_generation(line, state), workers, step, age_s=0.0, stopped=stopped)
 
 
 def _stacks(line: Line, state: JobState) -> ev.Event:

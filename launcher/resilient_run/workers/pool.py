@@ -789,7 +789,7 @@ def _exited(process: WorkerProcess, status: int, note: str) -> ev.WorkerExited:
         status,
         step=reading.step,
         persisted_step=reading.persisted_step,
-        began_s=reading.fault_ns / 1e9 if reading.fault_ns else None,
+        age_s=reading.fault_age_s(time.monotonic_ns()),
         note=note,
         error=diagnostics.read_error_file(process.logs.error_file) if status > 0 else None,
         optimizer_steps=reading.ticks if reading.generation < 0 else None,

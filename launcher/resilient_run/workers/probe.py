@@ -5,6 +5,7 @@ A worker does not have to answer for this, because its progress page is shared m
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
@@ -69,7 +70,7 @@ def stopped_inside(generation: int, workers: Iterable[WorkerProcess]) -> Workers
     pulses = [its for its in map(pulse, stopped.values()) if its.generation == generation]
     if not pulses:
         return None
-    began_s = min(its.progress_s for its in pulses)
+    age_s = time.monotonic() - min(its.progress_s for its in pulses)
     standing = tuple(its.worker for its in pulses)
-    hung = WorkersHung(generation, standing, max(its.step for its in pulses), began_s)
+    hung = WorkersHung(generation, standing, max(its.step for its in pulses), age_s)
     return replace(hung, stopped=standing)

@@ -273,9 +273,8 @@ class Detector:
         """Take one reading of every living worker. Call this every 50 to 100 ms.
 
         Returns:
-            hung: all workers that make no progress, ascending. `began_s` is the time at which the
-                first of them stopped, and `step` is their lowest step. The same hang is reported
-                again only when the limit has passed once more.
+            hung: all workers that make no progress, ascending. `step` is their lowest step. The
+                same hang is reported again only when the limit has passed once more.
             pace: the usual step time, when it is first known or has changed by more than a factor
                 of two.
         """
@@ -293,7 +292,7 @@ class Detector:
             case = self._case(pulse)
             if case is not None:
                 cases.append(case)
-        return Findings(self._verdict(cases), self._pace())
+        return Findings(self._verdict(cases, now_s), self._pace())
 
     def _take(self, pulse: Pulse, now_s: float, counted_s: float) -> None:
         """Note whether the worker has made progress since the last reading, and how long its step
@@ -394,7 +393,7 @@ class Detector:
 
     # ------------------------------------------------------------ findings
 
-    def _verdict(self, cases: list[_Case]) -> WorkersHung | None:
+    def _verdict(self, cases: list[_Case], now_s: float) -> WorkersHung | None:
         """Return the workers that hang, or None."""
         late = [c for c in cases if _is_late(c) and not _is_excused(c, cases)]
         if not late:
@@ -405,11 +404,13 @@ class Detector:
         for case in hung:
             self._watched[case.pulse.worker].moved_at_s = self._observed_s
         self._suspected = True
+        # The last progress of a spare may be hours before the generation that needs it.
+        began_s = max(self._started_s, min(c.pulse.progress_s for c in hung))
         return WorkersHung(
             generation=self._generation,
             workers=tuple(c.pulse.worker for c in hung),
             step=min(c.pulse.step for c in hung),
-            began_s=min(c.pulse.progress_s for c in hung),
+            age_s=now_s - began_s,
             note="; ".join(_describe(c, self._generation) for c in hung),
         )
 

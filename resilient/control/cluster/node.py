@@ -1371,7 +1371,7 @@ def _kill_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result | 
         # without them.
         step = max(state.workers[worker].step for worker in inside)
         note = "does not end after SIGKILL"
-        hung = ev.WorkersHung(state.fenced_generation, tuple(inside), step, now_s, note)
+        hung = ev.WorkersHung(state.fenced_generation, tuple(inside), step, age_s=0.0, note=note)
         return _enqueue(replace(state, kill_s=None, has_killed=False), hung), [], note
     kills: list[NodeEffect] = [
         CarryOut(ev.KillWorker(worker, "did not leave its generation in time")) for worker in inside

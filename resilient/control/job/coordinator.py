@@ -598,7 +598,7 @@ def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
             FaultKind.DIED,
             event.worker,
             event.step,
-            began_s=event.began_s,
+            began_s=draft.time_ago(event.age_s),
             status=event.status,
             note=event.note,
             error=event.error,
@@ -664,7 +664,7 @@ def _exited_forming(draft: DecisionDraft, event: ev.WorkerExited) -> None:
         FaultKind.DIED,
         event.worker,
         event.step,
-        began_s=event.began_s,
+        began_s=draft.time_ago(event.age_s),
         status=event.status,
         note=event.note,
         error=event.error,
@@ -721,7 +721,7 @@ def _hung_closed(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     ):
         return
     draft.do(ev.DumpStacks(tuple(living)))
-    details = {"began_s": event.began_s, "status": SIGKILL_STATUS, "note": event.note}
+    details = {"began_s": draft.time_ago(event.age_s), "status": SIGKILL_STATUS, "note": event.note}
     draft.faults(FaultKind.HUNG, living, event.step, **details)
     draft.kill(living, "does not return from main()")
     _fail_closed(draft)
@@ -736,9 +736,8 @@ def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     draft.know(event.step)
     if _is_beyond_resume_point(draft, event.step):
         _count_step(draft, event.step)
-    draft.fault(
-        FaultKind.HUNG, event.workers[0], event.step, began_s=event.began_s, note=event.note
-    )
+    began_s = draft.time_ago(event.age_s)
+    draft.fault(FaultKind.HUNG, event.workers[0], event.step, began_s=began_s, note=event.note)
     draft.do(ev.DumpStacks(tuple(draft.state.workers_of(roster.alive & ~roster.killed))))
     # A process under SIGSTOP cannot leave the generation. To wait for it would only delay the
     # others, so kill it now. But if all ranks inside are stopped, they may have the only copies of
@@ -782,7 +781,7 @@ def _hung_forming(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     living = [w for w, k in known if k and not k.killed and k.status is Status.STARTING]
     if not draft.state.is_current(event.generation) or not living:
         return
-    draft.fault(FaultKind.HUNG, living[0], 0, began_s=event.began_s, note=event.note)
+    draft.fault(FaultKind.HUNG, living[0], 0, began_s=draft.time_ago(event.age_s), note=event.note)
     draft.set(root_cause=root_cause(draft.state.recovery.faults))
     draft.do(ev.DumpStacks(tuple(living)))
     if not draft.state.managed:

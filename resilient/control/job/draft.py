@@ -240,6 +240,10 @@ class DecisionDraft:
             self.set(num_without_progress=0)
         self.know(step, joined.persisted_step)
 
+    def time_ago(self, age_s: float | None) -> float | None:
+        """Return the time on the clock of the leader for an age that a node has reported."""
+        return None if age_s is None else self.now_s - age_s
+
     def fault(self, kind: FaultKind, worker: Worker, step: int, **details: Any) -> None:
         """Note a fault of one worker."""
         self.faults(kind, [worker], step, **details)

@@ -138,7 +138,7 @@ def test_an_injection_that_has_struck_is_not_given_out_again(launch: Launcher) -
     (launch.base / "finish").touch()
     assert run.wait() == 0, run.stderr
     exited = [record["event"] for record in run.events("WorkerExited")]
-    assert exited[0]["began_s"] is not None
+    assert exited[0]["age_s"] is not None
 
 
 def test_shrinks_without_replacement(launch: Launcher) -> None:

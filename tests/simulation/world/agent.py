@@ -257,11 +257,11 @@ class SimulatedAgent:
         next_s = min(since.values()) + hang_s if not still else now_s + hang_s
         if still:
             still.sort(key=lambda p: (not p.stuck, p.worker))
-            began_s = self.host.to_clock(min(since.values()))
+            age_s = self.host.clock_s - self.host.to_clock(min(since.values()))
             workers = tuple(p.worker for p in still)
             stopped = tuple(p.worker for p in still if p.stopped)
             step = min(p.step for p in still)
-            self.see(ev.WorkersHung(generation, workers, step, began_s, stopped=stopped))
+            self.see(ev.WorkersHung(generation, workers, step, age_s, stopped=stopped))
         self.host.later(next_s - now_s, lambda: self._look_for_hangs(generation))
 
     def _order(self, effect: ev.Effect) -> None:
@@ -316,9 +316,9 @@ class SimulatedAgent:
             left = [p for w, p in sorted(self.processes.items()) if w in workers]
             left = [p for p in left if p.stage != "gone" and not p.doomed]
             if left and self.runs and status == 0:
-                began_s = self.host.clock_s - self.cluster.settings.hang_timeout_s
+                age_s = self.cluster.settings.hang_timeout_s
                 hung = tuple(p.worker for p in left)
-                self.see(ev.WorkersHung(left[0].generation, hung, left[0].step, began_s))
+                self.see(ev.WorkersHung(left[0].generation, hung, left[0].step, age_s))
 
         self.host.later(self.cluster.settings.hang_timeout_s, look)
 

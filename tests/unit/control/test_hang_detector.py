@@ -84,8 +84,15 @@ def test_a_standstill_is_found_at_the_learned_timeout_and_names_everybody() -> N
     assert hung is not None
     assert bench.now_s - began_s == pytest.approx(40.0, abs=2 * POLL_S)
     assert (hung.generation, hung.workers, hung.step) == (0, (A, B), 8)
-    assert hung.began_s == began_s
+    assert hung.age_s == bench.now_s - began_s
     assert "step 8, training, no progress for 40" in hung.note
+
+
+def test_a_hang_does_not_begin_before_its_generation() -> None:
+    bench = Bench(A, first_step_timeout_s=60.0)
+    bench.set(A, activity=d.Activity.WAITING, progress_s=bench.now_s - 900.0)  # it was a spare
+    hung = bench.wait(61.0)
+    assert hung is not None and hung.age_s == pytest.approx(60.0, abs=2 * POLL_S)
 
 
 def test_who_still_moves_is_not_named() -> None:

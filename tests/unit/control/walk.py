@@ -356,7 +356,7 @@ class Walk:
         for worker in effect.workers:
             self._end(worker, 0, self.rng.choice([0.1, 50.0]))
         if stuck:
-            self.tell(HANG_S, ev.WorkersHung(self.plan.generation, stuck, 0, self.now_s))
+            self.tell(HANG_S, ev.WorkersHung(self.plan.generation, stuck, 0, age_s=0.0))
 
     def _do_Stop(self, effect: ev.Stop) -> None:
         for worker in effect.workers:
@@ -438,9 +438,9 @@ class Walk:
         if not inside or self.stalled_s is None or self.plan is None:
             return
         if self.now_s > self.stalled_s + HANG_S:
-            began_s, self.stalled_s = self.stalled_s, self.now_s
+            age_s, self.stalled_s = self.now_s - self.stalled_s, self.now_s
             step = min(self.processes[w].step for w in inside)
-            self.decide(ev.WorkersHung(self.plan.generation, tuple(sorted(inside)), step, began_s))
+            self.decide(ev.WorkersHung(self.plan.generation, tuple(sorted(inside)), step, age_s))
 
     # ------------------------------------------------------------ trouble
 
@@ -493,7 +493,7 @@ class Walk:
         worker = self.rng.choice(sorted(running))
         if "stick" in self.kinds and self.rng.random() < 0.5:
             self.processes[worker].stuck = True
-            hung = ev.WorkersHung(self.state.plan.generation, (worker,), 0, self.now_s)
+            hung = ev.WorkersHung(self.state.plan.generation, (worker,), 0, age_s=0.0)
             self.tell(HANG_S, hung)
         else:
             self._end(worker, self.rng.choice([-9, 1, 3]), 0.001)

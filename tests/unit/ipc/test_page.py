@@ -193,6 +193,15 @@ def test_a_state_may_be_empty_and_may_be_too_large(page: Page) -> None:
     assert page.kept(2) is None and page.kept(1) == b""
 
 
+def test_an_injected_fault_has_an_age_until_the_next_commit(page: Page) -> None:
+    assert page.read().fault_age_s(time.monotonic_ns()) is None
+    page.mark_fault(0)
+    reading = page.read()
+    assert reading.fault_age_s(reading.fault_ns + 2 * 10**9) == 2.0
+    page.commit(1)
+    assert page.read().fault_age_s(time.monotonic_ns()) is None
+
+
 def test_what_is_written_is_read_through_another_mapping(page: Page) -> None:
     before_ns = time.monotonic_ns()
     reader = Page(os.dup(page.fd))

@@ -41,7 +41,7 @@ def run_dir(tmp_path: Path) -> Path:
     run.mkdir()
     job = Job(run / "journal.jsonl")
     job.start()
-    job.die(3.0, rank=2, step=40, began_s=2.9)
+    job.die(3.0, rank=2, step=40, age_s=0.1)
     for rank in (0, 1, 3):
         job.interrupt(3.1, rank, 40)
     job.enter(3.1, joined_s=3.2, restored_s=3.3)

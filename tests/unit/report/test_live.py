@@ -26,7 +26,7 @@ def job(tmp_path: Path) -> Job:
     job = Job(tmp_path / "journal.jsonl")
     job.start()
     for rank, (now_s, step) in enumerate([(3.0, 40), (5.0, 50)]):
-        job.die(now_s, rank=rank, step=step, began_s=now_s - 0.1)
+        job.die(now_s, rank=rank, step=step, age_s=0.1)
         for other in set(job.ranks()) - {rank}:
             job.interrupt(now_s + 0.1, other, step)
         if rank == 0:

@@ -35,7 +35,7 @@ def journal(tmp_path: Path) -> Path:
     """A job of four ranks that lost one, and went on."""
     job = Job(tmp_path / "journal.jsonl")
     job.start()
-    job.die(3.0, rank=2, step=40, began_s=2.9)
+    job.die(3.0, rank=2, step=40, age_s=0.1)
     for rank in (0, 1, 3):
         job.interrupt(3.1, rank, 40)
     job.enter(3.1, joined_s=3.2, restored_s=3.3)
@@ -97,7 +97,7 @@ def test_a_difference_in_the_phase(journal: Path, capsys: pytest.CaptureFixture[
     assert main(["replay", str(journal)]) == 1
     out = capsys.readouterr().out.splitlines()
     assert out[:7] == [
-        f"line {number}, at 3.000 s: WorkerExited(worker=a/2, status=-9, step=40, began_s=2.9)",
+        f"line {number}, at 3.000 s: WorkerExited(worker=a/2, status=-9, step=40, age_s=0.1)",
         "  then:  running",
         "    > nothing",
         "  today: stopping",

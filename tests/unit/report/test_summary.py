@@ -41,7 +41,7 @@ def test_unbroken(job: Job) -> None:
 def test_killed_rank_phases_add_up(job: Job) -> None:
     job.start()
     job.fail(3.002, 1, 40, "builtins.RuntimeError", in_collective=True)  # before the death is seen
-    job.die(3.003, rank=2, step=40, began_s=3.0)
+    job.die(3.003, rank=2, step=40, age_s=0.003)
     job.interrupt(3.010, 0, 40)
     job.fail(3.012, 3, 40, "builtins.RuntimeError", in_collective=True)
     assert job.state.phase is Phase.RESTORING
@@ -80,11 +80,17 @@ def test_detection_of_a_kill_from_outside_is_unknown(job: Job) -> None:
     assert "detect unknown, fence 10" in summary_text(summary_of(job))
 
 
-def test_a_time_from_the_clock_of_another_node_is_not_lost_time(job: Job) -> None:
+@pytest.mark.parametrize("is_hang", [False, True])
+def test_a_fault_begins_its_age_before_the_leader_hears_of_it(job: Job, is_hang: bool) -> None:
+    """So the clock of the node that reports the fault plays no part."""
     job.start()
-    job.die(3.0, rank=0, step=40, began_s=-5000.0)
+    if is_hang:
+        job.feed(5000.0, ev.WorkersHung(0, (job.worker(0),), 40, age_s=30.0))
+    else:
+        job.die(5000.0, rank=0, step=40, age_s=30.0)
     summary = summary_of(job)
-    assert (summary.recoveries[0].phases.detect_s, summary.lost_s) == (None, 0.0)
+    (recovery,) = summary.recoveries
+    assert (recovery.began_s, recovery.phases.detect_s, summary.lost_s) == (4970.0, 30.0, 30.0)
 
 
 def test_the_cause_is_the_one_on_which_the_coordinator_has_acted(tmp_path: Path) -> None:
@@ -141,7 +147,7 @@ def test_second_fault_on_the_way_belongs_to_the_recovery(job: Job) -> None:
 def test_hung_rank_is_the_one_that_had_to_be_killed(job: Job) -> None:
     job.start()
     standing = tuple(job.worker(rank) for rank in job.ranks())
-    job.feed(5.0, ev.WorkersHung(0, standing, 40, began_s=3.0, note="stopped"))
+    job.feed(5.0, ev.WorkersHung(0, standing, 40, age_s=2.0, note="stopped"))
     for rank in (0, 2, 3):
         job.interrupt(5.1, rank, 40)
     hung = job.worker(1)
@@ -164,7 +170,7 @@ def test_a_hang_is_told_with_its_place(job: Job) -> None:
     """Nobody had to be killed: only the stacks say which rank it was."""
     job.start()
     standing = tuple(job.worker(rank) for rank in job.ranks())
-    job.feed(5.0, ev.WorkersHung(0, standing, 40, began_s=3.0))
+    job.feed(5.0, ev.WorkersHung(0, standing, 40, age_s=2.0))
     waiting = [RankStack(r, "backward", "train.py:9", waits=True, stall_s=2.0) for r in (0, 1, 3)]
     stacks = (*waiting, RankStack(2, "load", "data.py:7", stall_s=2.0))
     job.feed(5.1, ev.StacksRead(0, stacks))
@@ -290,7 +296,7 @@ def test_the_pace_of_each_mesh_is_told(growing_job: Job) -> None:
         job.interrupt(3.6, rank, 41)
     job.enter(3.7, joined_s=3.8, restored_s=4.0)
     job.step_all(4.7, 42)
-    job.die(9.9, rank=5, step=92, began_s=9.7)
+    job.die(9.9, rank=5, step=92, age_s=0.2)
     for rank in range(5):
         job.interrupt(9.9, rank, 92)
     summary = summary_of(job)
