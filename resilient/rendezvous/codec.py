@@ -37,8 +37,8 @@ _change = msgspec.msgpack.Decoder(Change)
 _reports = msgspec.msgpack.Decoder(Reports)
 
 
-def encode(value: Change | Sequence[tuple[int, Event]]) -> bytes:
-    """Return a change, or reports with their numbers, as bytes."""
+def encode(value: Change | Sequence[object]) -> bytes:
+    """Return a change, reports with their numbers, or the arguments of a request as bytes."""
     data = _serialize(value)
     if len(data) < COMPRESS_FROM_BYTES:
         return _PLAIN + data
@@ -70,25 +70,34 @@ def _serialize(value: object) -> bytes:
 
 def decode(data: bytes) -> Record:
     """Return a plan, an order, or the end of the job. Raise WireError if the data is invalid."""
-    return _unpack(data, _record, "a record")  # type: ignore[no-any-return]
+    return unpack(data, _record, "a record")  # type: ignore[no-any-return]
 
 
 def decode_change(data: bytes) -> Change:
     """Return the change. Raise WireError if the data is invalid."""
-    return _unpack(data, _change, "a change")  # type: ignore[no-any-return]
+    return unpack(data, _change, "a change")  # type: ignore[no-any-return]
 
 
 def decode_reports(data: bytes) -> Reports:
     """Return the reports. Raise WireError if the data is invalid."""
-    return _unpack(data, _reports, "reports", MAX_REPORTS_BYTES)  # type: ignore[no-any-return]
+    return unpack(data, _reports, "reports", MAX_REPORTS_BYTES)  # type: ignore[no-any-return]
 
 
-def _unpack(
+def unpack(
     data: bytes,
     decoder: msgspec.msgpack.Decoder[Any],
     what: str,
     max_bytes: int = MAX_UNPACKED_BYTES,
 ) -> Any:
+    """Return the value that `encode` has made these bytes from.
+
+    Args:
+        what: the expected value, in words for the error message.
+        max_bytes: the limit for compressed data after its decompression.
+
+    Raises:
+        WireError: the data is invalid, or does not have the type of the decoder.
+    """
     kind, body = data[:1], data[1:]
     try:
         if kind == _COMPRESSED:

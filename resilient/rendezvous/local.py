@@ -7,16 +7,15 @@ of the machine must not end the job.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 
 from resilient.control.cluster.job_store import JobStore
-from resilient.control.cluster.leader import Record
-from resilient.control.events import Event
 from resilient.errors import RendezvousError, RendezvousTimeout
 from resilient.rendezvous import DEFAULT_TIMEOUT_S, Change, Closed, JobSpec, Lease
+from resilient.rendezvous.store_client import StoreClient
 
 
-class LocalRendezvous:
+class LocalRendezvous(StoreClient):
     """Connects an agent to a store in the same event loop. It cannot be used from other threads.
 
     Args:
@@ -42,6 +41,9 @@ class LocalRendezvous:
             raise self._closed_error()
         return self.store
 
+    async def _call(self, method: str, lease: Lease, *arguments: object, timeout_s: float) -> None:
+        getattr(self._open(), method)(lease, *arguments)
+
     # ------------------------------------------------------------ the methods of `Rendezvous`
 
     async def register(
@@ -60,23 +62,6 @@ class LocalRendezvous:
 
     async def keep_alive(self, lease: Lease, *, timeout_s: float = DEFAULT_TIMEOUT_S) -> None:
         self._open().keep_alive(lease, now_s=0.0)
-
-    async def leave(
-        self, lease: Lease, *, certain: bool = True, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        self._open().leave(lease, certain=certain)
-
-    async def expel(
-        self,
-        lease: Lease,
-        term: int | None,
-        node: str,
-        incarnation: int,
-        *,
-        certain: bool,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
-    ) -> None:
-        self._open().expel(lease, term, node, incarnation, certain=certain)
 
     async def campaign(self, lease: Lease, *, timeout_s: float | None = None) -> int:
         store = self._open()
@@ -103,35 +88,6 @@ class LocalRendezvous:
         if isinstance(result, RendezvousError):
             raise result
         return result
-
-    async def resign(
-        self, lease: Lease, term: int, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        self._open().resign(lease, term)
-
-    async def report(
-        self,
-        lease: Lease,
-        reports: Sequence[tuple[int, Event]],
-        *,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
-    ) -> None:
-        self._open().report(lease, reports)
-
-    async def advise(
-        self, lease: Lease, event: Event, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        self._open().advise(lease, event)
-
-    async def forget(
-        self, lease: Lease, up_to: int, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        self._open().forget(lease, up_to)
-
-    async def write(
-        self, lease: Lease, term: int, record: Record, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        self._open().write(lease, term, record)
 
     async def watch(self, *, reports: bool = True) -> AsyncIterator[Change]:
         """See `Rendezvous.watch`."""

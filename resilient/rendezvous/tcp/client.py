@@ -12,12 +12,10 @@ from __future__ import annotations
 import asyncio
 import random
 import secrets
-from collections.abc import AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncIterator, Coroutine
 from itertools import count
 from typing import Any, TypeVar
 
-from resilient.control.cluster.leader import Record
-from resilient.control.events import Event
 from resilient.errors import (
     ConfigError,
     RendezvousClosed,
@@ -36,6 +34,7 @@ from resilient.rendezvous import (
     StoreLost,
     codec,
 )
+from resilient.rendezvous.store_client import StoreClient
 from resilient.rendezvous.tcp import protocol as tcp
 from resilient.rendezvous.tcp.dns import Lookup
 from resilient.rendezvous.tcp.endpoint_probe import HungUp, ServiceCheck, WrongService
@@ -95,7 +94,7 @@ class _Stream:
         return changes
 
 
-class ServedRendezvous:
+class ServedRendezvous(StoreClient):
     """The connection to a `Server`, for use in one event loop. It connects at the first call.
 
     Args:
@@ -324,7 +323,7 @@ class ServedRendezvous:
         if self._end_reason is None or not self._is_out_of_reach:
             return
         for call in self._calls.values():
-            if isinstance(call.request, (tcp.LeaveRequest, tcp.WithdrawRequest, tcp.ResignRequest)):
+            if call.request.method in ("leave", "withdraw", "resign"):
                 call.end(tcp.Done(call.request.id))
             else:
                 call.end(RendezvousClosed(self._end_reason))
@@ -390,6 +389,12 @@ class ServedRendezvous:
         self._num_ids += 1
         return self._num_ids
 
+    def _request(self, method: str, *arguments: object) -> tcp.Request:
+        return tcp.Request(self._next_id(), method, codec.encode(arguments))
+
+    async def _call(self, method: str, lease: Lease, *arguments: object, timeout_s: float) -> None:
+        await self._ask(self._request(method, _named(lease), *arguments), timeout_s)
+
     # ------------------------------------------------------------ the methods of `Rendezvous`
 
     async def register(
@@ -407,7 +412,7 @@ class ServedRendezvous:
         # could find its own name taken, by an attempt whose answer was lost.
         attempt = (node, num_slots, address, identity, role)
         token = self._tokens.setdefault(attempt, secrets.token_hex(8))
-        request = tcp.RegisterRequest(self._next_id(), *attempt, evict, token)
+        request = self._request("register", *attempt, evict, token)
         try:
             incarnation = await self._ask(request, timeout_s)
         except RendezvousTimeout:
@@ -420,30 +425,10 @@ class ServedRendezvous:
         return Lease(node, incarnation, self._ttl_s)
 
     async def keep_alive(self, lease: Lease, *, timeout_s: float = DEFAULT_TIMEOUT_S) -> None:
-        await self._ask(tcp.KeepAliveRequest(self._next_id(), _named(lease)), timeout_s)
-
-    async def leave(
-        self, lease: Lease, *, certain: bool = True, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        await self._ask(tcp.LeaveRequest(self._next_id(), _named(lease), certain), timeout_s)
-
-    async def expel(
-        self,
-        lease: Lease,
-        term: int | None,
-        node: str,
-        incarnation: int,
-        *,
-        certain: bool,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
-    ) -> None:
-        request = tcp.ExpelRequest(
-            self._next_id(), _named(lease), term, (node, incarnation), certain
-        )
-        await self._ask(request, timeout_s)
+        await self._call("keep_alive", lease, timeout_s=timeout_s)
 
     async def campaign(self, lease: Lease, *, timeout_s: float | None = None) -> int:
-        request = tcp.CampaignRequest(self._next_id(), _named(lease))
+        request = self._request("campaign", _named(lease))
         is_answered = False
         try:
             term = await self._ask(request, timeout_s)
@@ -460,41 +445,9 @@ class ServedRendezvous:
 
     async def _withdraw(self, campaign: int) -> None:
         try:
-            await self._ask(tcp.WithdrawRequest(self._next_id(), campaign), None)
+            await self._ask(self._request("withdraw", campaign), None)
         except ResilientError:
             pass
-
-    async def resign(
-        self, lease: Lease, term: int, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        await self._ask(tcp.ResignRequest(self._next_id(), _named(lease), term), timeout_s)
-
-    async def report(
-        self,
-        lease: Lease,
-        reports: Sequence[tuple[int, Event]],
-        *,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
-    ) -> None:
-        data = codec.encode(reports)
-        await self._ask(tcp.ReportRequest(self._next_id(), _named(lease), data), timeout_s)
-
-    async def advise(
-        self, lease: Lease, event: Event, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        data = codec.encode([(0, event)])
-        await self._ask(tcp.AdviseRequest(self._next_id(), _named(lease), data), timeout_s)
-
-    async def forget(
-        self, lease: Lease, up_to: int, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        await self._ask(tcp.ForgetRequest(self._next_id(), _named(lease), up_to), timeout_s)
-
-    async def write(
-        self, lease: Lease, term: int, record: Record, *, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> None:
-        data = codec.encode(record)
-        await self._ask(tcp.WriteRequest(self._next_id(), _named(lease), term, data), timeout_s)
 
     async def watch(self, *, reports: bool = True) -> AsyncIterator[Change]:
         """See `Rendezvous.watch`. If the server cannot be reached, this method waits for it."""

@@ -5,8 +5,9 @@ agent that connects to a wrong port can say so at once, instead of waiting. The 
 (handshake.py).
 
 Then come frames: four bytes with the length, and one message in MessagePack. msgspec checks every
-field of a message. Changes and reports are bytes inside a message, in the format of codec.py. Data
-that does not fit raises `WireError`, which ends the connection. Nothing is unpickled.
+field of a message. Changes and the arguments of a request are bytes inside a message, in the format
+of codec.py. Data that does not fit raises `WireError`, which ends the connection. Nothing is
+unpickled.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union
 import msgspec
 from msgspec import Meta
 
+from resilient.control.cluster.leader import Record
 from resilient.control.events import Event
 from resilient.errors import (
     RendezvousClosed,
@@ -26,7 +28,6 @@ from resilient.errors import (
 )
 from resilient.ipc.wire import WireError
 from resilient.rendezvous import (
-    Lease,
     LeaseLost,
     NameTaken,
     NotLeader,
@@ -39,7 +40,7 @@ GREETING = b"RESILIENT-RENDEZVOUS\r\n\r\n"
 PURPOSE = "rendezvous"
 """The kind of port, for the key of the handshake."""
 
-VERSION = 3
+VERSION = 4
 MAX_REQUEST_BYTES = 16 * 2**20
 MAX_FRAME_BYTES = 32 * 2**20
 """A frame to the clients contains what one client has sent, so it must be larger than a request."""
@@ -56,6 +57,23 @@ EVENT_BYTES = 500
 _Text = Annotated[str, Meta(max_length=4096)]
 _Count = Annotated[int, Meta(ge=0)]
 _Lease = tuple[_Text, _Count]
+"""The node and the incarnation of a lease."""
+
+_ARGUMENTS: dict[str, Any] = {
+    "register": tuple[_Text, _Count, _Text, _Text, _Text, int | None, _Text],
+    "keep_alive": tuple[_Lease],
+    "leave": tuple[_Lease, bool],
+    "expel": tuple[_Lease, int | None, _Text, _Count, bool],
+    "campaign": tuple[_Lease],
+    "withdraw": tuple[_Count],  # the id of the request that has begun the campaign
+    "resign": tuple[_Lease, int],
+    "report": tuple[_Lease, codec.Reports],
+    "advise": tuple[_Lease, Event],
+    "forget": tuple[_Lease, int],
+    "write": tuple[_Lease, int, Record],
+}
+"""The only methods of `JobStore` that a client may call, each with the types of its arguments in
+their order. The server adds the time and the owner of a lease, which a client must not choose."""
 
 
 class TcpMessage(msgspec.Struct, frozen=True, tag=True, tag_field="type"):
@@ -90,78 +108,16 @@ class Ping(TcpMessage, frozen=True):
 
 
 class Request(TcpMessage, frozen=True):
-    """Base class of the messages that the server answers, with the same id.
+    """A call of a method of the store. The server answers it with the same id.
 
-    The ids of a session increase.
+    Attributes:
+        id: increases within a session.
+        arguments: a tuple with the types that `_ARGUMENTS` has for the method.
     """
 
     id: _Count
-
-
-class RegisterRequest(Request, frozen=True):
-    """token: see JobStore.register."""
-
-    node: _Text
-    num_slots: _Count
-    address: _Text
-    identity: _Text
-    role: _Text
-    evict: int | None
-    token: _Text
-
-
-class KeepAliveRequest(Request, frozen=True):
-    lease: _Lease
-
-
-class LeaveRequest(Request, frozen=True):
-    lease: _Lease
-    certain: bool
-
-
-class ExpelRequest(Request, frozen=True):
-    lease: _Lease
-    term: int | None
-    target: _Lease
-    certain: bool
-
-
-class CampaignRequest(Request, frozen=True):
-    lease: _Lease
-
-
-class WithdrawRequest(Request, frozen=True):
-    """End the campaign with this id, and give up the leadership if the campaign has won it."""
-
-    campaign: _Count
-
-
-class ResignRequest(Request, frozen=True):
-    lease: _Lease
-    term: int
-
-
-class ReportRequest(Request, frozen=True):
-    lease: _Lease
-    reports: bytes
-
-
-class AdviseRequest(Request, frozen=True):
-    """See Rendezvous.advise. `reports` has a single report, with the number 0."""
-
-    lease: _Lease
-    reports: bytes
-
-
-class ForgetRequest(Request, frozen=True):
-    lease: _Lease
-    up_to: int
-
-
-class WriteRequest(Request, frozen=True):
-    lease: _Lease
-    term: int
-    record: bytes
+    method: _Text
+    arguments: bytes
 
 
 class BeginWatch(TcpMessage, frozen=True):
@@ -210,7 +166,7 @@ class Pong(TcpMessage, frozen=True):
 class Done(TcpMessage, frozen=True):
     """A request was carried out.
 
-    value: the incarnation after `RegisterRequest`, the term after `CampaignRequest`, otherwise 0.
+    value: the incarnation after `register`, the term after `campaign`, otherwise 0.
     """
 
     id: _Count
@@ -259,22 +215,7 @@ class TooOld(TcpMessage, frozen=True):
     watch: _Count
 
 
-FromClient = Union[
-    Ping,
-    RegisterRequest,
-    KeepAliveRequest,
-    LeaveRequest,
-    ExpelRequest,
-    CampaignRequest,
-    WithdrawRequest,
-    ResignRequest,
-    ReportRequest,
-    AdviseRequest,
-    ForgetRequest,
-    WriteRequest,
-    BeginWatch,
-    EndWatch,
-]
+FromClient = Union[Ping, Request, BeginWatch, EndWatch]
 FromServer = Union[Pong, Done, ErrorReply, Present, News, TooOld]
 
 _encoder = msgspec.msgpack.Encoder()
@@ -282,6 +223,7 @@ _hello = msgspec.msgpack.Decoder(Hello)
 _answer_to_hello = msgspec.msgpack.Decoder(Union[Welcome, Unwelcome])
 _from_client = msgspec.msgpack.Decoder(FromClient)
 _from_server = msgspec.msgpack.Decoder(FromServer)
+_arguments = {method: msgspec.msgpack.Decoder(types) for method, types in _ARGUMENTS.items()}
 
 
 def frame(message: TcpMessage, limit_bytes: int = MAX_FRAME_BYTES) -> bytes:
@@ -321,6 +263,15 @@ def decode_from_server(body: bytes) -> FromServer:
     return _decoded(_from_server, body)  # type: ignore[no-any-return]
 
 
+def decode_arguments(request: Request) -> Sequence[Any]:
+    """Return the arguments. Raise WireError if they are invalid, or if the method is unknown."""
+    if request.method not in _arguments:
+        raise WireError(f"a client cannot call {request.method!r}")
+    max_bytes = codec.MAX_UNPACKED_BYTES if request.method == "write" else codec.MAX_REPORTS_BYTES
+    what = f"the arguments of {request.method}"
+    return codec.unpack(request.arguments, _arguments[request.method], what, max_bytes)  # type: ignore[no-any-return]
+
+
 def _decoded(decoder: msgspec.msgpack.Decoder[Any], body: bytes) -> Any:
     try:
         return decoder.decode(body)
@@ -352,14 +303,6 @@ async def within(bound_s: float, work: Coroutine[Any, Any, _Result]) -> _Result:
 
 
 # ---------------------------------------------------------------- changes
-
-
-def decode_report(reports: bytes) -> tuple[int, Any]:
-    """Return the number and the event of a single report. Raise WireError if it is invalid."""
-    known = codec.decode_reports(reports)
-    if len(known) != 1:
-        raise WireError(f"{len(known)} reports where one was expected")
-    return known[0]
 
 
 def num_bytes_of(event: Event) -> int:
@@ -404,7 +347,3 @@ def to_error(refused: ErrorReply) -> RendezvousError:
             refused.message, incarnation=refused.incarnation, identity=refused.identity
         )
     return _ERRORS[refused.error](refused.message, generation=refused.generation)
-
-
-def lease_of(named: tuple[str, int], ttl_s: float | None) -> Lease:
-    return Lease(named[0], named[1], ttl_s)

@@ -446,83 +446,57 @@ class _Client:
                 self._begin_watch(message)
             case tcp.EndWatch(watch):
                 self._positions.pop(watch, None)
-            case tcp.CampaignRequest():
-                self._campaign(message)
-            case _:
+            case tcp.Request(request_id, method):
                 try:
-                    value = self._carry_out(message)
+                    value = self._carry_out(request_id, method, tcp.decode_arguments(message))
                 except RendezvousError as error:
-                    self._answer(tcp.refusal(message.id, error))
+                    self._answer(tcp.refusal(request_id, error))
                 else:
-                    self._answer(tcp.Done(message.id, value))
+                    if value is not None:
+                        self._answer(tcp.Done(request_id, value))
 
-    def _carry_out(self, request: tcp.Request) -> int:
-        """Carry out a request. Return the value for its answer. Raise RendezvousError or
-        WireError."""
+    def _carry_out(self, request_id: int, method: str, arguments: Sequence[Any]) -> int | None:
+        """Call a method of the store. Return the value for the answer, or None if the method sends
+        the answer itself. Raise RendezvousError if the store refuses the call."""
         store = self._store
-        match request:
-            case tcp.RegisterRequest(_, node, num_slots, address, identity, role, evict, token):
-                lease = store.register(
-                    node,
-                    num_slots,
-                    address=address,
-                    identity=identity,
-                    role=role,
-                    evict=evict,
-                    owner=self.name,
-                    token=token,
-                    now_s=self.heard_s,
-                )
-                return lease.incarnation
-            case tcp.KeepAliveRequest(_, lease):
-                store.keep_alive(self._lease(lease), self.heard_s)
-            case tcp.LeaveRequest(_, lease, certain):
-                store.leave(self._lease(lease), certain=certain)
-            case tcp.ExpelRequest(_, lease, term, (node, incarnation), certain):
-                store.expel(self._lease(lease), term, node, incarnation, certain=certain)
-            case tcp.WithdrawRequest(_, campaign):
+        match method:
+            case "register":
+                return store.register(*arguments, owner=self.name, now_s=self.heard_s).incarnation
+            case "keep_alive":
+                store.keep_alive(self._lease(arguments[0]), self.heard_s)
+            case "campaign":
+                self._campaign(request_id, self._lease(arguments[0]))
+                return None
+            case "withdraw":
                 assert self.session is not None
-                candidacy = self.session.candidacies.pop(campaign, None)
+                candidacy = self.session.candidacies.pop(arguments[0], None)
                 if candidacy is not None:
                     store.withdraw(candidacy)
-            case tcp.ResignRequest(_, lease, term):
-                store.resign(self._lease(lease), term)
-            case tcp.ReportRequest(_, lease, reports):
-                store.report(self._lease(lease), codec.decode_reports(reports))
-            case tcp.AdviseRequest(_, lease, reports):
-                store.advise(self._lease(lease), tcp.decode_report(reports)[1])
-            case tcp.ForgetRequest(_, lease, up_to):
-                store.forget(self._lease(lease), up_to)
-            case tcp.WriteRequest(_, lease, term, record):
-                store.write(self._lease(lease), term, codec.decode(record))
+            case _:  # `decode_arguments` has refused every method that a client may not call
+                getattr(store, method)(self._lease(arguments[0]), *arguments[1:])
         return 0
 
-    def _campaign(self, request: tcp.CampaignRequest) -> None:
+    def _campaign(self, request_id: int, lease: Lease) -> None:
+        """Begin a campaign, and answer the request when the campaign has ended."""
         session, store = self.session, self._store
         assert session is not None
-        for request_id, known in list(session.candidacies.items()):
-            if known.term is None or store.leads(known.lease, known.term):
-                continue
-            del session.candidacies[request_id]
-        again = session.candidacies.get(request.id)
+        for number, known in list(session.candidacies.items()):
+            if known.term is not None and not store.leads(known.lease, known.term):
+                del session.candidacies[number]
+        again = session.candidacies.get(request_id)
         # The answer was lost with an old connection.
         if again is not None and again.term is not None:
-            self._answer(tcp.Done(request.id, again.term))
+            self._answer(tcp.Done(request_id, again.term))
             return
 
         def answer(result: int | RendezvousError) -> None:
             if isinstance(result, int):
-                self._answer(tcp.Done(request.id, result))
+                self._answer(tcp.Done(request_id, result))
             else:
-                session.candidacies.pop(request.id, None)
-                self._answer(tcp.refusal(request.id, result))
+                session.candidacies.pop(request_id, None)
+                self._answer(tcp.refusal(request_id, result))
 
-        try:
-            candidacy = store.campaign(self._lease(request.lease), answer)
-        except RendezvousError as error:
-            answer(error)
-        else:
-            session.candidacies[request.id] = candidacy
+        session.candidacies[request_id] = store.campaign(lease, answer)
 
     def _lease(self, named: tuple[str, int]) -> Lease:
         """Return the lease that a request names.
@@ -534,7 +508,7 @@ class _Client:
         Raises:
             LeaseLost: another session has registered this lease.
         """
-        lease = tcp.lease_of(named, self._store.ttl_s)
+        lease = Lease(*named, self._store.ttl_s)
         self._store.check_owner(lease, self.name)
         return lease
 

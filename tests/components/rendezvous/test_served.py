@@ -662,6 +662,10 @@ def hello(**changes: Any) -> bytes:
     return tcp.frame(tcp.Hello(**{**fields, **changes}))
 
 
+def request(method: str, *arguments: object) -> bytes:
+    return tcp.frame(tcp.Request(1, method, codec.encode(arguments)))
+
+
 async def introduced(port: int, run_id: str = "job") -> Connected:
     """A connection after the handshake."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -675,9 +679,9 @@ def test_garbage_at_the_port_disturbs_nobody() -> None:
         return len(body).to_bytes(4, "big") + body
 
     dice = random.Random(3)
-    register = tcp.frame(tcp.RegisterRequest(1, "x", 1, "", "", "", None, ""))
-    report = tcp.frame(tcp.ReportRequest(2, ("x", 1), b"1\x80"))
-    write = tcp.frame(tcp.WriteRequest(2, ("x", 1), 1, b"2zlib?"))
+    register = request("register", "x", 1, "", "", "", None, "")
+    report = tcp.frame(tcp.Request(2, "report", b"1\x80"))
+    write = tcp.frame(tcp.Request(2, "write", b"2zlib?"))
     from_strangers = [
         b"",
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -703,10 +707,7 @@ def test_garbage_at_the_port_disturbs_nobody() -> None:
         hello() + tcp.frame(tcp.BeginWatch(1, 10**9)),
         hello() + tcp.frame(tcp.BeginWatch(1, -7)),
         hello() + hello(),
-        hello()
-        + tcp.frame(tcp.WithdrawRequest(7, 8))
-        + tcp.frame(tcp.EndWatch(5))
-        + framed(b"\x00"),
+        hello() + request("withdraw", 8) + tcp.frame(tcp.EndWatch(5)) + framed(b"\x00"),
         *(hello() + framed(dice.randbytes(dice.randrange(1, 200))) for _ in range(50)),
     ]
 
@@ -744,6 +745,36 @@ async def by_hand(port: int, **changes: Any) -> AsyncIterator[asyncio.StreamRead
         yield reader
     finally:
         writer.transport.abort()
+
+
+@pytest.mark.security
+def test_a_request_outside_the_protocol_ends_the_connection() -> None:
+    """A request names a method of the store, but only the listed methods and types are accepted."""
+    large = ev.WorkerExited(Worker("n0", 1), 1, note="x" * codec.MAX_REPORTS_BYTES)
+    lease = ("n0", 1)
+    invalid = [
+        request("expire", 1e12),
+        request("check_owner", lease, "s"),
+        request("keep_alive", lease, 1e12),
+        request("leave", lease),
+        request("leave", lease, 1),
+        request("register", "x" * 5000, 1, "", "", "", None, ""),
+        request("write", lease, 1, rdzv.NodeGone("n0", 1)),
+        request("advise", lease, rdzv.Closed("over")),
+        request("report", lease, [(1, large)]),
+    ]
+
+    async def test() -> None:
+        async with served() as arena:
+            for attempt, said in enumerate(invalid):
+                async with by_hand(arena.server.port, attempt=attempt, said=said) as reader:
+                    await ended(reader)
+            valid = request("leave", lease, True)
+            async with by_hand(arena.server.port, attempt=len(invalid), said=valid) as reader:
+                await tcp.read_frame(reader)  # the answer to the hello
+                assert tcp.decode_from_server(await tcp.read_frame(reader)) == tcp.Done(1)
+
+    run(test())
 
 
 def test_an_old_connection_does_not_displace_a_newer_one() -> None:
