@@ -23,7 +23,7 @@ import psutil
 from common import WORKLOAD, command_of, environment
 
 from resilient.control.events import StartWorker, WorkerReady
-from resilient.report import find_journal, read_journal
+from resilient.report.journal import find_journal, read_journal
 
 NUM_RANKS = 4
 TOGETHER_MB, SPARE_MB = 600, 150

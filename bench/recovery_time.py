@@ -19,7 +19,8 @@ from pathlib import Path
 
 from common import WORKLOAD, command_of, logged_steps, remove, run
 
-from resilient.report import find_journal, read_journal, summarize
+from resilient.report.journal import find_journal, read_journal
+from resilient.report.summary import summarize
 
 NUM_RANKS = 4
 KILL_STEP = 40

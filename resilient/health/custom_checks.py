@@ -16,20 +16,24 @@ from __future__ import annotations
 import contextlib
 import importlib
 import importlib.metadata
-import json
 import os
+import re
 import selectors
 import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Sequence
+from concurrent.futures import Future
+from dataclasses import replace
 from typing import Any
+
+import msgspec
 
 from resilient.errors import ConfigError
 from resilient.health.checks import Check, Verdict
 from resilient.health.probes import subprocess_guard
+from resilient.health.threads import in_thread
 
 GROUP = "resilient.health"
 TIMEOUT_S = 10.0
@@ -53,36 +57,15 @@ def refuse(what: str) -> None:
     if is_script(what):
         if not os.access(what, os.X_OK) or not os.path.isfile(what):
             raise ConfigError(f"--health-check {what}: there is no executable file with this path")
-    elif what.count(":") != 1 or not all(part.isidentifier() for part in _parts(what)):
+    elif what.count(":") != 1 or not all(map(str.isidentifier, re.split("[:.]", what))):
         raise ConfigError(
             f"--health-check {what!r}: must be module:function, or a script like ./script"
         )
 
 
-def _parts(what: str) -> list[str]:
-    return what.replace(":", ".").split(".")
-
-
-class Run:
-    """A running check. `result` waits for its end.
-
-    Each check has a thread, so its time limit counts from its own start, and not from the call of
-    `result`.
-    """
-
-    def __init__(self, what: str, timeout_s: float = TIMEOUT_S) -> None:
-        self._checks: list[Check] = []
-        self._thread = threading.Thread(
-            target=self._run, args=(what, timeout_s), name="resilient-own-check", daemon=True
-        )
-        self._thread.start()
-
-    def _run(self, what: str, timeout_s: float) -> None:
-        self._checks = _run(what, timeout_s)
-
-    def result(self) -> list[Check]:
-        self._thread.join()
-        return self._checks
+def start(what: str, timeout_s: float = TIMEOUT_S) -> Future[list[Check]]:
+    """Start a check. Its time limit counts from now, and not from the wait for its result."""
+    return in_thread(_run, what, timeout_s)
 
 
 def _run(what: str, timeout_s: float) -> list[Check]:
@@ -166,12 +149,9 @@ def _shorten(text: bytes) -> bytes:
 def _read(name: str, out: str) -> list[Check]:
     """Return the checks that a function has returned. They are in the last line of the output."""
     try:
-        answer = json.loads(out.splitlines()[-1])
-        return [
-            Check(str(n or name), str(reading), Verdict(verdict), str(reason), slot)
-            for n, reading, verdict, reason, slot in answer
-        ]
-    except (ValueError, TypeError, IndexError) as error:
+        checks = msgspec.json.decode(out.strip().rpartition("\n")[2], type=list[Check])
+        return [replace(check, name=check.name or name) for check in checks]
+    except msgspec.DecodeError as error:
         why = f"the output of the check is invalid: {error}"
         return [Check(name, "no answer", Verdict.UNKNOWN, why)]
 
@@ -190,7 +170,7 @@ def _checks_of(answer: Any) -> list[Check]:
     checks = list(answer)
     if not all(isinstance(check, Check) for check in checks):
         raise TypeError("the check must return a bool, a text, or Check objects")
-    return checks
+    return [replace(check, reading=str(check.reading)) for check in checks]  # it may be a number
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -198,8 +178,7 @@ def main(arguments: Sequence[str]) -> int:
     module, _, function = arguments[0].partition(":")
     sys.path.insert(0, os.getcwd())
     checks = _checks_of(getattr(importlib.import_module(module), function)())
-    answer = [[c.name, c.reading, c.verdict.value, c.reason, c.slot] for c in checks]
-    print(json.dumps(answer))
+    print(msgspec.json.encode(checks).decode())
     return 0
 
 

@@ -7,7 +7,6 @@ import argparse
 import json
 import shutil
 import sys
-import threading
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -23,6 +22,7 @@ from resilient.health.checks import Check, StressResult, Verdict, is_fit, judge_
 from resilient.health.gpu import gpu_checks
 from resilient.health.host import read_host
 from resilient.health.host_verdicts import judge
+from resilient.health.threads import in_thread
 
 _STYLES = {
     Verdict.OK: "green",
@@ -69,13 +69,13 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     doctor.set_defaults(command=_doctor)
 
 
-def check_node(checkpoint_dir: str = "", own_checks: Sequence[str] = ()) -> list[Check]:
+def check_node(checkpoint_dir: str, own_checks: Sequence[str]) -> list[Check]:
     """Run all checks at the same time. Raise ConfigError if one of `own_checks` cannot be a
     check."""
     whats = [*own_checks, *custom_checks.entry_points()]
     for what in own_checks:
         custom_checks.refuse(what)
-    runs = [custom_checks.Run(what) for what in whats]
+    runs = [custom_checks.start(what) for what in whats]
     before = read_host()
     checks = gpu_checks()
     time.sleep(WATCH_S)
@@ -93,17 +93,11 @@ def stress_node(seconds: float) -> list[Check]:
 def stress_devices(devices: Sequence[str], seconds: float) -> list[Check]:
     """Run the stress test on these devices at the same time, with one process for each."""
     slots = {device: None if device == "cpu" else index for index, device in enumerate(devices)}
-    answers: dict[str, StressResult | Check] = {}
-
-    def run(device: str) -> None:
-        answers[device] = _ask_probe([device, str(seconds)], StressResult, seconds, slots[device])
-
-    # Unlike the threads of an executor, these do not delay the exit after Ctrl-C.
-    threads = [threading.Thread(target=run, args=(device,), daemon=True) for device in devices]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    runs = {
+        device: in_thread(_ask_probe, [device, str(seconds)], StressResult, seconds, slot)
+        for device, slot in slots.items()
+    }
+    answers = {device: run.result() for device, run in runs.items()}
     results = [answer for answer in answers.values() if isinstance(answer, StressResult)]
     checks = []
     for device, slot in slots.items():
@@ -139,17 +133,7 @@ def _doctor(arguments: argparse.Namespace) -> int:
     if seconds is not None:
         checks += stress_node(seconds)
     if arguments.json:
-        as_json = [
-            {
-                "name": check.name,
-                "reading": check.reading,
-                "verdict": check.verdict.value,
-                "reason": check.reason,
-                "slot": check.slot,
-            }
-            for check in checks
-        ]
-        print(json.dumps(as_json, indent=1))
+        print(json.dumps(msgspec.to_builtins(checks), indent=1))
     else:
         _print(checks)
     return 0 if is_fit(checks) else 1

@@ -53,8 +53,7 @@ class Device:
         other_bytes: memory of processes that do not belong to this job.
         temperature_c, slowdown_c: the temperature, and the one at which the hardware slows down.
         is_busy: the device computes something.
-        mig: whether the device is partitioned.
-        instances: the UUIDs of its partitions.
+        instances: the UUIDs of its partitions (MIG).
         xids: error codes that were reported since the last reading.
         lost_links, new_link_errors: changes since the last reading. `since` computes them.
     """
@@ -81,7 +80,6 @@ class Device:
     temperature_c: int | None = None
     slowdown_c: int | None = None
     is_busy: bool | None = None
-    mig: bool | None = None
     instances: tuple[str, ...] = ()
     xids: tuple[int, ...] = ()
     lost_links: tuple[str, ...] = ()

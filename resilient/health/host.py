@@ -11,9 +11,9 @@ import errno
 import os
 import resource
 import secrets
-import threading
+import shutil
 import time
-from collections.abc import Callable
+from concurrent import futures
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from resilient.health.host_verdicts import Disk, Host, Nic
+from resilient.health.threads import in_thread
 
 TIMEOUT_S = 1.5
 
@@ -36,52 +37,15 @@ def read_host(
     writes: test whether the checkpoint directory can be written to, and create it if necessary.
     This must be False while a job runs, because thousands of nodes may have the same directory.
     """
-    readers: dict[str, Callable[[], dict[str, Any]]] = {
-        "memory": _memory,
-        "oom": lambda: {"oom_kills": num_oom_kills()},
-        "load": _load,
-        "shm": _shm,
-        "limits": _limits,
-        "clock": lambda: {"wall_ahead_s": time.time() - time.monotonic()},
-        "nics": _nics,
-        "thermal": _thermal,
-    }
-    if checkpoint_dir:
-        readers["disk"] = lambda: {"disk": _disk(checkpoint_dir, writes)}
-    found = _all_at_once(readers, timeout_s)
-    if checkpoint_dir:
-        found.setdefault("disk", Disk(checkpoint_dir, is_needed=writes))
-    return Host(**found)
-
-
-def _all_at_once(
-    readers: dict[str, Callable[[], dict[str, Any]]], timeout_s: float
-) -> dict[str, Any]:
+    readers = [_memory, _oom, _load, _shm, _limits, _clock, _nics, _thermal]
     found: dict[str, Any] = {}
-    lock = threading.Lock()
-    ended = False
-
-    def run(read: Callable[[], dict[str, Any]]) -> None:
-        try:
-            fields = read()
-        except Exception:
-            return  # the value is missing in the result
-        with lock:
-            if not ended:
-                found.update(fields)
-
-    threads = [
-        threading.Thread(target=run, args=(read,), name=f"resilient-health-{name}", daemon=True)
-        for name, read in readers.items()
-    ]
-    for thread in threads:
-        thread.start()
-    deadline_s = time.monotonic() + timeout_s
-    for thread in threads:
-        thread.join(max(0.0, deadline_s - time.monotonic()))
-    with lock:
-        ended = True
-        return dict(found)
+    if checkpoint_dir:
+        readers.append(lambda: {"disk": _disk(checkpoint_dir, writes)})
+        found["disk"] = Disk(checkpoint_dir, is_needed=writes)  # stays if there is no answer
+    for reading in futures.wait([in_thread(read) for read in readers], timeout_s).done:
+        if reading.exception() is None:
+            found.update(reading.result())
+    return Host(**found)
 
 
 def free_memory_bytes() -> int:
@@ -147,11 +111,11 @@ def _cgroups(controller: str, pid: str) -> list[Cgroup]:
     return []
 
 
-def num_oom_kills(pid: str = "self") -> int | None:
+def num_oom_kills() -> int | None:
     """Return how often the kernel has killed a process for lack of memory in the cgroup of this
     process."""
     try:
-        groups = memory_cgroups(pid)
+        groups = memory_cgroups()
     except OSError:
         return None
     for group in groups:
@@ -160,6 +124,14 @@ def num_oom_kills(pid: str = "self") -> int | None:
         if found is not None:
             return found
     return None
+
+
+def _oom() -> dict[str, Any]:
+    return {"oom_kills": num_oom_kills()}
+
+
+def _clock() -> dict[str, Any]:
+    return {"wall_ahead_s": time.time() - time.monotonic()}
 
 
 def _load() -> dict[str, Any]:
@@ -171,11 +143,8 @@ def _load() -> dict[str, Any]:
 
 
 def _shm() -> dict[str, Any]:
-    status = os.statvfs("/dev/shm")
-    return {
-        "shm_bytes": status.f_blocks * status.f_frsize,
-        "shm_free_bytes": status.f_bavail * status.f_frsize,
-    }
+    usage = shutil.disk_usage("/dev/shm")
+    return {"shm_bytes": usage.total, "shm_free_bytes": usage.free}
 
 
 def _limits() -> dict[str, Any]:
@@ -230,12 +199,9 @@ def _disk(directory: str, writes: bool) -> Disk:
     try:
         Path(directory).mkdir(parents=True, exist_ok=True)
         try:
-            fd = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-            try:
-                os.write(fd, b"\0" * 4096)
-                os.fsync(fd)
-            finally:
-                os.close(fd)
+            with probe.open("xb", buffering=0) as file:
+                file.write(bytes(4096))
+                os.fsync(file)
         finally:
             probe.unlink(missing_ok=True)
     except OSError as error:
@@ -250,8 +216,7 @@ def _space(directory: str) -> Disk:
     except OSError as error:
         return Disk(directory, error=error.strerror or str(error), is_needed=False)
     why = os.strerror(errno.EROFS) if status.f_flag & os.ST_RDONLY else ""
-    free, total = status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
-    return Disk(directory, free, total, error=why, is_needed=False)
+    return Disk(directory, status.f_bavail * status.f_frsize, error=why, is_needed=False)
 
 
 def _number(path: Path) -> int | None:

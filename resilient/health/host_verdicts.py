@@ -8,12 +8,21 @@ last reading counts.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from resilient.health.checks import Check, Verdict
 
 GIB = 1 << 30
+
+# Beyond these limits, a check warns or excludes the host.
+MEMORY_WARN, MEMORY_LEAST = 0.05, 0.01  # free memory, as a part of all memory
+LOAD_WARN = 4.0  # runnable tasks for each processor
+DISK_WARN_BYTES = GIB  # free space for checkpoints
+WRITE_WARN_S = 1.0  # the time of the write test
+SHM_WARN_BYTES = GIB // 4  # free space in /dev/shm, through which data workers pass their batches
+LIMIT_WARN = 1024  # the number of files, and of processes, that the process may have
+CLOCK_WARN_S = 1.0  # the jump of the wall clock between two readings
+NIC_WARN = 100  # new errors of an interface between two readings
 
 
 @dataclass(frozen=True)
@@ -21,7 +30,7 @@ class Disk:
     """The file system of the checkpoint directory.
 
     Attributes:
-        free_bytes, total_bytes: its free and its total size.
+        free_bytes: its free space.
         write_s: the time to write, sync and remove a small file; None: not tried.
         error: why no file can be written; "" if it can. If both this and free_bytes are missing,
             the file system has not answered in time.
@@ -31,7 +40,6 @@ class Disk:
 
     path: str
     free_bytes: int | None = None
-    total_bytes: int | None = None
     write_s: float | None = None
     error: str = ""
     is_needed: bool = True
@@ -87,64 +95,44 @@ class Host:
     throttles: int | None = None
 
 
-@dataclass(frozen=True)
-class HostLimits:
-    """The limits beyond which a check warns or excludes the host.
-
-    Attributes:
-        memory_warn, memory_least: free memory, as a part of all memory.
-        load_warn: runnable tasks for each processor.
-        disk_warn_bytes: free space for checkpoints.
-        write_warn_s: the time of the write test.
-        shm_warn_bytes: free space in /dev/shm, through which data workers pass their batches.
-        files_warn, processes_warn: the limits of the process.
-        clock_warn_s: the jump of the wall clock between two readings.
-        nic_warn: new errors of an interface between two readings.
-    """
-
-    memory_warn: float = 0.05
-    memory_least: float = 0.01
-    load_warn: float = 4.0
-    disk_warn_bytes: int = GIB
-    write_warn_s: float = 1.0
-    shm_warn_bytes: int = GIB // 4
-    files_warn: int = 1024
-    processes_warn: int = 1024
-    clock_warn_s: float = 1.0
-    nic_warn: int = 100
-
-
-def judge(host: Host, before: Host | None = None, limits: HostLimits | None = None) -> list[Check]:
+def judge(host: Host, before: Host | None = None) -> list[Check]:
     """Return all checks of a host, in a fixed order.
 
     Args:
         before: the last reading. Without it, the numbers that only increase are not judged.
     """
-    limits = limits or HostLimits()
-    return [check(host, before or host, limits) for check in _CHECKS if _is_asked(check, host)]
+    before = before or host
+    more_processes = "ulimit -u, or the container's limit of processes"
+    return [
+        _memory(host),
+        _oom(host, before),
+        _load(host),
+        *([] if host.disk is None else [_disk(host.disk)]),
+        _shm(host),
+        _limit("files", host.max_files, "ulimit -n 65536"),
+        _limit("processes", host.max_processes, more_processes),
+        _clock(host, before),
+        _nics(host, before),
+        _thermal(host, before),
+    ]
 
 
-def _is_asked(check: _Rule, host: Host) -> bool:
-    """Return whether the check applies: without a checkpoint directory, the disk is not checked."""
-    return check is not _disk or host.disk is not None
-
-
-def _memory(host: Host, before: Host, limits: HostLimits) -> Check:
+def _memory(host: Host) -> Check:
     total, free = host.memory_bytes, host.memory_free_bytes
     if not total or free is None:
         return _unknown("host.memory")
     share = free / total
     reading = f"{_size(free)} of {_size(total)} free"
-    if share < limits.memory_least:
+    if share < MEMORY_LEAST:
         why = "the kernel is about to kill a process: give the job more memory, or let it use less"
         return Check("host.memory", reading, Verdict.EXCLUDE, why)
-    if share < limits.memory_warn:
+    if share < MEMORY_WARN:
         why = "the kernel may soon kill a process: find out which one uses more and more memory"
         return Check("host.memory", reading, Verdict.WARN, why)
     return Check("host.memory", reading, Verdict.OK)
 
 
-def _oom(host: Host, before: Host, limits: HostLimits) -> Check:
+def _oom(host: Host, before: Host) -> Check:
     now, then = host.oom_kills, before.oom_kills
     if now is None:
         return _unknown("host.oom")
@@ -155,11 +143,11 @@ def _oom(host: Host, before: Host, limits: HostLimits) -> Check:
     return Check("host.oom", reading, Verdict.OK)
 
 
-def _load(host: Host, before: Host, limits: HostLimits) -> Check:
+def _load(host: Host) -> Check:
     if host.load is None or not host.num_cpus:
         return _unknown("host.load")
     reading = f"{host.load:.1f} on {host.num_cpus} processors"
-    if host.load > limits.load_warn * host.num_cpus:
+    if host.load > LOAD_WARN * host.num_cpus:
         why = "ranks wait for a processor: end other programs, or use fewer ranks or data workers"
         if not host.is_single_threaded:
             why += ", or set OMP_NUM_THREADS=1"
@@ -167,9 +155,7 @@ def _load(host: Host, before: Host, limits: HostLimits) -> Check:
     return Check("host.load", reading, Verdict.OK)
 
 
-def _disk(host: Host, before: Host, limits: HostLimits) -> Check:
-    disk = host.disk
-    assert disk is not None
+def _disk(disk: Disk) -> Check:
     if disk.error:
         reading = f"{disk.path}: {disk.error}"
         if disk.is_needed:
@@ -183,56 +169,48 @@ def _disk(host: Host, before: Host, limits: HostLimits) -> Check:
     reading = f"{disk.path}: {_size(disk.free_bytes)} free"
     if disk.write_s is not None:
         reading += f", written in {disk.write_s * 1000:.0f} ms"
-    if disk.free_bytes < limits.disk_warn_bytes:
+    if disk.free_bytes < DISK_WARN_BYTES:
         why = "the next checkpoints may not fit: remove old ones"
         return Check("host.disk", reading, Verdict.WARN, why)
-    if disk.write_s is not None and disk.write_s > limits.write_warn_s:
+    if disk.write_s is not None and disk.write_s > WRITE_WARN_S:
         return Check("host.disk", reading, Verdict.WARN, "it is slow: checkpoints will be late")
     return Check("host.disk", reading, Verdict.OK)
 
 
-def _shm(host: Host, before: Host, limits: HostLimits) -> Check:
+def _shm(host: Host) -> Check:
     total, free = host.shm_bytes, host.shm_free_bytes
     if total is None or free is None:
         return _unknown("host.shm")
     reading = f"{_size(free)} of {_size(total)} free"
-    if free < limits.shm_warn_bytes:
+    if free < SHM_WARN_BYTES:
         why = "data workers pass batches through /dev/shm, and die of a bus error if it is full: "
         why += "enlarge it (docker run --shm-size, or a memory volume)"
         return Check("host.shm", reading, Verdict.WARN, why)
     return Check("host.shm", reading, Verdict.OK)
 
 
-def _limits(name: str, what: str, number: int | None, least: int, remedy: str) -> Check:
+def _limit(what: str, number: int | None, remedy: str) -> Check:
+    name = f"host.{what}"
     if number is None:
         return _unknown(name)
     reading = "no limit" if number < 0 else f"{number} {what}"
-    if 0 <= number < least:
+    if 0 <= number < LIMIT_WARN:
         return Check(name, reading, Verdict.WARN, f"a job needs more: {remedy}")
     return Check(name, reading, Verdict.OK)
 
 
-def _files(host: Host, before: Host, limits: HostLimits) -> Check:
-    return _limits("host.files", "files", host.max_files, limits.files_warn, "ulimit -n 65536")
-
-
-def _processes(host: Host, before: Host, limits: HostLimits) -> Check:
-    remedy = "ulimit -u, or the container's limit of processes"
-    return _limits("host.processes", "processes", host.max_processes, limits.processes_warn, remedy)
-
-
-def _clock(host: Host, before: Host, limits: HostLimits) -> Check:
+def _clock(host: Host, before: Host) -> Check:
     if host.wall_ahead_s is None or before.wall_ahead_s is None:
         return _unknown("host.clock")
     jump_s = host.wall_ahead_s - before.wall_ahead_s
     reading = f"moved by {jump_s:+.3f} s"
-    if abs(jump_s) > limits.clock_warn_s:
+    if abs(jump_s) > CLOCK_WARN_S:
         why = "the wall clock has jumped, so the logs of the nodes differ: check the time service"
         return Check("host.clock", reading, Verdict.WARN, why)
     return Check("host.clock", reading, Verdict.OK)
 
 
-def _nics(host: Host, before: Host, limits: HostLimits) -> Check:
+def _nics(host: Host, before: Host) -> Check:
     if host.nics is None:
         return _unknown("host.network")
     there = {nic.name: nic for nic in host.nics}
@@ -244,13 +222,13 @@ def _nics(host: Host, before: Host, limits: HostLimits) -> Check:
             why = f"{then.name} {how}: look at its cable, switch and driver"
             return Check("host.network", reading, Verdict.WARN, why)
         new = 0 if nic is None else nic.errors - then.errors
-        if new >= limits.nic_warn:
+        if new >= NIC_WARN:
             why = f"{then.name} has {new} new errors: look at its cable and switch"
             return Check("host.network", reading, Verdict.WARN, why)
     return Check("host.network", reading, Verdict.OK)
 
 
-def _thermal(host: Host, before: Host, limits: HostLimits) -> Check:
+def _thermal(host: Host, before: Host) -> Check:
     now, then = host.throttles, before.throttles
     if now is None:
         return _unknown("host.thermal")
@@ -259,13 +237,6 @@ def _thermal(host: Host, before: Host, limits: HostLimits) -> Check:
         why = "processors were slowed down because of heat: look at the cooling"
         return Check("host.thermal", reading, Verdict.WARN, why)
     return Check("host.thermal", reading, Verdict.OK)
-
-
-_Rule = Callable[[Host, Host, HostLimits], Check]
-
-_CHECKS: tuple[_Rule, ...] = (
-    _memory, _oom, _load, _disk, _shm, _files, _processes, _clock, _nics, _thermal
-)  # fmt: skip
 
 
 def _unknown(name: str) -> Check:

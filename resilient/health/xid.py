@@ -55,20 +55,20 @@ _TABLE = (
     _reset(48, "memory held an error of two bits, which cannot be corrected"),
     _reset(61, "the GPU's microcontroller hit a breakpoint"),
     _reset(62, "the GPU's microcontroller halted"),
-    Xid(63, "a bad row of memory will be replaced at the next reset", "retry", Verdict.WARN),
+    _retry(63, "a bad row of memory will be replaced at the next reset"),
     _exclude(64, "a bad row of memory could not be replaced"),
     _retry(68, "the video decoder failed"),
     _retry(69, "a command was of the wrong class"),
     _reset(74, "an NVLink failed"),
     _exclude(79, "the GPU does not answer on the bus any more"),
-    Xid(92, "many errors of one bit in memory, each corrected", "retry", Verdict.WARN),
+    _retry(92, "many errors of one bit in memory, each corrected"),
     _retry(94, "memory held an error that cannot be corrected; only the process was hit"),
     _reset(95, "memory held an error that cannot be corrected and may have spread"),
     _reset(109, "switching to another process took too long"),
     _exclude(110, "the GPU reports a security fault"),
     _reset(119, "the GPU's system processor did not answer in time"),
     _reset(120, "the GPU's system processor failed"),
-    Xid(121, "the link to the processor corrected errors", "retry", Verdict.WARN),
+    _retry(121, "the link to the processor corrected errors"),
     _reset(136, "an NVLink could not be brought up"),
     _retry(137, "a peer's memory was accessed through NVLink without permission"),
     _reset(140, "memory held an error that was not recovered from"),
@@ -83,10 +83,10 @@ _TABLE = (
     _retry(148, "an NVLink had an error (NVLPW_CTRL)"),
     _reset(149, "an NVLink had an error, or went down (NETIR)"),
     _reset(150, "the NVLinks' management failed (MSE)"),
-    Xid(154, "the driver's advice on how to recover the GPU has changed", "retry", Verdict.WARN),
+    _retry(154, "the driver's advice on how to recover the GPU has changed"),
     _reset(155, "an NVLink's software failed"),
     _reset(156, "a part of the GPU was retired, and is replaced at the next reset"),
-    Xid(157, "a part of the GPU could not be retired", "retry", Verdict.WARN),
+    _retry(157, "a part of the GPU could not be retired"),
     _reset(158, "the GPU did not answer in time, for good"),
 )
 
@@ -96,4 +96,4 @@ XIDS = {xid.code: xid for xid in _TABLE}
 def xid(code: int) -> Xid:
     """Return what the code means. An unknown code is a warning, because the fault that follows
     shows whether the device can be used."""
-    return XIDS.get(code) or Xid(code, "not in our table", "retry", Verdict.WARN)
+    return XIDS.get(code) or _retry(code, "not in our table")

@@ -8,8 +8,11 @@ inside `optimizer.step()`.
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass
+import sys
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
 
 from resilient.errors import ConfigError
 
@@ -41,13 +44,13 @@ POINTS = (
 RAISING = ("raise", "lose-device", "out-of-memory")
 # No train function runs at these points, so none can raise.
 _OUTSIDE = ("joining", "stopping", "waiting")
-_KEYS = ("rank", "step", "generation", "at", "code", "seconds", "times")
 MAX_INJECTIONS = 62
 """The shared-memory page of a worker has one 64-bit word for the faults that have happened."""
 
+_Count = Annotated[int, Meta(ge=0)]
 
-@dataclass(frozen=True)
-class Injection:
+
+class Injection(msgspec.Struct, frozen=True):
     """One fault to inject.
 
     Attributes:
@@ -61,13 +64,13 @@ class Injection:
     """
 
     kind: str
-    rank: int | None = None
-    step: int | None = None
-    generation: int | None = None
+    rank: _Count | None = None
+    step: _Count | None = None
+    generation: _Count | None = None
     at: str = "batch"
-    code: int = 1
-    seconds: float | None = None
-    times: float = 1
+    code: Annotated[int, Meta(ge=0, le=255)] = 1
+    seconds: Annotated[float, Meta(ge=0, le=sys.float_info.max)] | None = None
+    times: Annotated[float, Meta(ge=1)] = 1
 
     def matches(self, point: str, *, rank: int, step: int, generation: int) -> bool:
         """Return whether the fault belongs to this occasion, without regard to how often it has
@@ -95,10 +98,12 @@ def parse(spec: str) -> Injection:
     if kind not in KINDS:
         raise ConfigError(f"--inject {spec!r}: unknown kind {kind!r}; kinds: {', '.join(KINDS)}")
     values: dict[str, str] = {}
+    keys = Injection.__struct_fields__[1:]
     for pair in rest.split(",") if rest else ():
         key, equals, value = pair.partition("=")
-        if key not in _KEYS or not equals:
-            raise ConfigError(f"--inject {spec!r}: {pair!r} is not KEY=VALUE; keys: {_KEYS_TEXT}")
+        if key not in keys or not equals:
+            known = ", ".join(keys)
+            raise ConfigError(f"--inject {spec!r}: {pair!r} is not KEY=VALUE; keys: {known}")
         if key in values:
             raise ConfigError(f"--inject {spec!r}: {key} is given twice")
         values[key] = value
@@ -109,45 +114,7 @@ def parse(spec: str) -> Injection:
         raise ConfigError(f"--inject {spec!r}: at={at}, no train function runs that could raise")
     if kind == "flip-bit" and at not in ("batch", "optimizer", "after-step"):
         raise ConfigError(f"--inject {spec!r}: flip-bit needs at=batch, optimizer or after-step")
-    seconds = _number(spec, values, "seconds")
-    times = _number(spec, values, "times")
-    injection = Injection(
-        kind=kind,
-        rank=_whole(spec, values, "rank"),
-        step=_whole(spec, values, "step"),
-        generation=_whole(spec, values, "generation"),
-        at=at,
-        code=_whole(spec, values, "code") or 0 if "code" in values else 1,
-        seconds=seconds,
-        times=1 if times is None else times,
-    )
-    if injection.code > 255 or injection.times < 1 or (seconds is not None and math.isinf(seconds)):
-        raise ConfigError(
-            f"--inject {spec!r}: code must be at most 255, times at least 1, and seconds finite"
-        )
-    return injection
-
-
-_KEYS_TEXT = ", ".join(_KEYS)
-
-
-def _whole(spec: str, values: dict[str, str], key: str) -> int | None:
-    text = values.get(key)
-    if text is None:
-        return None
-    if not (text.isascii() and text.isdigit()):
-        raise ConfigError(f"--inject {spec!r}: {key}={text} is not a whole number from 0")
-    return int(text)
-
-
-def _number(spec: str, values: dict[str, str], key: str) -> float | None:
-    text = values.get(key)
-    if text is None:
-        return None
     try:
-        number = float(text)
-    except ValueError:
-        number = math.nan
-    if not number >= 0:
-        raise ConfigError(f"--inject {spec!r}: {key}={text} is not a number from 0")
-    return number
+        return msgspec.convert({"kind": kind, **values}, Injection, strict=False)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"--inject {spec!r}: {error}. Numbers look like 2 or 0.5") from None

@@ -213,7 +213,7 @@ def decode_from_worker(data: bytes) -> FromWorker:
     """Return the message. Raise WireError if it is not one from a worker."""
     try:
         return _from_worker.decode(data)
-    except (msgspec.DecodeError, msgspec.ValidationError) as error:
+    except msgspec.DecodeError as error:
         raise WireError(f"not a message from a worker: {error}") from None
 
 
@@ -221,5 +221,5 @@ def decode_from_agent(data: bytes) -> FromAgent:
     """Return the message. Raise WireError if it is not one from an agent."""
     try:
         return _from_agent.decode(data)
-    except (msgspec.DecodeError, msgspec.ValidationError) as error:
+    except msgspec.DecodeError as error:
         raise WireError(f"not a message from an agent: {error}") from None

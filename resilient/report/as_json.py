@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from resilient.control.model import Fault
-from resilient.report.summary import Phases, Recovery, ScaleUp, Summary
+from resilient.report.summary import Recovery, Standstill, Summary
 from resilient.report.text import fault_text
 
 
@@ -39,9 +39,7 @@ def summary_to_json(summary: Summary) -> dict[str, Any]:
         "recoveries": [_recovery_to_json(stop, summary.began_s) for stop in summary.recoveries],
         "copies": {"disk": summary.persisted_step, "bucket": summary.bucket_step},
         "health": list(summary.health),
-        "scale_ups": [
-            _scale_up_to_json(scale_up, summary.began_s) for scale_up in summary.scale_ups
-        ],
+        "scale_ups": [_standstill_to_json(stop, summary.began_s) for stop in summary.scale_ups],
     }
 
 
@@ -49,31 +47,22 @@ def _recovery_to_json(recovery: Recovery, start_s: float) -> dict[str, Any]:
     return {
         "causes": [_fault_to_json(fault) for fault in recovery.causes],
         "num_collateral": len(recovery.collateral),
-        "step": recovery.step,
         "resume_step": recovery.resume_step,
-        "generation": recovery.generation,
-        "world_size": recovery.world_size,
         "restart": recovery.restart,
-        "began_s": recovery.began_s - start_s,
-        "total_s": recovery.total_s,
-        "phases_s": _phases_to_json(recovery.phases),
+        **_standstill_to_json(recovery, start_s),
     }
 
 
-def _scale_up_to_json(scale_up: ScaleUp, start_s: float) -> dict[str, Any]:
+def _standstill_to_json(stop: Standstill, start_s: float) -> dict[str, Any]:
     return {
-        "step": scale_up.step,
-        "generation": scale_up.generation,
-        "old_world_size": scale_up.old_world_size,
-        "world_size": scale_up.world_size,
-        "began_s": scale_up.began_s - start_s,
-        "total_s": scale_up.total_s,
-        "phases_s": _phases_to_json(scale_up.phases),
+        "step": stop.step,
+        "generation": stop.generation,
+        "old_world_size": stop.old_world_size,
+        "world_size": stop.world_size,
+        "began_s": stop.began_s - start_s,
+        "total_s": stop.total_s,
+        "phases_s": {name.removesuffix("_s"): span for name, span in asdict(stop.phases).items()},
     }
-
-
-def _phases_to_json(phases: Phases) -> dict[str, float | None]:
-    return {name.replace(" ", "_").replace("-", "_"): span_s for name, span_s in phases.items()}
 
 
 def _fault_to_json(fault: Fault | None) -> dict[str, Any] | None:

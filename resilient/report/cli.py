@@ -15,8 +15,8 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
+import msgspec
 import psutil
 
 from resilient.errors import ConfigError
@@ -24,7 +24,6 @@ from resilient.report.as_json import summary_to_json
 from resilient.report.journal import (
     FILE_NAME,
     UNREADABLE,
-    Journal,
     find_journal,
     newest_journal,
     read_journal,
@@ -39,6 +38,31 @@ from resilient.stderr import printable
 STATUS_SOCKET = "status.sock"
 STATUS_TIMEOUT_S = 3.0
 MAX_STATUS_BYTES = 16 * 2**20
+
+
+class _AgentWait(msgspec.Struct):
+    """The wait of the job. left_s: None if it has no deadline."""
+
+    text: str
+    left_s: float | None
+
+
+class _AgentStatus(msgspec.Struct):
+    """The parts of the answer of an agent that are printed. The integer keys are ranks."""
+
+    phase: str
+    generation: int
+    world_size: int
+    spares: int
+    since_s: float
+    steps: dict[int, int]
+    pids: dict[int, int]
+    states: dict[int, str]
+    last_step_s: dict[int, float | None]
+    mesh: str = ""
+    wait: _AgentWait | None = None
+    copies: dict[str, int | None] = {}
+    setbacks: dict[str, str] = {}
 
 
 def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -91,81 +115,64 @@ def _report(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print(json.dumps(summary_to_json(summary), indent=2))
         return 0
-    now = None if summary.outcome else _ask(os.path.join(os.path.dirname(path), STATUS_SOCKET))
-    if now is not None:
-        summary = _summary_until_now(journal, now)
-    print(_summary_with_copies(summary, now))
-    if path != arguments.logdir:  # the newest journal in this directory
-        print(f"journal: {path}")
+    _print(arguments.logdir, summary, None if summary.outcome else _ask(path))
     return 0
 
 
 def _status(arguments: argparse.Namespace) -> int:
     path = find_journal(arguments.logdir) if arguments.logdir else _newest_default_journal()
-    journal = read_journal(path)
-    now = _ask(os.path.join(os.path.dirname(path), STATUS_SOCKET))
-    if now is None:
-        summary = summarize(journal)
-        if summary.outcome is None:
-            print("no agent answers: the job was killed")
-    else:
+    summary, now = summarize(read_journal(path)), _ask(path)
+    if now is not None:
         print(printable(_now_text(now)))
-        summary = _summary_until_now(journal, now)
-    print(_summary_with_copies(summary, now))
-    if path != arguments.logdir:
-        print(f"journal: {path}")
+    elif summary.outcome is None:
+        print("no agent answers: the job was killed")
+    _print(arguments.logdir, summary, now)
     return 0
 
 
-def _summary_until_now(journal: Journal, now: dict[str, Any]) -> Summary:
-    """Return the summary of a running job, with the time and the step that its agent reports."""
-    summary = summarize(journal, journal.header.now_s + now["since_s"])
-    # The journal has only the steps after which something has happened.
-    return replace(summary, num_steps=max([summary.num_steps, *now["steps"].values()]))
+def _print(logdir: str | None, summary: Summary, now: _AgentStatus | None) -> None:
+    """Print the report. For a running job, add its copies and what each fault would cost."""
+    journal, lines = summary.journal, []
+    if now is not None:
+        summary = summarize(journal, journal.header.now_s + now.since_s)
+        # The journal has only the steps after which something has happened.
+        summary = replace(summary, num_steps=max([summary.num_steps, *now.steps.values()]))
+        if now.copies and not summary.outcome:
+            # The agent knows newer copies than the journal.
+            summary = replace(summary, persisted_step=None, bucket_step=None)
+            copies = [f"{place} {step}" for place, step in now.copies.items() if step is not None]
+            lines.append(f"newest step in each copy: {', '.join(copies) or 'none'}")
+            lines += [f"  if {fault}: {text}" for fault, text in now.setbacks.items()]
+    print(printable("\n".join([summary_text(summary), *lines])))
+    if journal.path != logdir:  # the newest journal in this directory
+        print(f"journal: {journal.path}")
 
 
-def _now_text(now: dict[str, Any]) -> str:
+def _now_text(now: _AgentStatus) -> str:
     """Return the answer of the agent, with a line for each rank."""
-    if now.get("generation") == -1:
-        return "\n".join([f"now: {now['phase']}, no rank has started yet", *now["wait"]])
-    lines = [
-        f"now: {now['phase']}, generation {now.get('generation', '?')}, "
-        f"{counted(now.get('world_size', '?'), 'rank')}, {counted(now.get('spares', '?'), 'spare')}"
-    ]
-    if now.get("mesh"):
-        lines[0] += f"; {now['mesh']}"
-    lines += now["wait"]
-    for rank, step in sorted(now["steps"].items()):
-        lines.append(
-            f"  rank {rank}: {counted(step, 'step')}, pid {now['pids'].get(str(rank), '?')}"
-        )
-        if state := now["states"].get(str(rank)):
+    phase = now.phase.replace("forming", "starting")
+    waits = [_wait_text(now.wait)] if now.wait else []
+    if now.generation == -1:
+        return "\n".join([f"now: {phase}, no rank has started yet", *waits])
+    sizes = f"{counted(now.world_size, 'rank')}, {counted(now.spares, 'spare')}"
+    lines = [f"now: {phase}, generation {now.generation}, {sizes}", *waits]
+    if now.mesh:
+        lines[0] += f"; {now.mesh}"
+    for rank, step in sorted(now.steps.items()):
+        lines.append(f"  rank {rank}: {counted(step, 'step')}, pid {now.pids.get(rank)}")
+        if state := now.states.get(rank):
             lines[-1] += f", {state}"
-        if (age_s := now["last_step_s"].get(str(rank), 0)) >= 1:
+        if (age_s := now.last_step_s.get(rank) or 0) >= 1:
             lines[-1] += f", last step {age_s:.0f} s ago"
     return "\n".join(lines)
 
 
-def _wait_text(wait: dict[str, Any]) -> str:
+def _wait_text(wait: _AgentWait) -> str:
     """Return a text like "waiting until 12:04:10 for node b, which may hold step 812"."""
-    if wait["left_s"] is None:
-        return f"waiting for {wait['text']}"
-    until = time.strftime("%H:%M:%S", time.localtime(time.time() + wait["left_s"]))
-    return f"waiting until {until} for {wait['text']}"
-
-
-def _summary_with_copies(summary: Summary, now: dict[str, Any] | None) -> str:
-    """Return the report. For a running job, add its copies and what each fault would cost."""
-    if now is None or summary.outcome or not now["copies"]:
-        return summary_text(summary)
-    copies = [f"{place} {step}" for place, step in now["copies"].items() if step is not None]
-    lines = [
-        # The agent knows newer steps than the journal.
-        summary_text(replace(summary, persisted_step=None, bucket_step=None)),
-        f"newest step in each copy: {', '.join(copies) or 'none'}",
-        *(f"  if {fault}: {text}" for fault, text in now["setbacks"].items()),
-    ]
-    return printable("\n".join(lines))
+    if wait.left_s is None:
+        return f"waiting for {wait.text}"
+    until = time.strftime("%H:%M:%S", time.localtime(time.time() + wait.left_s))
+    return f"waiting until {until} for {wait.text}"
 
 
 def _newest_default_journal() -> str:
@@ -201,21 +208,18 @@ def _running_jobs() -> list[str]:
     return found
 
 
-def _ask(path: str) -> dict[str, Any] | None:
-    """Ask the agent for the current state of the job. Return None if no agent answers.
-
-    An agent of another release may leave out some of the values.
-    """
+def _ask(journal: str) -> _AgentStatus | None:
+    """Ask the agent that writes this journal for the state of the job. None: no agent answers."""
     deadline_s = time.monotonic() + STATUS_TIMEOUT_S
     try:
         # The path of a socket has at most 107 bytes. A path with a descriptor is short.
-        directory = os.open(os.path.dirname(path) or ".", os.O_PATH | os.O_DIRECTORY)
+        directory = os.open(os.path.dirname(journal) or ".", os.O_PATH | os.O_DIRECTORY)
     except OSError:
         return None
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
             client.settimeout(STATUS_TIMEOUT_S)
-            client.connect(f"/proc/self/fd/{directory}/{os.path.basename(path)}")
+            client.connect(f"/proc/self/fd/{directory}/{STATUS_SOCKET}")
             received = b""
             while len(received) < MAX_STATUS_BYTES:
                 client.settimeout(max(deadline_s - time.monotonic(), 0))  # 0: it does not wait
@@ -223,22 +227,8 @@ def _ask(path: str) -> dict[str, Any] | None:
                 if not chunk:
                     break
                 received += chunk
-        now = json.loads(received)
-        return {
-            **now,
-            "phase": str(now.get("phase", "?")).replace("forming", "starting"),
-            "steps": {int(rank): int(step) for rank, step in now.get("steps", {}).items()},
-            "wait": [_wait_text(now["wait"])] if now.get("wait") else [],
-            "pids": dict(now.get("pids", {})),
-            "states": dict(now.get("states", {})),
-            "last_step_s": {
-                rank: float(age_s or 0) for rank, age_s in now.get("last_step_s", {}).items()
-            },
-            "copies": dict(now.get("copies", {})),
-            "setbacks": dict(now.get("setbacks", {})),
-            "since_s": float(now.get("since_s", 0.0)),
-        }
-    except (OSError, *UNREADABLE):
+        return msgspec.json.decode(received, type=_AgentStatus)
+    except (OSError, msgspec.DecodeError, *UNREADABLE):
         return None
     finally:
         os.close(directory)

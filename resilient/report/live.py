@@ -39,9 +39,8 @@ class Follower:
     it slower.
     """
 
-    def __init__(self, journal: str, name: str = "loss") -> None:
-        """name: the name of the logged value that the page draws."""
-        self.curve = Curve(name)
+    def __init__(self, journal: str) -> None:
+        self.curve = Curve("loss")
         self._journal = GrowingFile(journal)
         self._logged = LoggedValues(os.path.dirname(journal))
         self._header: Header | None = None

@@ -25,50 +25,36 @@ DIRECTORY = "metrics"
 MAX_POINTS = 1000
 
 
-def read_metrics(logdir: str) -> dict[str, dict[int, float]]:
-    """Return the logged values by name and step. If several ranks logged a value, take the mean.
+def curve_of(logdir: str, name: str) -> dict[int, float]:
+    """Return one logged value by step. If several ranks have logged it, take the mean.
 
     For a job on several nodes, only the values in this directory are read.
 
     Raises:
-        ConfigError: the directory has no job.
+        ConfigError: the directory has no job, or the value was not logged.
     """
-    found: dict[str, dict[int, dict[int, list[float]]]] = {}
+    curve, names = Curve(name, is_thinned=False), set[str]()
     for step, generation, values in _lines(logdir):
-        for name, value in values.items():
-            by_step = found.setdefault(name, {}).setdefault(step, {})
-            by_step.setdefault(generation, []).append(value)
-    return {
-        name: {step: sum(by[max(by)]) / len(by[max(by)]) for step, by in sorted(by_step.items())}
-        for name, by_step in found.items()
-    }
-
-
-def curve_of(logdir: str, name: str) -> dict[int, float]:
-    """Return one logged value by step.
-
-    Raises:
-        ConfigError: the value was not logged. The message names the logged values.
-    """
-    found = read_metrics(logdir)
-    if name not in found:
-        known = ", ".join(sorted(found)) or "nothing"
+        curve.add(step, generation, values)
+        names.update(values)
+    if name not in names:
+        known = ", ".join(sorted(names)) or "nothing"
         raise ConfigError(
             f"no {name!r} was logged in {logdir!r}, but {known}: call job.log({name}=...) in the "
             "loop, or choose with --metric"
         )
-    return found[name]
+    return dict(curve.points())
 
 
 class Curve:
-    """The curve of one logged value over the steps, with at most MAX_POINTS points.
+    """The curve of one logged value over the steps. A thinned curve has at most MAX_POINTS points.
 
     The steps are divided into intervals of equal length. Of each interval, the first logged step is
     kept. When there are too many intervals, they become twice as long.
     """
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, name: str, *, is_thinned: bool = True) -> None:
+        self.name, self._is_thinned = name, is_thinned
         self._interval = 1
         self._kept: dict[int, tuple[int, int, list[float]]] = {}  # step, generation, values
 
@@ -82,7 +68,7 @@ class Curve:
             self._kept[step // self._interval] = step, generation, [value]
         elif (step, generation) == kept[:2]:
             kept[2].append(value)
-        if len(self._kept) > MAX_POINTS:
+        if self._is_thinned and len(self._kept) > MAX_POINTS:
             self._interval *= 2
             before, self._kept = self._kept, {}
             for kept in sorted(before.values(), key=lambda one: one[0]):

@@ -67,8 +67,7 @@ def _marks(summary: Summary) -> list[tuple[int, str, str]]:
 
 def _name_meshes(axes: Any, summary: Summary, last_step: int) -> None:
     """Write the name of each mesh above its steps."""
-    stops: list[Any] = [*summary.recoveries, *summary.scale_ups]
-    ends = {stop.generation: stop.step for stop in stops}
+    ends = {stop.generation: stop.step for stop in (*summary.recoveries, *summary.scale_ups)}
     begun = 0
     for mesh, run in itertools.groupby(summary.meshes, key=lambda use: use.text):
         generations = [use.generation for use in run]

@@ -66,64 +66,51 @@ class Phases:
 
 
 @dataclass(frozen=True)
-class Recovery:
-    """The time from a fault to the next committed step.
-
-    Attributes:
-        causes: the root cause of each attempt. There are several if another fault occurred before
-            the next step.
-        collateral: faults that followed from the root causes.
-        step: number of committed steps at the fault, which is the index of the step in progress.
-        generation: the generation that the fault has ended.
-        began_s: the time at which the fault began, or was seen if the beginning is unknown.
-        ended_s: the time of the next committed step. None: there was none.
-        resume_step: the step from which training continued. None: it did not continue.
-        world_size: of the next generation. None: there was none.
-        shrunk: the next generation has fewer ranks.
-        num_redone: number of committed steps that were repeated.
-        restart: an unmodified script was started again.
-    """
-
-    causes: tuple[Fault, ...]
-    collateral: tuple[Fault, ...]
-    step: int
-    generation: int
-    began_s: float
-    ended_s: float | None
-    phases: Phases
-    resume_step: int | None = None
-    world_size: int | None = None
-    shrunk: bool = False
-    num_redone: int = 0
-    restart: bool = False
-
-    @property
-    def total_s(self) -> float | None:
-        return None if self.ended_s is None else self.ended_s - self.began_s
-
-
-@dataclass(frozen=True)
-class ScaleUp:
-    """The time from a change of the ranks without a fault to the next committed step.
+class Standstill:
+    """The time from the end of a generation to the next committed step: a scale-up or a recovery.
 
     Attributes:
         generation: the generation that ended.
-        step: number of committed steps at its end.
-        old_world_size, world_size: number of ranks before and after the change.
+        step: number of committed steps at its end, which is the index of the step in progress.
+        old_world_size, world_size: number of ranks before and after. None: no generation followed.
+        began_s: the time at which the generation ended, or at which its fault began if it is known.
         ended_s: the time of the next committed step. None: there was none.
     """
 
     generation: int
     step: int
     old_world_size: int
-    world_size: int
+    world_size: int | None
     began_s: float
     ended_s: float | None
     phases: Phases
 
     @property
     def total_s(self) -> float | None:
-        return None if self.ended_s is None else self.ended_s - self.began_s
+        return _span(self.began_s, self.ended_s)
+
+
+@dataclass(frozen=True)
+class Recovery(Standstill):
+    """The time from a fault to the next committed step.
+
+    Attributes:
+        causes: the root cause of each attempt. There are several if another fault occurred before
+            the next step.
+        collateral: faults that followed from the root causes.
+        resume_step: the step from which training continued. None: it did not continue.
+        restart: an unmodified script was started again.
+    """
+
+    causes: tuple[Fault, ...]
+    collateral: tuple[Fault, ...]
+    resume_step: int | None
+    restart: bool
+
+    @property
+    def num_redone(self) -> int:
+        """The number of committed steps that were repeated."""
+        return 0 if self.resume_step is None else max(0, self.step - self.resume_step)
 
 
 @dataclass(frozen=True)
@@ -183,7 +170,7 @@ class Summary:
     root_cause: Fault | None = None
     collateral: tuple[Fault, ...] = ()
     recoveries: tuple[Recovery, ...] = ()
-    scale_ups: tuple[ScaleUp, ...] = ()
+    scale_ups: tuple[Standstill, ...] = ()
     num_steps: int = 0
     num_generations: int = 0
     world_size: int = 0
@@ -210,8 +197,7 @@ class Summary:
         unmodified script. "not ended" belongs to a recovery or scale-up without an end.
         """
         lost = {**{name: 0.0 for name, _ in Phases().items()}, "other": 0.0}
-        stops: tuple[Recovery | ScaleUp, ...] = (*self.recoveries, *self.scale_ups)
-        for stop in stops:
+        for stop in (*self.recoveries, *self.scale_ups):
             if stop.total_s is not None:
                 known = [(name, span_s) for name, span_s in stop.phases.items() if span_s]
                 for name, span_s in known:
@@ -280,7 +266,7 @@ class Summarizer:
         self.ended_s: float | None = None
         self.open: _Open | None = None
         self.recoveries: list[Recovery] = []
-        self.scale_ups: list[ScaleUp] = []
+        self.scale_ups: list[Standstill] = []
         self.num_steps = 0
         self.usual_step_s: float | None = None
         self.num_spare_deaths = 0
@@ -487,7 +473,7 @@ class Summarizer:
             self.recoveries.append(_recovery(self.open, ended_s, restart))
             began_s = self.recoveries[-1].began_s
         elif self.open.world_size is not None:  # else the job was over
-            self.scale_ups.append(_scale_up(self.open, ended_s))
+            self.scale_ups.append(_standstill(self.open, None, ended_s))
         self._use(self.open.generation, self.open.first_step, began_s, self.open.step)
         self.open = None
 
@@ -516,8 +502,7 @@ class Summarizer:
             startup_s = reader.entered_s - began_s
             training_s = ended_s - reader.entered_s
         lost_s = 0.0
-        stops: list[Recovery | ScaleUp] = [*recoveries, *reader.scale_ups]
-        for stop in stops:
+        for stop in (*recoveries, *reader.scale_ups):
             until_s = stop.ended_s if stop.ended_s is not None else ended_s
             lost_s += until_s - stop.began_s
         num_redone = sum(recovery.num_redone for recovery in recoveries)
@@ -571,23 +556,11 @@ def _recovery(opened: _Open, ended_s: float | None, restart: bool) -> Recovery:
         assert cause is not None
         causes.append(cause)
         collateral += [fault for fault in attempt.faults if not _is_part_of(fault, cause)]
-    began_s, detect_s = opened.first_seen_s, None
-    if causes[0].began_s is not None:
-        began_s = min(began_s, causes[0].began_s)
-        detect_s = opened.first_seen_s - began_s
-    resume_step = opened.resume_step
     return Recovery(
+        **vars(_standstill(opened, causes[0].began_s, ended_s)),
         causes=tuple(causes),
         collateral=tuple(collateral),
-        step=opened.step,
-        generation=opened.generation,
-        began_s=began_s,
-        ended_s=ended_s,
-        phases=Phases(detect_s, *_spans(opened, ended_s)),
-        resume_step=resume_step,
-        world_size=opened.world_size,
-        shrunk=opened.world_size is not None and opened.world_size < opened.old_world_size,
-        num_redone=0 if resume_step is None else max(0, opened.step - resume_step),
+        resume_step=opened.resume_step,
         restart=restart,
     )
 
@@ -603,16 +576,18 @@ def _is_part_of(fault: Fault, cause: Fault) -> bool:
     return fault == cause
 
 
-def _scale_up(opened: _Open, ended_s: float | None) -> ScaleUp:
-    assert opened.world_size is not None
-    return ScaleUp(
+def _standstill(opened: _Open, fault_s: float | None, ended_s: float | None) -> Standstill:
+    """Return the times of a recovery or scale-up. fault_s: when its fault began, if it is known."""
+    began_s = opened.first_seen_s if fault_s is None else min(fault_s, opened.first_seen_s)
+    detect_s = None if fault_s is None else opened.first_seen_s - began_s
+    return Standstill(
         generation=opened.generation,
         step=opened.step,
         old_world_size=opened.old_world_size,
         world_size=opened.world_size,
-        began_s=opened.first_seen_s,
+        began_s=began_s,
         ended_s=ended_s,
-        phases=Phases(None, *_spans(opened, ended_s)),
+        phases=Phases(detect_s, *_spans(opened, ended_s)),
     )
 
 

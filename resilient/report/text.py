@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from resilient.control.model import ErrorInfo, Fault, FaultKind, Harm, Outcome
 from resilient.ipc.wire import checkpoint_name
-from resilient.report.summary import MeshUse, Recovery, ScaleUp, Summary
+from resilient.report.summary import MeshUse, Recovery, Standstill, Summary
 from resilient.stderr import printable
 
 MAX_DETAIL_LINES = 100
@@ -229,16 +229,16 @@ def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
     first, *others = recovery.causes
     word = "restart" if recovery.restart else "recovery"
     total = _total(recovery.total_s)
-    where = _where(recovery.step, scripted=recovery.restart)
+    where = "" if recovery.restart else f", at step {recovery.step}"  # a restart knows no step
     lines = [f"{word} {number}: {fault_text(first)}{where}: {total}"]
     lines += [f"  before the next step: {fault_text(fault)}" for fault in others]
     if not recovery.restart:
         lines.append(_phases_line(recovery.phases.items()))
     notes = []
-    if recovery.resume_step is not None and recovery.num_redone:
+    if recovery.num_redone:
         steps = counted(recovery.num_redone, "step")
         notes.append(f"{steps} repeated, from step {recovery.resume_step} on")
-    if recovery.shrunk and recovery.world_size is not None:
+    if recovery.world_size is not None and recovery.world_size < recovery.old_world_size:
         ranks = counted(recovery.world_size, "rank")
         notes.append(f"the job continued with {ranks}")
     if recovery.collateral:
@@ -248,12 +248,12 @@ def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
     return lines
 
 
-def _scale_up_lines(number: int, scale_up: ScaleUp) -> list[str]:
+def _scale_up_lines(number: int, scale_up: Standstill) -> list[str]:
+    assert scale_up.world_size is not None
     sizes = f"{scale_up.old_world_size} to {scale_up.world_size} ranks"
-    where = _where(scale_up.step, scripted=False)
     word = "scale-up" if scale_up.world_size > scale_up.old_world_size else "change"
     return [
-        f"{word} {number}: from {sizes}{where}: {_total(scale_up.total_s)}",
+        f"{word} {number}: from {sizes}, at step {scale_up.step}: {_total(scale_up.total_s)}",
         _phases_line(scale_up.phases.items()[1:]),
     ]
 
@@ -284,11 +284,6 @@ def _mesh_lines(meshes: Sequence[MeshUse]) -> list[str]:
             pace = f"; {seconds / num_steps:.3g} s a step, over {num_steps}"
         lines.append(f"{which}: {text}{pace}")
     return lines
-
-
-def _where(step: int, *, scripted: bool) -> str:
-    """Return the step as the end of a sentence. For an unmodified script, it is not known."""
-    return "" if scripted else f", at step {step}"
 
 
 def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:

@@ -154,7 +154,7 @@ def modules_loaded_by(statement: str) -> set[str]:
     [
         "resilient",
         "resilient.control.job.coordinator",
-        "resilient.report",
+        "resilient.report.cli",
         "resilient.rendezvous.etcd.torchrun",
         "resilient_run.cli",
     ],

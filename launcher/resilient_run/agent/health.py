@@ -12,7 +12,6 @@ not involved.
 from __future__ import annotations
 
 import asyncio
-import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 
@@ -22,6 +21,7 @@ from resilient.health import custom_checks, gpu
 from resilient.health.checks import NUM_BAD, Check, Standing, Verdict, standings, text_of, unread
 from resilient.health.host import read_host
 from resilient.health.host_verdicts import Host, judge
+from resilient.health.threads import in_thread
 from resilient_run.options import HealthOptions
 
 _LOGGED = (Verdict.WARN, Verdict.EXCLUDE)
@@ -132,18 +132,7 @@ class Health:
 
     async def _round(self) -> list[Check]:
         """Run all checks in a thread. If they hang, only the next round is delayed."""
-        loop = asyncio.get_running_loop()
-        done: asyncio.Future[list[Check]] = loop.create_future()
-
-        def read() -> None:
-            checks = self._read()
-            try:
-                loop.call_soon_threadsafe(_set, done, checks)
-            except RuntimeError:
-                return  # the agent has ended
-
-        threading.Thread(target=read, name="resilient-health", daemon=True).start()
-        return await done
+        return await asyncio.wrap_future(in_thread(self._read))
 
     def _read(self) -> list[Check]:
         try:
@@ -158,7 +147,7 @@ class Health:
         """Run all checks at the same time. So several checks that hang take no longer than one."""
         by_s = time.monotonic() + gpu.TIMEOUT_S
         whats = (*self._options.checks, *custom_checks.entry_points())
-        runs = [(what, custom_checks.Run(what)) for what in whats]
+        runs = [(what, custom_checks.start(what)) for what in whats]
         ours = self._processes()
         self._gpus.ask(ours)
         host = read_host(self._options.checkpoint_dir, writes=not self._has_begun)
@@ -180,8 +169,3 @@ class Health:
             return checks + unread(self._last_checks.get(reader, ()))
         self._last_checks[reader] = checks
         return checks
-
-
-def _set(done: asyncio.Future[list[Check]], checks: list[Check]) -> None:
-    if not done.done():
-        done.set_result(checks)

@@ -34,20 +34,22 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
+from operator import attrgetter
 from statistics import median
 from typing import NamedTuple
 
 from resilient.control.events import PaceMeasured, WorkersHung
 from resilient.control.model import Worker
-from resilient.errors import ConfigError
 
 USUAL_STEPS = 20.0  # the learned timeout is this many times the usual step time
 LONGEST_STEPS = 3.0  # or this many times the longest recent step, if that is more
+FLOOR_S, CEILING_S = 30.0, 1800.0  # the minimum and the maximum of the learned timeout
 LATELY_S = 3600.0  # a recent step is one of the current or the previous period of this length
 SUSPECT_TIMEOUTS = 3.0  # a suspect may stand still for this many hang timeouts
 NUM_RECENT = 64  # number of steps from which the usual step time (the median) is computed
 PACE_FACTOR = 2.0  # report the step time if it has changed by more than this factor
 QUANTUM_S = 1.0  # the most that one observation adds to the time without progress
+SECTION_S = 300.0  # the limit of a section without a timeout of its own
 EPSILON_S = 1e-9
 
 START_S = 600.0
@@ -81,27 +83,10 @@ class Limits:
             time. An unmodified script is then not watched.
         first_step_timeout_s: for creating process groups, building the model, restoring and the
             first step.
-        section_timeout_s: for a section without a timeout of its own.
-        floor_s, ceiling_s: the minimum and the maximum of the learned timeout.
     """
 
     hang_timeout_s: float | None = None
     first_step_timeout_s: float = 300.0
-    section_timeout_s: float = 300.0
-    floor_s: float = 30.0
-    ceiling_s: float = 1800.0
-
-    def check(self) -> None:
-        """Raise ConfigError if a value makes no sense."""
-        if self.hang_timeout_s is not None and not self.hang_timeout_s > 0:
-            raise ConfigError("--hang-timeout must be greater than 0 seconds")
-        if not min(self.first_step_timeout_s, self.section_timeout_s) > 0:
-            raise ConfigError("the timeouts of the first step and of sections must be above 0 s")
-        if not 0 < self.floor_s <= self.ceiling_s:
-            raise ConfigError(
-                f"the hang timeout's floor ({self.floor_s:g} s) must be above 0 and not above its "
-                f"ceiling ({self.ceiling_s:g} s)"
-            )
 
 
 @dataclass(frozen=True)
@@ -168,11 +153,11 @@ class _Case(NamedTuple):
     is_suspect: bool = False
 
 
-def learned_timeout_s(usual_step_s: float, longest_step_s: float, limits: Limits) -> float:
+def learned_timeout_s(usual_step_s: float, longest_step_s: float) -> float:
     """Return the hang timeout for these step times: clamp(max(20 usual, 3 longest), floor,
     ceiling)."""
     wanted = max(USUAL_STEPS * usual_step_s, LONGEST_STEPS * longest_step_s)
-    return min(max(wanted, limits.floor_s), limits.ceiling_s)
+    return min(max(wanted, FLOOR_S), CEILING_S)
 
 
 class Detector:
@@ -183,15 +168,10 @@ class Detector:
     """
 
     def __init__(self, limits: Limits) -> None:
-        limits.check()
         self.limits = limits
         # At most a quarter of the shortest timeout, so that a single pause cannot exceed the
         # timeout alone.
-        shortest = min(
-            limits.floor_s if limits.hang_timeout_s is None else limits.hang_timeout_s,
-            limits.first_step_timeout_s,
-            limits.section_timeout_s,
-        )
+        shortest = min(limits.hang_timeout_s or FLOOR_S, limits.first_step_timeout_s)
         self._quantum_s = min(QUANTUM_S, shortest / 4)
         self._members: frozenset[Worker] = frozenset()
         self._suspects: frozenset[Worker] = frozenset()
@@ -264,8 +244,8 @@ class Detector:
         if self.limits.hang_timeout_s is not None:
             return self.limits.hang_timeout_s
         if not self._recent:  # no step has been measured yet
-            return max(self.limits.floor_s, self.limits.first_step_timeout_s)
-        return learned_timeout_s(median(self._recent), max(self._longest), self.limits)
+            return max(FLOOR_S, self.limits.first_step_timeout_s)
+        return learned_timeout_s(median(self._recent), max(self._longest))
 
     # ------------------------------------------------------------ observing
 
@@ -287,7 +267,8 @@ class Detector:
             for known in self._watched.values():
                 known.is_unusual = True
         cases = []
-        for pulse in sorted((p for p in pulses if p.worker in self._members), key=_by_worker):
+        members = (pulse for pulse in pulses if pulse.worker in self._members)
+        for pulse in sorted(members, key=attrgetter("worker")):
             self._take(pulse, now_s, counted_s)
             case = self._case(pulse)
             if case is not None:
@@ -376,9 +357,7 @@ class Detector:
             # The worker was told to enter the generation, and does not train yet.
             return _Case(pulse, stall_s, first_step_limit_s, True)
         if pulse.activity is Activity.SECTION:
-            section_limit_s = pulse.section_timeout_s or max(
-                self.limits.section_timeout_s, step_limit_s
-            )
+            section_limit_s = pulse.section_timeout_s or max(SECTION_S, step_limit_s)
             # An evaluation may take long. But a process that a signal has stopped does not
             # evaluate.
             return _Case(
@@ -424,10 +403,6 @@ class Detector:
             return None
         self._reported_pace_s = usual_s
         return PaceMeasured(usual_s)
-
-
-def _by_worker(pulse: Pulse) -> Worker:
-    return pulse.worker
 
 
 def _moved(before: Pulse, after: Pulse) -> bool:

@@ -258,8 +258,8 @@ def place_of(plan: Plan, shard: int, num_shards: int) -> str:
         return ""
     pp, _, tp = layout.mesh
     if num_shards == layout.world_size:
-        place = layout.coordinate(shard)
-        return f"pp {place.pp}, dp {place.dp}, tp {place.tp}"
+        p, d, t = layout.coordinate(shard)
+        return f"pp {p}, dp {d}, tp {t}"
     if num_shards == pp * tp:
         return f"pp {shard // tp}, tp {shard % tp}"
     return ""

@@ -62,14 +62,6 @@ class Mesh(NamedTuple):
     tp: int
 
 
-class Coordinate(NamedTuple):
-    """The place of a rank on each axis of its mesh, from 0."""
-
-    pp: int
-    dp: int
-    tp: int
-
-
 @dataclass(frozen=True)
 class MeshLayout:
     """A mesh, with the slot of each rank.
@@ -103,16 +95,10 @@ class MeshLayout:
     def world_size(self) -> int:
         return len(self.slots)
 
-    def coordinate(self, rank: int) -> Coordinate:
-        """Return the place of a rank in the mesh.
-
-        Raises:
-            IndexError: the world has no such rank.
-        """
-        if not 0 <= rank < self.world_size:
-            raise IndexError(f"rank {rank} of a world of {self.world_size}")
+    def coordinate(self, rank: int) -> tuple[int, int, int]:
+        """Return the place (p, d, t) of a rank in the mesh."""
         group, t = divmod(rank, self.tp)
-        return Coordinate(*divmod(group, self.dp), t)
+        return *divmod(group, self.dp), t
 
 
 @dataclass(frozen=True)
@@ -127,11 +113,7 @@ class Refusal:
 
 
 def choose(
-    parallel: Parallel,
-    alive: Mapping[str, Collection[int]],
-    last: MeshLayout | None = None,
-    *,
-    home: MeshLayout | None = None,
+    parallel: Parallel, alive: Mapping[str, Collection[int]], last: MeshLayout | None = None
 ) -> MeshLayout | Refusal:
     """Return the fastest allowed mesh for these slots, with the slot of each rank.
 
@@ -139,22 +121,19 @@ def choose(
         alive: for each node, the local ranks of its slots that may have a rank, in any order.
         last: the mesh of the last generation. The place of a slot in it says which state the slot
             has. It may contain slots that are gone.
-        home: a mesh that is used again when exactly its slots, including the idle ones, are alive
-            again. Without it, a slot that has replaced a lost one keeps its place.
+
     Invariants:
         each slot has at most one rank; a tensor-parallel group is on one node; the same arguments
         give the same result; an additional slot never lowers the throughput.
     """
     here = {node: sorted(set(alive[node])) for node in sorted(alive) if alive[node]}
-    sizes = Counter(map(len, here.values()))
-    found = _fastest(parallel, sizes)
-    if found is None:
-        return Refusal(_why_none(parallel, sizes))
+    found = fastest(parallel, {node: len(ranks) for node, ranks in here.items()})
+    if isinstance(found, Refusal):
+        return found
     throughput, mesh = found
     ground = _survey(here, last)
-    for known in (last, home):
-        if known is not None and known.mesh == mesh and _is_of(known, ground.slots):
-            return replace(known, throughput=throughput)
+    if last is not None and last.mesh == mesh and _is_of(last, ground.slots):
+        return replace(last, throughput=throughput)
     ranks = _place(mesh, ground, last, spreads_replicas=not parallel.shard_data)
     has_rank = bytearray(len(ground.slots))
     for number in ranks:

@@ -151,7 +151,6 @@ class Probe:
             "other_bytes": self._memory_of_others(handle, ours),
             **self._temperatures(handle),
             "is_busy": None if use is None else use.gpu > 0,
-            "mig": None if mig is None else bool(mig[0]),
             "instances": self._instances(handle) if mig is not None and mig[0] else None,
             "xids": xids.get(uuid, []),
         }

@@ -29,7 +29,7 @@ def text(): return "the fan is loud"
 def one(): return Check("lab.fan", "900 rpm", Verdict.EXCLUDE, "too slow", 2)
 def several():
     print("what it prints does not matter")
-    return [Check("lab.a", "1", Verdict.OK), Check("lab.b", "2", Verdict.EXCLUDE, "bad")]
+    return [Check("lab.a", "1", Verdict.OK), Check("lab.b", 2, Verdict.EXCLUDE, "bad")]
 def number(): return [1]
 def raises(): raise OSError("no such sensor")
 def exits(): os._exit(7)
@@ -47,7 +47,7 @@ def functions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def said(name: str, timeout_s: float = 20.0) -> list[Check]:
-    return custom_checks.Run(f"lab_checks:{name}", timeout_s).result()
+    return custom_checks.start(f"lab_checks:{name}", timeout_s).result()
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def script(directory: Path, text: str) -> str:
 )
 def test_scripts(tmp_path: Path, code: int, verdict: str) -> None:
     what = script(tmp_path, f"echo 31 degrees; echo look at the fan; exit {code}\n")
-    (check,) = custom_checks.Run(what).result()
+    (check,) = custom_checks.start(what).result()
     assert (check.name, check.reading) == ("own.check.sh", "31 degrees")
     assert check.verdict.value == verdict
     assert check.reason == ("look at the fan" if code else "")
@@ -97,7 +97,7 @@ def test_scripts(tmp_path: Path, code: int, verdict: str) -> None:
 def test_what_hangs_is_killed_with_all_that_it_started(tmp_path: Path) -> None:
     what = script(tmp_path, "sleep 77 & echo $! > child; wait\n")
     began_s = time.monotonic()
-    runs = [custom_checks.Run(each, timeout_s=1.0) for each in (what, "lab_checks:hangs")]
+    runs = [custom_checks.start(each, timeout_s=1.0) for each in (what, "lab_checks:hangs")]
     checks = [check for run in runs for check in run.result()]
     assert time.monotonic() - began_s < 10
     assert [check.verdict for check in checks] == [Verdict.UNKNOWN] * 2
@@ -110,7 +110,7 @@ def test_an_exit_code_counts_whoever_buries_the_process(tmp_path: Path) -> None:
     ask = (
         "import signal, sys; from resilient.health import custom_checks\n"
         "signal.signal(signal.SIGCHLD, signal.SIG_IGN)\n"
-        "print(custom_checks.Run(sys.argv[1]).result()[0].verdict.value)"
+        "print(custom_checks.start(sys.argv[1]).result()[0].verdict.value)"
     )
     command = [sys.executable, "-c", ask, script(tmp_path, "exit 2\n")]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
@@ -119,7 +119,7 @@ def test_an_exit_code_counts_whoever_buries_the_process(tmp_path: Path) -> None:
 
 def test_what_it_leaves_in_the_background_is_killed(tmp_path: Path) -> None:
     what = script(tmp_path, "sleep 77 & echo $! > child; echo fine\n")
-    (check,) = custom_checks.Run(what).result()
+    (check,) = custom_checks.start(what).result()
     assert (check.reading, check.verdict) == ("fine", Verdict.OK)
     wait_gone(tmp_path / "child")
 
@@ -144,7 +144,7 @@ def wait_gone(told: Path) -> None:
 
 def test_its_time_runs_whatever_is_waited_for_before_it(tmp_path: Path) -> None:
     what = script(tmp_path, "echo $$ > pid.new; mv pid.new pid; exec sleep 77\n")
-    run = custom_checks.Run(what, timeout_s=1.0)
+    run = custom_checks.start(what, timeout_s=1.0)
     wait_until((tmp_path / "pid").exists, "the check has begun", timeout_s=20)
     wait_gone(tmp_path / "pid")
     (check,) = run.result()
@@ -161,9 +161,9 @@ exit 1
 ASK = """
 import resource, sys
 from resilient.health import custom_checks
-custom_checks.Run("./quiet.sh").result()
+custom_checks.start("./quiet.sh").result()
 before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-checks = custom_checks.Run("./chatty.sh", 60.0).result()
+checks = custom_checks.start("./chatty.sh", 60.0).result()
 print([check.reading + ", " + check.reason for check in checks])
 print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
 """

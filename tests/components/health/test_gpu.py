@@ -29,12 +29,8 @@ def test_all_that_a_device_supports_is_read(nvml, gpus) -> None:
     assert (first.uuid, first.ecc_corrected, first.ecc_uncorrected) == ("GPU-a", 1, 0)
     assert first.links == {"0": True, "1": True, "2": True, "3": True}
     assert (first.pcie_gen, first.throttles, first.other_bytes) == (5, ("power_cap",), 0)
-    assert (first.temperature_c, first.slowdown_c, first.is_busy, first.mig) == (
-        40,
-        90,
-        True,
-        False,
-    )
+    assert (first.temperature_c, first.slowdown_c, first.is_busy) == (40, 90, True)
+    assert first.instances == ()
     assert (second.name, second.ecc_corrected, second.links) == ("NVIDIA T400", None, None)
     assert gpus.read(ours=[], timeout_s=20).devices[0].other_bytes == 500_000_000
     nvml({**H100, "margin": 30, "fields": {"52": 2, "38": 3, "230": 4}})

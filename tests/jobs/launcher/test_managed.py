@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
-from resilient.report import read_journal, summarize, summary_text
+from resilient.report.journal import read_journal
+from resilient.report.summary import summarize
+from resilient.report.text import summary_text
 from tests.jobs.launcher.harness import Launcher, Run, children_of
 from tests.support.waiting import wait_until
 

@@ -8,7 +8,6 @@ import pytest
 
 from resilient.control.cluster import hang_detector as d
 from resilient.control.model import Worker
-from resilient.errors import ConfigError
 
 A, B = Worker("n0", 0), Worker("n0", 1)
 POLL_S = 0.1
@@ -71,7 +70,7 @@ class Bench:
     ],
 )
 def test_learned_timeout(usual_s: float, longest_s: float, expected_s: float) -> None:
-    assert d.learned_timeout_s(usual_s, longest_s, d.Limits()) == expected_s
+    assert d.learned_timeout_s(usual_s, longest_s) == expected_s
 
 
 def test_a_standstill_is_found_at_the_learned_timeout_and_names_everybody() -> None:
@@ -198,10 +197,10 @@ def test_before_the_pace_is_known_a_step_may_take_as_long_as_the_first() -> None
 
 
 @pytest.mark.parametrize(
-    ("own_s", "limit_s"), [(0.0, 120.0), (12.0, 12.0), (500.0, 500.0)], ids=str
+    ("own_s", "limit_s"), [(0.0, 300.0), (12.0, 12.0), (500.0, 500.0)], ids=str
 )
 def test_a_section_has_its_own_limit(own_s: float, limit_s: float) -> None:
-    bench = Bench(A, hang_timeout_s=5.0, section_timeout_s=120.0)
+    bench = Bench(A, hang_timeout_s=5.0)
     bench.enter(A)
     bench.train(A, num_steps=3, step_s=0.5)
     bench.set(A, activity=d.Activity.SECTION, section="evaluate", section_timeout_s=own_s)
@@ -237,18 +236,18 @@ def test_a_section_is_no_step_time() -> None:
 
 def test_who_waits_for_a_peer_in_a_section_is_excused() -> None:
     """Rank 0 saves alone; the others block in the next step's collective."""
-    bench = Bench(A, B, hang_timeout_s=5.0, section_timeout_s=60.0)
+    bench = Bench(A, B, hang_timeout_s=5.0)
     bench.enter(A, B)
     bench.train(A, B, num_steps=3, step_s=0.5)
     bench.set(A, activity=d.Activity.SECTION, section="save")
-    assert bench.wait(59.0) is None
+    assert bench.wait(299.0) is None
     hung = bench.wait(2.0)
     assert hung is not None and hung.workers == (A, B)
 
 
 def test_who_is_behind_the_section_is_not_excused() -> None:
     """B never came to the section in which A waits for it: A is ahead by the step committed."""
-    bench = Bench(A, B, hang_timeout_s=5.0, section_timeout_s=60.0)
+    bench = Bench(A, B, hang_timeout_s=5.0)
     bench.enter(A, B)
     bench.train(A, B, num_steps=3, step_s=0.5)
     bench.commit(A)
@@ -402,18 +401,3 @@ class TestUnmodified:
             bench.set(A, ticks=bench.pulses[A].ticks + 1)
             bench.look()
         assert bench.paces == [pytest.approx(2.0)]
-
-
-@pytest.mark.parametrize(
-    "limits",
-    [
-        {"hang_timeout_s": 0.0},
-        {"hang_timeout_s": float("nan")},
-        {"first_step_timeout_s": -1.0},
-        {"section_timeout_s": 0.0},
-        {"floor_s": 10.0, "ceiling_s": 5.0},
-    ],
-)
-def test_limits_that_make_no_sense_are_refused(limits: dict[str, float]) -> None:
-    with pytest.raises(ConfigError):
-        d.Limits(**limits).check()

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import strategies as st
 
-from resilient.control.mesh.layout import Coordinate, MeshLayout, Refusal, choose
+from resilient.control.mesh.layout import MeshLayout, Refusal, choose
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import Slot
 from resilient.errors import ConfigError
@@ -23,10 +23,8 @@ def node(size: int) -> list[int]:
     return list(range(size))
 
 
-def chosen(
-    parallel: Parallel, alive: Alive, last: MeshLayout | None = None, **options
-) -> MeshLayout:
-    found = choose(parallel, alive, last, **options)
+def chosen(parallel: Parallel, alive: Alive, last: MeshLayout | None = None) -> MeshLayout:
+    found = choose(parallel, alive, last)
     assert isinstance(found, MeshLayout), found
     return found
 
@@ -81,8 +79,8 @@ def test_pp2_dp2_tp2_on_eight_then_six_four_two_one_and_eight_again():
     assert (two.mesh, names(two.slots)) == ((1, 2, 1), "a0 a3")
     one = chosen(parallel, {"a": [3]}, two)
     assert (one.mesh, names(one.slots)) == ((1, 1, 1), "a3")
-    again = chosen(parallel, {"a": node(4), "b": node(4)}, one, home=eight)
-    assert again == eight
+    again = chosen(parallel, {"a": node(4), "b": node(4)}, one)
+    assert (again.mesh, again.throughput) == (eight.mesh, eight.throughput)
 
 
 def test_memory_says_how_many_slots_share_a_state():
@@ -182,12 +180,8 @@ def test_what_was_measured_counts():
 def test_ranks_are_in_row_major_order():
     layout = chosen(Parallel(tensor=(2,), pipeline=(3,)), {"a": node(6), "b": node(6)})
     order = itertools.product(range(3), range(2), range(2))
-    assert [layout.coordinate(rank) for rank in range(12)] == list(
-        itertools.starmap(Coordinate, order)
-    )
+    assert [layout.coordinate(rank) for rank in range(12)] == list(order)
     assert names(layout.slots) == "a0 a1 b0 b1 a2 a3 b2 b3 a4 a5 b4 b5"
-    with pytest.raises(IndexError, match="rank 12 of a world of 12"):
-        layout.coordinate(12)
 
 
 def test_a_dead_node_leaves_a_replica_of_each_shard():
@@ -273,13 +267,12 @@ def test_a_tensor_group_that_was_on_two_nodes_is_one_on_each():
     assert names(after.slots) == "a0 a1 b1 b0"
 
 
-def test_who_filled_a_hole_keeps_it_unless_everybody_goes_home():
+def test_who_filled_a_hole_keeps_it():
     parallel, nodes = Parallel(), {"a": node(2), "b": node(2)}
     before = chosen(parallel, nodes)
     between = chosen(parallel, {"a": [1], "b": node(2)}, before)
     assert names(between.slots) == "b1 a1 b0"
     assert names(chosen(parallel, nodes, between).slots) == "b1 a1 b0 a0"
-    assert chosen(parallel, nodes, between, home=before) == before
 
 
 # ---------------------------------------------------------------- refusals
@@ -535,8 +528,6 @@ def test_nothing_changes_where_nothing_has_changed(history):
     found = choose(parallel, alive, last)
     if isinstance(found, MeshLayout):
         assert choose(parallel, alive, found) == found
-        other_way = replace(found, slots=found.slots[::-1])
-        assert choose(parallel, alive, found, home=other_way) == found
         of_a_plan = MeshLayout(found.pp, found.dp, found.tp, found.slots)
         assert choose(parallel, alive, of_a_plan) == found
 
@@ -544,7 +535,7 @@ def test_nothing_changes_where_nothing_has_changed(history):
 @examples(
     40, 200, parallels(), ALIVE, st.lists(st.sets(st.integers(0, 53)), min_size=1, max_size=3)
 )
-def test_growing_back_gives_the_old_layout_back(parallel, alive, losses):
+def test_growing_back_gives_the_old_mesh_back(parallel, alive, losses):
     before = choose(parallel, alive)
     if isinstance(before, Refusal):
         return
@@ -552,11 +543,10 @@ def test_growing_back_gives_the_old_layout_back(parallel, alive, losses):
     layout = before
     for loss in losses:
         left = without(alive, {slots[i] for i in loss if i < len(slots)})
-        found = choose(parallel, left, layout, home=before)
+        found = choose(parallel, left, layout)
         layout = found if isinstance(found, MeshLayout) else layout
     grown = chosen(parallel, alive, layout)
     assert (grown.mesh, grown.throughput) == (before.mesh, before.throughput)
-    assert chosen(parallel, alive, layout, home=before) == before
 
 
 @examples(20, 200, histories())

@@ -18,7 +18,8 @@ from pathlib import Path
 import pytest
 
 from resilient.cli import main
-from resilient.report import cli, find_journal
+from resilient.report import cli
+from resilient.report.journal import find_journal
 from tests.unit.report.journals import Job, code_without_a_reader
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -11,7 +11,9 @@ import pytest
 from resilient.control import events as ev
 from resilient.control.model import FaultKind, Phase
 from resilient.errors import ConfigError
-from resilient.report import find_journal, read_journal, summarize, summary_text
+from resilient.report.journal import find_journal, read_journal
+from resilient.report.summary import summarize
+from resilient.report.text import summary_text
 from tests.unit.report.journals import HEADER, Job, line
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from resilient import cli
 from resilient.errors import ConfigError
-from resilient.report.metrics import curve_of, read_metrics
+from resilient.report.metrics import curve_of
 from resilient.training.metrics import MetricsLog
 from tests.unit.report.journals import Job
 
@@ -42,7 +42,7 @@ def logged(directory: Path, *lines: tuple[int, int, int, float], name: str = "lo
 def test_the_newest_generation_counts_and_ranks_are_averaged(run: Path) -> None:
     logged(run, (0, 0, 0, 4.0), (1, 0, 0, 3.0), (1, 1, 0, 2.0))
     logged(run, (1, 1, 1, 1.0))
-    assert read_metrics(str(run)) == {"loss": {0: 4.0, 1: 1.5}}
+    assert curve_of(str(run), "loss") == {0: 4.0, 1: 1.5}
 
 
 def test_a_loss_is_logged_without_its_gradient(run: Path) -> None:
@@ -53,14 +53,14 @@ def test_a_loss_is_logged_without_its_gradient(run: Path) -> None:
             return 0.5
 
     MetricsLog(str(run / "metrics"), print).log(0, 0, 0, {"loss": Loss()})
-    assert read_metrics(str(run)) == {"loss": {0: 0.5}}
+    assert curve_of(str(run), "loss") == {0: 0.5}
 
 
 def test_a_torn_last_line_is_left_out(run: Path) -> None:
     logged(run, (0, 0, 0, 4.0), (1, 0, 0, 3.0))
     (path,) = (run / "metrics").iterdir()
     path.write_bytes(path.read_bytes()[:-7])
-    assert read_metrics(str(run)) == {"loss": {0: 4.0}}
+    assert curve_of(str(run), "loss") == {0: 4.0}
 
 
 def test_agents_of_one_job_are_read_together_and_jobs_of_another_name_are_not(run: Path) -> None:
@@ -74,7 +74,7 @@ def test_agents_of_one_job_are_read_together_and_jobs_of_another_name_are_not(ru
     logged(run, (0, 0, 0, 4.0))
     newest = time.time() + 1
     os.utime(run / "journal.jsonl", (newest, newest))
-    assert read_metrics(str(run.parent)) == {"loss": {0: 4.0, 7: 5.0}}
+    assert curve_of(str(run.parent), "loss") == {0: 4.0, 7: 5.0}
 
 
 def test_what_is_not_finite_leaves_a_gap_and_what_is_no_number_is_refused(run: Path) -> None:

@@ -16,8 +16,7 @@ from resilient.control import events as ev
 from resilient.control.job import coordinator
 from resilient.control.model import Config, Outcome, Plan, RankRun, ResumeKind, ResumePoint, Worker
 from resilient.errors import ConfigError
-from resilient.report import read_journal
-from resilient.report.journal import VERSION
+from resilient.report.journal import VERSION, read_journal
 from resilient.report.replay import brief
 from tests.simulation.mutants import resume_too_early
 from tests.unit.report.journals import HEADER, Job, code_without_a_reader, line

@@ -9,7 +9,9 @@ import pytest
 from resilient.control import events as ev
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import FaultKind, Outcome, Phase, RankStack
-from resilient.report import Journal, Summary, read_journal, summarize, summary_text
+from resilient.report.journal import Journal, read_journal
+from resilient.report.summary import Summary, summarize
+from resilient.report.text import summary_text
 from tests.unit.report.journals import HEADER, Job, line
 
 
