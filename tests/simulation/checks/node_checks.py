@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from tests.simulation.world.processes import Process
 
 SLACK_S = 1.0
+ECHO_S = 0.5
+"""A second signal within this time is an echo of the first one."""
 FROZEN_WRITER_S = 6.0
 ATTEMPT_S = 5.0
 """An attempt to register and the pause after it take less than this time."""
@@ -33,6 +35,7 @@ class NodeChecks:
         self._asked_s: dict[SimulatedAgent, float] = {}
         self._leased_s: dict[SimulatedAgent, float] = {}
         self._tried_s: dict[SimulatedAgent, float] = {}
+        self._signalled_s: dict[SimulatedAgent, float] = {}  # the first signal
         self._asked_twice: set[SimulatedAgent] = set()
         self._reentry_errors: Counter[tuple[SimulatedAgent, int]] = Counter()  # by generation
 
@@ -68,9 +71,12 @@ class NodeChecks:
 
     # ------------------------------------------------------------ the end of a node
 
-    def on_asked(self, agent: SimulatedAgent, *, twice: bool = False) -> None:
+    def on_asked(self, agent: SimulatedAgent, event: node.NodeEvent) -> None:
         """Note that somebody wants this node to stop, and check later that it has stopped."""
-        self._asked_s.setdefault(agent, self.cluster.timeline.now_s)
+        now_s = self.cluster.timeline.now_s
+        self._asked_s.setdefault(agent, now_s)
+        is_signal = isinstance(event, node.Signalled)
+        twice = is_signal and now_s - self._signalled_s.setdefault(agent, now_s) >= ECHO_S
         if twice:
             self._asked_twice.add(agent)
         config = self.cluster.settings.config

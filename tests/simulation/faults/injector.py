@@ -263,9 +263,7 @@ class FaultInjector:
             slot = Slot(host.name, fault.slot % host.num_slots)
             host.agent.see(ev.HealthCheckFailed(slot, "bad memory"))
 
-    def _ask(
-        self, host: SimulatedHost, event: node.NodeEvent, after_s: float, *, twice: bool = False
-    ) -> None:
+    def _ask(self, host: SimulatedHost, event: node.NodeEvent, after_s: float) -> None:
         """Ask the agent that runs on this host now to stop."""
         cluster, agent = self._cluster, host.agent
 
@@ -273,7 +271,7 @@ class FaultInjector:
             if agent is not None and agent.runs:
                 cluster.asked_to_drain = True
                 agent.note(show(event))
-                cluster.checks.node_checks.on_asked(agent, twice=twice)
+                cluster.checks.node_checks.on_asked(agent, event)
                 agent.feed(event)
 
         host.later(after_s, ask)
@@ -287,18 +285,9 @@ class FaultInjector:
     def _signal(self, fault: InjectedFault) -> None:
         """Send a signal to one agent: once, with an echo, or a second time on purpose."""
         host = self._host(fault)
-        if host is None or host.is_frozen:
-            return
-        agent = host.agent
-        self._ask(host, node.Signalled(15), 0.0)
-
-        def repeat(twice: bool) -> None:
-            if host.agent is agent and not host.is_frozen:
-                self._ask(host, node.Signalled(15), 0.0, twice=twice)
-
-        if fault.arg % 3:
-            twice = fault.arg % 3 == 2
-            self._cluster.timeline.after(1.0 if twice else 0.1, lambda: repeat(twice))
+        if host is not None:
+            for after_s in [(0.0,), (0.0, 0.1), (0.0, 1.0)][fault.arg % 3]:
+                self._ask(host, node.Signalled(15), after_s)
 
     def _unfit(self, fault: InjectedFault) -> None:
         """Let a whole node fail its health checks for a while."""

@@ -88,7 +88,7 @@ class Process:
         self._next_plan: Plan | None = None
         self._in_new_process = False  # for the newest order to enter a generation
         self._has_trained = False
-        self._told_to_leave = -1  # the newest generation, even if the process has not read this
+        self._missed = -1  # the newest generation that was aborted during a restart
         self._unread: list[Callable[[], None]] = []
         self._stepped = -1
         self._copying: SimulatedCopy | None = None  # the memory checkpoint that is being written
@@ -182,7 +182,10 @@ class Process:
         if self.inside:
             self._next_plan = plan
         elif self.stage in ("ready", "finished") and not self.doomed:
-            if self._in_new_process and self._has_trained:
+            if plan.generation <= self._missed:  # it reads the order and the abort together
+                copies = self.state_copies()
+                self.say(ev.WorkerInterrupted(self.worker, plan.generation, self.step, copies))
+            elif self._in_new_process and self._has_trained:
                 self._restart(plan)
             else:
                 self._enter(plan)
@@ -198,11 +201,7 @@ class Process:
                 return
             self.is_restarting = False
             self.progress()
-            if self._told_to_leave < plan.generation:
-                self._enter(plan)
-            else:
-                copies = self.state_copies()
-                self.say(ev.WorkerInterrupted(self.worker, plan.generation, self.step, copies))
+            self._take(plan)
             unread, self._unread = self._unread, []
             for action in unread:
                 self.later(0.0, action)
@@ -289,7 +288,8 @@ class Process:
     def abort(self, generation: int) -> None:
         """Let the process leave this generation, as ordered by its agent."""
         rng = self.cluster.rng
-        self._told_to_leave = max(self._told_to_leave, generation)
+        if self.is_restarting:
+            self._missed = max(self._missed, generation)
 
         def seen() -> None:
             self.aborted = max(self.aborted, generation)
