@@ -31,6 +31,7 @@ from resilient.control.model import Config
 from resilient.errors import ConfigError
 from resilient.health import custom_checks
 from resilient.ipc import injections
+from resilient.ipc.startup import Handover
 from resilient.stderr import one_line, write
 from resilient_run.network import addresses
 from resilient_run.network.names import NodeName
@@ -64,7 +65,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     from resilient_run.zygote import bootstrap
 
     started = zygote.start(options.launch)
-    if isinstance(started, zygote.Child):
+    if isinstance(started, Handover):
         return bootstrap.run(options.launch, started)
     return _run_agent(options, *started)
 

@@ -18,6 +18,7 @@ from resilient.data.sources import ShardCache
 from resilient.errors import Interrupted
 from resilient.ipc import wire
 from resilient.ipc.page import Page
+from resilient.ipc.startup import CheckpointOptions
 from resilient.state.fills import Record
 from resilient.state.protect import Protected
 from resilient.state.rng import Generators, RandomState
@@ -64,23 +65,6 @@ class NoAgent:
 
     def call_at_abort(self, call: Callable[[], None] | None) -> None:
         pass
-
-
-@dataclass(frozen=True)
-class CheckpointOptions:
-    """Options for checkpoints on disk.
-
-    Attributes:
-        every: number of steps between two checkpoints. 0: only at the request of the agent.
-        keep, keep_every: which checkpoints stay, see `checkpoint_writer.prune`.
-        compress: 1 with `--checkpoint-compress`, and otherwise 0.
-    """
-
-    directory: str
-    every: int
-    keep: int = 2
-    keep_every: int = 0
-    compress: int = 0
 
 
 @dataclass

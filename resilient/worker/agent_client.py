@@ -30,13 +30,12 @@ from typing import Any
 from resilient.control import events as ev
 from resilient.devices import nccl
 from resilient.errors import Interrupted
-from resilient.ipc import wire
+from resilient.ipc import startup, wire
 from resilient.ipc.page import Page
 from resilient.stderr import say
 from resilient.torch_private import flight_recorder, gloo
 from resilient.torch_private.process_groups import is_making_group
 
-FDS_VARIABLE = "RESILIENT_WORKER_FDS"
 _ABORT_EVERY_S = 0.003
 """Time between two rounds. In each round, the connections are shut down once."""
 _KNOCK_AFTER = 5
@@ -81,12 +80,13 @@ class AgentClient:
         is_connecting: the training thread is connecting to the store of the generation.
     """
 
-    def __init__(self, socket_fd: int, page_fd: int) -> None:
-        for fd in (socket_fd, page_fd):
+    def __init__(self, handover: startup.Handover) -> None:
+        self.handover = handover
+        for fd in (handover.socket_fd, handover.page_fd):
             os.set_inheritable(fd, False)
-        self._socket = socket.socket(fileno=socket_fd)
+        self._socket = socket.socket(fileno=handover.socket_fd)
         self._socket.setblocking(True)
-        self.page = Page(page_fd)
+        self.page = Page(handover.page_fd)
         self._is_open = False
         self._orders: deque[tuple[Order, Page | None]] = deque()
         self._num_orders = threading.Semaphore(0)
@@ -115,11 +115,8 @@ class AgentClient:
     def from_environment(cls) -> AgentClient | None:
         """Return the connection with which the agent has started this process. Return None if there
         is no agent."""
-        value = os.environ.pop(FDS_VARIABLE, "")
-        if not value:
-            return None
-        socket_fd, _, page_fd = value.partition(",")
-        return cls(int(socket_fd), int(page_fd))
+        handover = startup.take_handover()
+        return None if handover is None else cls(handover)
 
     def open(self) -> None:
         """Start the control thread. From now on, SIGTERM and SIGINT ask the agent to drain the
@@ -129,16 +126,11 @@ class AgentClient:
         self._thread.start()
         self._install_handlers()
 
-    def stop(self) -> list[int]:
-        """Stop the control thread, so that a new program can take over the connection.
-
-        Returns:
-            The file descriptors that the new program needs.
-        """
+    def stop(self) -> None:
+        """Stop the control thread, so that a new program can take over the connection."""
         self._is_open = False
         os.write(self._wake_write, b"\0")
         self._thread.join()
-        return [self._socket.fileno(), self.page.fd]
 
     # ------------------------------------------------------------ the training thread
 

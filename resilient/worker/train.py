@@ -47,7 +47,7 @@ from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
 from resilient.imports import import_all, script_packages
-from resilient.ipc import wire
+from resilient.ipc import startup, wire
 from resilient.ipc.node_memory import NodeMemory
 from resilient.ipc.page import Activity, Page
 from resilient.process_title import set_process_title, title_of_rank
@@ -61,7 +61,7 @@ from resilient.stderr import say, write
 from resilient.torch_private import gloo
 from resilient.torch_private.tensors import deterministic_kernels
 from resilient.training.call import TrainCall
-from resilient.training.context import CheckpointOptions, NoAgent, ProcessContext
+from resilient.training.context import NoAgent, ProcessContext
 from resilient.training.epochs import AlreadyReturned
 from resilient.training.injector import Injector
 from resilient.training.job import Job
@@ -70,11 +70,6 @@ from resilient.worker import failure, heap, idle_rank_transfer, new_process
 from resilient.worker.agent_client import AgentClient
 from resilient.worker.rehearsal import rehearse
 
-CHECKPOINT_VARIABLE = "RESILIENT_CHECKPOINT"
-METRICS_VARIABLE = "RESILIENT_METRICS"
-MEMORY_VARIABLE = "RESILIENT_MEMORY"
-REBALANCE_VARIABLE = "RESILIENT_REBALANCE"
-VERIFY_VARIABLE = "RESILIENT_VERIFY"
 WRITER_WAIT_S = 30.0
 """How long the search for the newest checkpoint waits for one that is being written."""
 MAX_OPTION_ITEMS = 100_000
@@ -344,7 +339,7 @@ def _check_options(exact: bool, parallel: Parallel | None, init_process_group: b
             "exact=True does not support parallel=, because the results would depend on the "
             "size of the mesh: remove one of them"
         )
-    if VERIFY_VARIABLE in os.environ:
+    if startup.read_settings().verify_every:
         raise ConfigError("--verify-every does not support parallel=: remove the option")
     if not init_process_group:
         raise ConfigError("parallel= does not support init_process_group=False: remove it")
@@ -451,14 +446,14 @@ def _state(
     page: Page, exact: bool, parallel: Parallel | None, client: AgentClient | None = None
 ) -> Protected:
     """Create the object that holds the training state of this process."""
-    checkpoints = None
-    if client is not None and os.environ.get(MEMORY_VARIABLE):
-        path, every, disk_every = os.environ[MEMORY_VARIABLE].split(",")
+    settings, checkpoints = startup.read_settings(), None
+    if client is not None and settings.memory_path:
+        every = AUTOMATIC if settings.memory_every is None else settings.memory_every
+        persists = bool(settings.checkpoints and settings.checkpoints.every)
         try:
-            memory = NodeMemory(os.open(path, os.O_RDWR | os.O_CLOEXEC))
-            number = int(every) if every else AUTOMATIC
+            memory = NodeMemory(os.open(settings.memory_path, os.O_RDWR | os.O_CLOEXEC))
             checkpoints = MemoryCheckpoints(
-                memory, number, say, client.is_aborting, persists=disk_every != "0"
+                memory, every, say, client.is_aborting, persists=persists
             )
         except OSError as error:  # a security policy may hide the files of the agent
             if parallel is not None and parallel.copy_every != 0:
@@ -468,8 +463,8 @@ def _state(
         note=say,
         derived_random=exact,
         memory_checkpoints=checkpoints,
-        rebalances=bool(os.environ.get(REBALANCE_VARIABLE)) and not exact,
-        verify_every=int(os.environ.get(VERIFY_VARIABLE, "0")),
+        rebalances=settings.rebalances and not exact,
+        verify_every=settings.verify_every,
     )
 
 
@@ -490,20 +485,21 @@ class _Worker:
         self._client = client
         self._function = function
         self._init_process_group = init_process_group
+        settings = startup.read_settings()
         self._context = ProcessContext(
             client,
             _state(client.page, exact, parallel, client),
             Injector(client.page),
-            _checkpoints(),
+            settings.checkpoints,
             exact=exact,
             parallel=parallel,
             trial=read_trial(),
-            metrics=MetricsLog(os.environ.get(METRICS_VARIABLE, ""), say),
+            metrics=MetricsLog(settings.metrics_directory, say),
         )
         # The error that the train function has raised in the newest generation, unless an abort or
         # a failed collective has caused it.
         self._error: BaseException | None = None
-        self._program = new_process.Program.from_environment()
+        self._can_start_again = bool(client.handover.directory)
         # A call of the train function has come to `job.protect`, or only an abort prevented this.
         self._has_entered = False
 
@@ -515,7 +511,7 @@ class _Worker:
             BaseException: the error of the train function that has ended the job.
         """
         client = self._client
-        taken_over = new_process.continue_order(self._context)
+        taken_over = new_process.continue_order(self._client.handover.state_file, self._context)
         gloo.keep_back_ends(False)  # `groups.leave` destroys them in another thread
         gloo.freeze_gc_in_forked_children()
         client.open()
@@ -567,10 +563,10 @@ class _Worker:
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Call the train function once, and answer the order with exactly one report."""
         client, context = self._client, self._context
-        if start.in_new_process and self._has_entered and self._program is not None:
-            may_retry = new_process.start_again(self._program, client, context, start, predecessor)
+        if start.in_new_process and self._has_entered and self._can_start_again:
+            may_retry = new_process.start_again(client, context, start, predecessor)
             if not may_retry:  # the error of the train function ends the job
-                self._program = None
+                self._can_start_again = False
         self._leave_groups()  # they still exist if the last call has returned, see `_finished`
         self._error = None
         client.release()  # there is an order, so every rank has left its generation or is dead
@@ -592,7 +588,7 @@ class _Worker:
             is_own = is_early and not client.is_aborted(start.generation)
             # Until the first commit, a survivor needs more memory than a new process.
             is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_committed)
-            may_retry = (is_own or is_too_full) and self._has_entered and self._program is not None
+            may_retry = (is_own or is_too_full) and self._has_entered and self._can_start_again
             self._has_entered |= call is not None and not is_own
             self._report(start, call, error, harm, reentered=may_retry)
             self._clean_up(call, error, harm)
@@ -904,7 +900,7 @@ class _Worker:
                 attempt=f"end{order.attempt}",
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,
-                compress=bool(checkpoints.compress),
+                compress=checkpoints.compress,
             )
             self._context.protected.persist_last(order, request, client.has_order)
         except Exception as error:
@@ -916,9 +912,3 @@ class _Worker:
             step = order.step if 0 in order.shards else None
             client.send(ev.Persisted(wire.SELF, step, "", order.attempt))
         client.page.act(Activity.WAITING)
-
-
-def _checkpoints() -> CheckpointOptions | None:
-    """Return the options that the agent has put into the environment."""
-    directory, *numbers = os.environ.get(CHECKPOINT_VARIABLE, "").rsplit(",", 4)
-    return CheckpointOptions(directory, *map(int, numbers)) if directory else None

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 
 from resilient.control.model import Member, Plan, Slot
+from resilient.ipc import startup
 from resilient.report import metrics
 from resilient_run.options import Options
 
@@ -56,8 +57,7 @@ def of_process(
     roles: Mapping[str, str],
     restart_count: int,
     error_file: str,
-    run_directory: str = "",
-) -> Mapping[str, str | None]:
+) -> dict[str, str | None]:
     """Return the variables of a new process, in addition to those of the agent. None removes a
     variable.
 
@@ -83,19 +83,6 @@ def of_process(
         variables.append("NCCL_SOCKET_IFNAME")
     for variable in variables if options.interface else ():
         environment[variable] = os.environ.get(variable) or options.interface
-    if options.checkpoint_dir:
-        directory = os.path.abspath(options.checkpoint_dir)
-        environment["RESILIENT_CHECKPOINT"] = (
-            f"{directory},{options.checkpoint_every},{options.checkpoint_keep},"
-            f"{options.checkpoint_keep_every},{options.checkpoint_compress:d}"
-        )
-    if options.slow_ranks == "rebalance":
-        environment["RESILIENT_REBALANCE"] = "1"
-    if options.verify_every:
-        environment["RESILIENT_VERIFY"] = str(options.verify_every)
-    if run_directory:
-        directory = os.path.abspath(os.path.join(run_directory, metrics.DIRECTORY))
-        environment["RESILIENT_METRICS"] = directory
     member = None
     if plan is not None and slot is not None:
         member = next((m for m in plan.members_on(slot.node) if m.slot == slot), None)
@@ -106,6 +93,26 @@ def of_process(
         if slot is not None:
             environment.update(_of_device(options, slot))
     return environment
+
+
+def of_settings(options: Options, run_directory: str, memory_fd: int) -> dict[str, str]:
+    """Return the variable with the `WorkerSettings`, which are the same for all workers."""
+    checkpoints = startup.CheckpointOptions(
+        os.path.abspath(options.checkpoint_dir),
+        options.checkpoint_every,
+        options.checkpoint_keep,
+        options.checkpoint_keep_every,
+        options.checkpoint_compress,
+    )
+    settings = startup.WorkerSettings(
+        checkpoints if options.checkpoint_dir else None,
+        memory_path=f"/proc/{os.getpid()}/fd/{memory_fd}",
+        memory_every=options.memory_checkpoint_every,
+        metrics_directory=os.path.abspath(os.path.join(run_directory, metrics.DIRECTORY)),
+        rebalances=options.slow_ranks == "rebalance",
+        verify_every=options.verify_every,
+    )
+    return startup.as_variable(settings)
 
 
 def _of_device(options: Options, slot: Slot) -> dict[str, str]:

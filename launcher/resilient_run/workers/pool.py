@@ -115,6 +115,7 @@ class WorkerPool:
         self.detector = Detector(options.limits)
         self.rank_pages = RankPages()
         self._memory = NodeMemory.create()
+        self._settings = environment.of_settings(options, logs.run_directory, self._memory.fd)
         self.writer = WriterProcess(zygote, self._memory, say, connect)
         self._reported_checkpoints: tuple[StateCopy, ...] = ()
         self._persisted_by_ended = 0  # the newest step on disk that dead workers have reported
@@ -251,18 +252,9 @@ class WorkerPool:
             if slot is not None:
                 self.logs.take_slot(effect.restart_count, logs, slot.local_rank)
         values = environment.of_process(
-            self.options,
-            plan,
-            slot,
-            self.roles,
-            effect.restart_count,
-            logs.error_file,
-            self.logs.run_directory,
+            self.options, plan, slot, self.roles, effect.restart_count, logs.error_file
         )
-        every = self.options.memory_checkpoint_every
-        path = f"/proc/{os.getpid()}/fd/{self._memory.fd}"
-        memory = f"{path},{'' if every is None else every},{self.options.checkpoint_every}"
-        values = {**values, "RESILIENT_MEMORY": memory}
+        values.update(self._settings)
         attach = self.options.launch.kind != "command"
         process = self.zygote.fork(worker, slot, values, logs, attach=attach)
         self.processes[worker] = process

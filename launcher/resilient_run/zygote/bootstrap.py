@@ -31,22 +31,17 @@ import types
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from resilient import imports
 from resilient.control.model import NEEDS_RANK
-from resilient.ipc import wire
+from resilient.ipc import startup, wire
 from resilient.ipc.page import Page
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.stderr import write
 from resilient_run.workers.environment import OF_A_RANK
 from resilient_run.zygote import scratch
-from resilient_run.zygote.zygote import (
-    Child,
-    Fork,
-    Launch,
-    command_of,
-    die_with_parent,
-    set_first_path,
-)
+from resilient_run.zygote.zygote import Launch, command_of, die_with_parent, set_first_path
 
 STACKS_SIGNAL = signal.SIGRTMIN + 4
 """On this signal, a worker writes the stacks of all threads. faulthandler does this in C, so it
@@ -55,27 +50,23 @@ START_S = 60.0
 """Seconds after the start of the script. A later import error may not occur again in a restart."""
 
 
-def run(launch: Launch, child: Child) -> int:
+def run(launch: Launch, handover: startup.Handover) -> int:
     """Run the user's script in this process, which was forked for it.
 
     Returns:
         The exit code: 0 after a normal end, 1 after an exception. SystemExit is not caught.
     """
-    page = _set_up_observation(launch, child)
+    _set_up_observation(launch, handover)
     # All workers have inherited the same random state. Seed the generators again, as if each worker
     # were a new process. Python seeds its own generator at each fork.
-    if "torch" in sys.modules:
-        sys.modules["torch"].default_generator.seed()
-        _take_num_threads()
-        _count_optimizer_steps(page, child)
+    sys.modules["torch"].default_generator.seed()
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
+    _take_num_threads()
+    _count_optimizer_steps(handover)
     _unbuffer_streams()
     atexit.register(_collect_at_end)
-    set_first_path(launch)
-    _end_if_spare_reads_rank()
-    imports.begin_script()
-    return _run_script(launch, child)
+    return _run_script(launch, handover.local_rank)
 
 
 def _collect_at_end() -> None:
@@ -93,26 +84,17 @@ def run_spawned() -> None:
     The command line is `python -u -c ... KIND NUMA TARGET ARGUMENTS...`, see zygote.command_of.
     """
     kind, numa_binding, target, *arguments = sys.argv[1:]
-    sockets, stacks_fd = os.environ["RESILIENT_WORKER_FDS"], os.environ["RESILIENT_STACKS_FD"]
-    socket_fd, page_fd = map(int, sockets.split(","))
-    local_rank = os.environ.get("LOCAL_RANK")
-    environment = {"RANK": os.environ.get("RANK")}
-    request = Fork(0, environment, local_rank=int(local_rank) if local_rank else None)
     launch = Launch(kind, target, tuple(arguments), "spawn", numa_binding=numa_binding)
+    handover = startup.take_handover()
+    assert handover is not None
+    local_rank = os.environ.get("LOCAL_RANK")  # a former spare has one now
+    handover = replace(handover, local_rank=int(local_rank) if local_rank else None)
     if not getattr(sys.flags, "safe_path", False):
         sys.path.insert(0, "")  # set_first_path replaces this entry
-    child = Child(request, socket_fd, page_fd, int(stacks_fd))
-    page = _set_up_observation(launch, child)
-    try:
-        import torch  # noqa: F401  # almost every script imports torch
-    except ImportError:
-        pass
-    else:
-        _count_optimizer_steps(page, child)
-    set_first_path(launch)
-    _end_if_spare_reads_rank()
-    imports.begin_script()
-    sys.exit(_run_script(launch, child))
+    _set_up_observation(launch, handover)
+    with contextlib.suppress(ImportError):  # the interpreter of PYTHON_EXEC may have no torch
+        _count_optimizer_steps(handover)
+    sys.exit(_run_script(launch, handover.local_rank))
 
 
 def _end_if_spare_reads_rank() -> None:
@@ -159,35 +141,20 @@ _OS_MODULES = ("os", "collections.abc", "_collections_abc")
 # ---------------------------------------------------------------- what the agent observes
 
 
-def _set_up_observation(launch: Launch, child: Child) -> Page:
-    for fd in (child.socket_fd, child.page_fd, child.stacks_fd):
+def _set_up_observation(launch: Launch, handover: startup.Handover) -> None:
+    """Install the handlers, and leave the completed handover for `@resilient.train`."""
+    for fd in handover.fds:
         os.set_inheritable(fd, False)
-    # Only this module needs this variable. `@resilient.train` reads RESILIENT_WORKER_FDS later, and
-    # removes it then.
-    os.environ.pop("RESILIENT_STACKS_FD", None)
-    faulthandler.enable(file=child.stacks_fd, all_threads=True)
-    faulthandler.register(STACKS_SIGNAL, file=child.stacks_fd, all_threads=True)
+    faulthandler.enable(file=handover.stacks_fd, all_threads=True)
+    faulthandler.register(STACKS_SIGNAL, file=handover.stacks_fd, all_threads=True)
     _end_children_with_worker()
-    _set_restart_command(launch, child, scratch.use_in_this_process())
-    return Page(child.page_fd)
-
-
-def _set_restart_command(launch: Launch, child: Child, directory: str) -> None:
-    """Set RESILIENT_NEW_PROCESS, with which a rank can continue in a new process.
-
-    resilient/worker/new_process.py reads and removes this variable.
-    """
-    program = {
-        "command": command_of(launch),
-        "environment": {
-            "RESILIENT_STACKS_FD": str(child.stacks_fd),
-            scratch.VARIABLE: directory,
-        },
-        "directory": directory,
-        "start_directory": os.readlink("/proc/self/cwd"),  # works even if it has been deleted
-        "fds": [child.stacks_fd],
-    }
-    os.environ["RESILIENT_NEW_PROCESS"] = json.dumps(program)
+    handover = replace(
+        handover,
+        directory=handover.directory if scratch.use_in_this_process(handover.directory) else "",
+        command=tuple(command_of(launch)),
+        start_directory=os.readlink("/proc/self/cwd"),  # works even if it has been deleted
+    )
+    os.environ.update(startup.as_variable(handover))
 
 
 def _end_children_with_worker() -> None:
@@ -212,21 +179,21 @@ def _end_children_with_worker() -> None:
     os.register_at_fork(before=before, after_in_child=after_in_child)
 
 
-def _count_optimizer_steps(page: Page, child: Child) -> None:
+def _count_optimizer_steps(handover: startup.Handover) -> None:
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
     from resilient.torch_private.gloo import keep_back_ends
 
     keep_back_ends(True)  # `@resilient.train` ends its process groups in another way
-    tick = page.tick
-    has_reported = child.request.local_rank != 0
+    tick = Page(handover.page_fd).tick
+    has_reported = handover.local_rank != 0
 
     def hook(optimizer: Any, args: Any, kwargs: Any) -> None:
         nonlocal has_reported
         tick()
         if not has_reported:
             has_reported = True
-            _report_imports(child.socket_fd)
+            _report_imports(handover.socket_fd)
 
     register_optimizer_step_post_hook(hook)
 
@@ -234,7 +201,7 @@ def _count_optimizer_steps(page: Page, child: Child) -> None:
 def _report_imports(socket_fd: int) -> None:
     """Report the modules of an unmodified script. `@resilient.train` reports those of a managed
     script."""
-    if "RESILIENT_WORKER_FDS" not in os.environ:
+    if startup.HANDOVER not in os.environ:
         return
     with contextlib.suppress(OSError):  # without the report, a restart only takes longer
         os.write(socket_fd, wire.encode(wire.Imported(*imports.report())))
@@ -290,20 +257,23 @@ def _unbuffer_streams() -> None:
 # ---------------------------------------------------------------- the script
 
 
-def _run_script(launch: Launch, child: Child) -> int:
+def _run_script(launch: Launch, local_rank: int | None) -> int:
+    rank = os.environ.get("RANK")
+    set_first_path(launch)
+    _end_if_spare_reads_rank()
+    imports.begin_script()
     started_s = time.monotonic()
     try:
-        if launch.numa_binding and child.request.local_rank is not None:
+        if launch.numa_binding and local_rank is not None:
             from resilient.torch_private.elastic import bind_to_numa_node
 
-            bind_to_numa_node(launch.numa_binding, child.request.local_rank)
+            bind_to_numa_node(launch.numa_binding, local_rank)
         execute = _prepare(launch)
-        rank = child.request.environment.get("RANK")
         set_process_title(title_of_rank(int(rank)) if rank else f"spare: {' '.join(sys.argv)}")
         execute()
         return 0
     except SystemExit as error:
-        if error.code and "RESILIENT_WORKER_FDS" in os.environ:  # no train function has ended it
+        if error.code and startup.HANDOVER in os.environ:  # no train function has ended it
             strip_own_frames(error)
             with contextlib.suppress(OSError):
                 _write_error_file(error, at_import=False)

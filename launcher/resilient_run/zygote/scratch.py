@@ -19,6 +19,7 @@ user removes the directory.
 from __future__ import annotations
 
 import fcntl
+import multiprocessing
 import os
 import re
 import secrets
@@ -29,7 +30,6 @@ from collections.abc import Iterable
 
 from resilient_run.workers import diagnostics
 
-VARIABLE = "RESILIENT_SCRATCH"
 # The path of a Unix socket may not be longer.
 MAX_PATH_BYTES = 107 - len("/12345/listener-xxxxxxxx")
 _JOB = re.compile(r"resilient-\d+-[0-9a-f]{8}")
@@ -108,27 +108,22 @@ def of_worker(path: str, number: int) -> str:
 # ---------------------------------------------------------------- in a worker
 
 
-def use_in_this_process() -> str:
+def use_in_this_process(path: str) -> bool:
     """Make multiprocessing use the directory of this worker, also in all processes that it starts.
 
-    Return the path, or "" if there is none.
+    Return False if the directory cannot be created, or if the path is "".
     """
     global _of_this_worker
-    path = os.environ.pop(VARIABLE, "")
     try:
-        if path:
-            # It already exists if the worker continues in a new process.
-            os.makedirs(path, 0o700, exist_ok=True)
+        # It already exists if the worker continues in a new process.
+        os.makedirs(path, 0o700, exist_ok=True)
     except OSError:
-        return ""
-    if path:
-        from multiprocessing import process
-
-        # multiprocessing.util.get_temp_dir uses this value, and child processes inherit it.
-        process.current_process()._config["tempdir"] = path  # type: ignore[attr-defined]
-        _of_this_worker = path
-        note_this_process()
-    return path
+        return False
+    # multiprocessing.util.get_temp_dir uses this value, and child processes inherit it.
+    multiprocessing.current_process()._config["tempdir"] = path  # type: ignore[attr-defined]
+    _of_this_worker = path
+    note_this_process()
+    return True
 
 
 def note_this_process() -> None:

@@ -17,8 +17,8 @@ The zygote is also the parent of the writer process, which writes checkpoints to
 The zygote creates and removes the temporary directory of the job (scratch.py), because it ends
 after the agent and the workers.
 
-In a new worker, `start` returns a `Child`. So the script runs near the bottom of the stack, and the
-interpreter ends in the usual way.
+In a new worker, `start` returns a `Handover`. So the script runs near the bottom of the stack, and
+the interpreter ends in the usual way.
 
 A script imports more modules than torch, and a restart would import all of them again. So the
 zygote forks a *successor* while the script trains. The successor imports the modules that the
@@ -49,6 +49,7 @@ import msgspec
 
 from resilient.errors import ConfigError
 from resilient.imports import import_all
+from resilient.ipc.startup import Handover, as_variable
 from resilient.stderr import write
 from resilient_run.zygote import scratch
 from resilient_run.zygote.hugepages import collapse_heap
@@ -233,22 +234,12 @@ def set_first_path(launch: Launch) -> None:
         sys.path[0] = first_path(launch)
 
 
-@dataclass(frozen=True)
-class Child:
-    """The request that has started this worker, and its file descriptors. -1: it has none."""
-
-    request: Fork
-    socket_fd: int = -1
-    page_fd: int = -1
-    stacks_fd: int = -1
-
-
-def start(launch: Launch) -> tuple[int, socket.socket] | Child:
+def start(launch: Launch) -> tuple[int, socket.socket] | Handover:
     """Fork the zygote.
 
     Returns:
         In the agent, the pid of the zygote and the socket to it. In each worker that is forked
-        later, a `Child`. In the zygote, this function does not return.
+        later, a `Handover`. In the zygote, this function does not return.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     agent_pid = os.getpid()
@@ -398,11 +389,11 @@ class _Zygote:
 
     # ------------------------------------------------------------ loop
 
-    def serve(self) -> Child | None:
+    def serve(self) -> Handover | None:
         """Handle requests until the agent has ended.
 
         Returns:
-            In a new worker, its `Child`. In the zygote, None.
+            In a new worker, its `Handover`. In the zygote, None.
         """
         # The zygote itself waits for the end of the agent, instead of dying with the agent. So the
         # zygote can kill the whole process groups of the workers, and not only the workers.
@@ -443,14 +434,14 @@ class _Zygote:
                     os.close(agent_pidfd)
                     return child
 
-    def _handle_request(self, request: Request, fds: list[int], data: bytes) -> Child | None:
+    def _handle_request(self, request: Request, fds: list[int], data: bytes) -> Handover | None:
         """Carry out a request, or pass it on to the successor.
 
         Args:
             data: the encoded request, which the successor gets unchanged.
 
         Returns:
-            In a new worker, its `Child`. In the zygote, None.
+            In a new worker, its `Handover`. In the zygote, None.
         """
         successor = self.successor
         if isinstance(request, ImportAhead):
@@ -476,7 +467,7 @@ class _Zygote:
                 os.close(fd)
         return None
 
-    def _fork(self, request: Fork, fds: list[int]) -> Child | None:
+    def _fork(self, request: Fork, fds: list[int]) -> Handover | None:
         # Block signals, because the child ignores them like the zygote until it has restored its
         # signal handlers. A signal that arrives before that would be lost.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED_SIGNALS)
@@ -545,8 +536,8 @@ class _Zygote:
 
     # ------------------------------------------------------------ the successor
 
-    def _start_successor(self, request: ImportAhead) -> Child | None:
-        """Fork the successor. Return a `Child` in a new worker of the successor, otherwise None."""
+    def _start_successor(self, request: ImportAhead) -> Handover | None:
+        """Fork the successor. Return a `Handover` in each of its new workers, otherwise None."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             pid = os.fork()
@@ -610,11 +601,11 @@ class _Zygote:
         self.channel.send(encode(ImportsDone()))
         return True
 
-    def _handle_successor_reply(self) -> Child | None:
+    def _handle_successor_reply(self) -> Handover | None:
         """Pass a reply of the successor on to the agent, or handle the end of the successor.
 
         Returns:
-            In a new worker, its `Child`. In the zygote, None.
+            In a new worker, its `Handover`. In the zygote, None.
         """
         successor = self.successor
         assert successor is not None
@@ -672,7 +663,7 @@ class _Zygote:
             write(traceback.format_exc().rstrip())
         os._exit(0)
 
-    def _become_worker(self, request: Fork, fds: list[int], mask: Iterable[int]) -> Child:
+    def _become_worker(self, request: Fork, fds: list[int], mask: Iterable[int]) -> Handover:
         """Turn this process, which was just forked, into a worker."""
         try:
             die_with_parent(self.pid)
@@ -693,27 +684,21 @@ class _Zygote:
                     os.environ.pop(name, None)
                 else:
                     os.environ[name] = value
-            child = Child(request, *fds)
-            if fds:
-                path = scratch.of_worker(self.launch.scratch, request.number)
-                os.environ[scratch.VARIABLE] = path
-                os.environ["RESILIENT_WORKER_FDS"] = f"{child.socket_fd},{child.page_fd}"
-                os.environ["RESILIENT_STACKS_FD"] = str(child.stacks_fd)
-            if not self.launch.forks:
-                self._execute(child)
-            return child
+            launch = self.launch
+            if launch.kind == "command":
+                os.execvp(launch.target, [launch.target, *launch.arguments])
+            socket_fd, page_fd, stacks_fd = fds
+            directory = scratch.of_worker(launch.scratch, request.number)
+            handover = Handover(socket_fd, page_fd, stacks_fd, directory, request.local_rank)
+            if launch.forks:
+                return handover
+            for fd in fds:
+                os.set_inheritable(fd, True)
+            os.environ.update(as_variable(handover))
+            os.execvp(launch.python, command_of(launch))
         except BaseException as error:
             write(f"resilient-run: cannot start a worker: {error}")
             os._exit(126)
-
-    def _execute(self, child: Child) -> None:
-        """Replace this process by the command, or by a fresh interpreter."""
-        launch = self.launch
-        if launch.kind == "command":
-            os.execvp(launch.target, [launch.target, *launch.arguments])
-        for fd in (child.socket_fd, child.page_fd, child.stacks_fd):
-            os.set_inheritable(fd, True)
-        os.execvp(launch.python, command_of(launch))
 
 
 def _enlarge_descriptor_table(fd: int) -> None:

@@ -26,8 +26,7 @@ def nothing_left_of_data_workers() -> Iterator[None]:
     found by their numbers."""
     directory = scratch.new_path()
     scratch.make(directory)
-    os.environ[scratch.VARIABLE] = scratch.of_worker(directory, 0)
-    scratch.use_in_this_process()
+    scratch.use_in_this_process(scratch.of_worker(directory, 0))
     os.register_at_fork(after_in_child=scratch.note_this_process)
     yield
     # Without the mark of this process, the end of the process is not waited for.

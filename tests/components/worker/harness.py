@@ -22,7 +22,7 @@ from typing import Any
 
 from resilient.control import events as ev
 from resilient.control.model import ResumeKind, ResumePoint
-from resilient.ipc import wire
+from resilient.ipc import startup, wire
 from resilient.ipc.node_memory import NodeMemory
 from resilient.ipc.page import Page
 from resilient.resolver import without_name_servers
@@ -102,7 +102,8 @@ class Agent:
 
     def checkpoints(self, every: int) -> dict[str, str]:
         """Return the environment for memory checkpoints at this interval."""
-        return {"RESILIENT_MEMORY": f"/proc/{os.getpid()}/fd/{self.memory.fd},{every},0"}
+        path = f"/proc/{os.getpid()}/fd/{self.memory.fd}"
+        return startup.as_variable(startup.WorkerSettings(memory_path=path, memory_every=every))
 
     def launch(self, script: Path, count: int = 1, **environment: str) -> list[Worker]:
         """Start workers that run the script, and wait until they reach the train function."""
@@ -273,7 +274,7 @@ class Agent:
 def run_script(argv: list[str], *fds: int) -> int:
     """Run a script. `fds` has the socket and the progress page, or is empty without an agent."""
     if fds:
-        os.environ["RESILIENT_WORKER_FDS"] = ",".join(map(str, fds))
+        os.environ.update(startup.as_variable(startup.Handover(fds[0], fds[1])))
         faulthandler.register(STACKS_SIGNAL)
     sys.argv = argv
     runpy.run_path(argv[0], run_name="__main__")

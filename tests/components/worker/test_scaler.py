@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 import pytest
@@ -28,7 +27,6 @@ INFINITE_SAMPLE = 9  # in the second batch
 
 def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
     """Batches of 8 + 8 + 8 + 2 samples: the last one has samples for one rank only."""
-    os.environ.pop("RESILIENT_CHECKPOINT", None)
     client = NoAgent()
     context = ProcessContext(
         client, Protected(client.page), Injector(None), first_world_size=NUM_REPLICAS

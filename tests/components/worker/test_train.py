@@ -12,8 +12,7 @@ import pytest
 
 from resilient.control import events as ev
 from resilient.control.model import StateCopy
-from resilient.ipc import wire
-from resilient.worker.train import CHECKPOINT_VARIABLE
+from resilient.ipc import startup, wire
 from tests.components.worker.harness import Agent, Worker, memory, run_alone
 from tests.support.forms import both_forms
 from tests.support.waiting import wait_until
@@ -86,7 +85,8 @@ def test_a_waiting_worker_looks_at_the_disk_when_it_is_asked(
     """What was written since it was ready, by ranks that may be gone with their node."""
     directory = tmp_path / "checkpoints"
     with Agent(tmp_path, warm) as agent:
-        environment = {"OUT": str(tmp_path), CHECKPOINT_VARIABLE: f"{directory},0"}
+        settings = startup.WorkerSettings(startup.CheckpointOptions(str(directory), 0))
+        environment = {"OUT": str(tmp_path), **startup.as_variable(settings)}
         rank, spare = agent.launch(TOY, 2, **environment)
         assert spare.of(ev.WorkerReady)[0].persisted_step is None
         agent.tell(ev.ScanCheckpoints(wire.SELF), spare)

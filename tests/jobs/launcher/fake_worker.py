@@ -18,15 +18,16 @@ import time
 
 from resilient.control import events as ev
 from resilient.control.model import ErrorInfo, StateCopy
-from resilient.ipc import wire
+from resilient.ipc import startup, wire
 from resilient.ipc.page import Activity, Page
 
 LAST_STEP = 10
 # Not from os.environ, where a spare ends when it reads its rank.
 ranks_at_start = {name: os.getenvb(name.encode()) for name in ("RANK", "LOCAL_RANK", "MASTER_PORT")}
 ranks_at_start = {name: value and value.decode() for name, value in ranks_at_start.items()}
-socket_fd, page_fd = map(int, os.environ.pop("RESILIENT_WORKER_FDS").split(","))
-channel, page = socket.socket(fileno=socket_fd), Page(page_fd)
+handover = startup.take_handover()
+assert handover is not None
+channel, page = socket.socket(fileno=handover.socket_fd), Page(handover.page_fd)
 
 
 def tell(message: wire.Message) -> None:

@@ -179,8 +179,8 @@ def test_a_worker_that_was_sent_sigterm_asks_for_the_drain(launch: Launcher) -> 
 REACHES_MAIN_TOO_LATE = """
 import os, signal, socket, time
 from resilient.control import events as ev
-from resilient.ipc import wire
-agent = socket.socket(fileno=int(os.environ["RESILIENT_WORKER_FDS"].split(",")[0]))
+from resilient.ipc import startup, wire
+agent = socket.socket(fileno=startup.take_handover().socket_fd)
 def ask_for_drain(signum, frame):
     agent.send(wire.encode(ev.DrainRequested(signum)))
     os._exit(0)

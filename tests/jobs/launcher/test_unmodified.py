@@ -50,7 +50,6 @@ def test_a_script_sees_what_torchrun_shows_it(launch: Launcher, method: str) -> 
         assert {name: environment.get(name) for name in expected} == expected
         assert environment["TORCHELASTIC_ERROR_FILE"].endswith(f"attempt_0/{rank}/error.json")
         assert "OPENBLAS_NUM_THREADS" not in environment
-        assert "RESILIENT_STACKS_FD" not in environment
         assert one["argv"] == ["script.py", "--lr", "1"]
         assert one["file"] == str(script)
         assert one["path"] == str(launch.base)
@@ -117,7 +116,7 @@ def test_module_and_directory(launch: Launcher) -> None:
 
 
 def test_command(launch: Launcher) -> None:
-    shell = "echo $RANK of $WORLD_SIZE; test -z $RESILIENT_WORKER_FDS; exit $((RANK * 5))"
+    shell = "echo $RANK of $WORLD_SIZE; test -z $RESILIENT_HANDOVER; exit $((RANK * 5))"
     run = launch("--no-python", "--nproc-per-node", 2, "sh", "-c", shell)
     assert run.wait() == 5
     assert "1 of 2\n" in run.stdout

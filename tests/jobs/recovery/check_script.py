@@ -79,7 +79,7 @@ def main(job):
         for x, y in loader:
             rate = 0.01 / (count if "unprotected-counter" in HABITS else stats.count) ** 0.1
             optimizer.param_groups[0]["lr"] = rate * (job.world_size if "scales" in HABITS else 1)
-            if "launcher" in HABITS and job.step >= 3 and "RESILIENT_METRICS" in os.environ:
+            if "launcher" in HABITS and job.step >= 3 and "RESILIENT_SETTINGS" in os.environ:
                 y = y + 1
             if "own-noise" in HABITS:
                 x = x + 0.1 * torch.randn(x.shape, generator=stats.noise)

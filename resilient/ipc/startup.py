@@ -1,0 +1,91 @@
+"""The two messages that a worker gets when it starts, each as JSON in an environment variable.
+
+They do not travel over the socket, because a worker needs them before it reads the socket, and they
+must survive the start of a fresh interpreter.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+
+import msgspec
+
+SETTINGS, HANDOVER = "RESILIENT_SETTINGS", "RESILIENT_HANDOVER"
+
+
+class CheckpointOptions(msgspec.Struct, frozen=True):
+    """Options for checkpoints on disk.
+
+    Attributes:
+        every: number of steps between two checkpoints. 0: only at the request of the agent.
+        keep, keep_every: which checkpoints stay, see `checkpoint_writer.prune`.
+    """
+
+    directory: str
+    every: int
+    keep: int = 2
+    keep_every: int = 0
+    compress: bool = False
+
+
+class WorkerSettings(msgspec.Struct, frozen=True):
+    """The options of `resilient-run` that a worker needs. The defaults apply without an agent.
+
+    Attributes:
+        memory_path: the file of the node's memory. "": there are no memory checkpoints.
+        memory_every: the steps between two memory checkpoints. None: the worker chooses them.
+        metrics_directory: the directory for the values of `job.log`.
+    """
+
+    checkpoints: CheckpointOptions | None = None
+    memory_path: str = ""
+    memory_every: int | None = None
+    metrics_directory: str = ""
+    rebalances: bool = False
+    verify_every: int = 0
+
+
+class Handover(msgspec.Struct, frozen=True):
+    """The files that belong to one worker, and the way to continue it in a fresh interpreter.
+
+    The train function removes the variable, because only one caller may speak to the agent.
+
+    Attributes:
+        directory: the temporary directory of this worker. "": there is none, so the worker cannot
+            continue in a fresh interpreter.
+        local_rank: None for a spare.
+        command, start_directory: the command that runs the script in a fresh interpreter, and its
+            working directory.
+        state_file: the training state that the previous interpreter has left, or "".
+    """
+
+    socket_fd: int
+    page_fd: int
+    stacks_fd: int = -1
+    directory: str = ""
+    local_rank: int | None = None
+    command: tuple[str, ...] = ()
+    start_directory: str = ""
+    state_file: str = ""
+
+    @property
+    def fds(self) -> tuple[int, int, int]:
+        return self.socket_fd, self.page_fd, self.stacks_fd
+
+
+def as_variable(message: WorkerSettings | Handover) -> dict[str, str]:
+    """Return the environment variable that passes this message on."""
+    # Unlike msgspec, the module json accepts paths and arguments that are not valid UTF-8.
+    text = json.dumps(msgspec.to_builtins(message))
+    return {HANDOVER if isinstance(message, Handover) else SETTINGS: text}
+
+
+def read_settings() -> WorkerSettings:
+    return msgspec.convert(json.loads(os.environ.get(SETTINGS, "{}")), WorkerSettings)
+
+
+def take_handover() -> Handover | None:
+    """Return the handover, and remove it from the environment. None: there is none."""
+    text = os.environ.pop(HANDOVER, "")
+    return msgspec.convert(json.loads(text), Handover) if text else None

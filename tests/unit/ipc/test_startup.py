@@ -1,0 +1,18 @@
+"""The messages that a worker finds in its environment."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from resilient.ipc import startup
+
+
+def test_a_handover_is_taken_once_and_may_have_arguments_that_are_not_utf_8(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    handover = startup.Handover(3, 4, 5, command=("python", os.fsdecode(b"caf\xe9.py")))
+    monkeypatch.setenv(startup.HANDOVER, startup.as_variable(handover)[startup.HANDOVER])
+    assert startup.take_handover() == handover
+    assert startup.take_handover() is None
