@@ -15,14 +15,13 @@ import argparse
 import contextlib
 import difflib
 import gc
-import importlib.util
 import os
 import shutil
 import signal
 import socket
 import sys
 import traceback
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -55,7 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     # time. The zygote and the agent enable it again after their imports.
     gc.disable()
     try:
-        with _single_threaded_blas():
+        with zygote.without_threads():
             options = parse(arguments)
     except BaseException as error:
         gc.enable()
@@ -109,21 +108,6 @@ def _fail(error: ConfigError) -> int:
     if error_file:
         write_error_file(error_file, str(error))
     return EXIT_CONFIG
-
-
-@contextlib.contextmanager
-def _single_threaded_blas() -> Iterator[None]:
-    """Keep numpy from starting a thread at its import, because the process could not fork then."""
-    name = "OPENBLAS_NUM_THREADS"
-    before = os.environ.get(name)
-    os.environ[name] = "1"
-    try:
-        yield
-    finally:
-        if before is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = before
 
 
 # ---------------------------------------------------------------- the parser
@@ -330,17 +314,15 @@ def _make_launch(args: argparse.Namespace) -> zygote.Launch:
 
 
 def _check_module(name: str) -> None:
+    from resilient_run.zygote.bootstrap import find_main_spec
+
     sys.path.insert(0, os.getcwd())
     try:
-        spec = importlib.util.find_spec(name)
-        if spec is not None and spec.submodule_search_locations is not None:
-            spec = importlib.util.find_spec(f"{name}.__main__")
+        find_main_spec(name)
     except (ImportError, ValueError, AttributeError):
-        spec = None
+        raise ConfigError(f"there is no module {name!r} that python -m could run") from None
     finally:
         sys.path.pop(0)
-    if spec is None:
-        raise ConfigError(f"there is no module {name!r} that python -m could run")
 
 
 def _parse_signals(text: str) -> tuple[int, ...]:

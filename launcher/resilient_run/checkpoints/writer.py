@@ -8,6 +8,7 @@ For checkpoints that go to another node, the agent passes authenticated connecti
 from __future__ import annotations
 
 import asyncio
+import signal
 import socket
 import time
 from collections.abc import Awaitable, Callable
@@ -17,6 +18,7 @@ from resilient.control.job.ending import LAST_STEP_TIMEOUT_S
 from resilient.ipc.node_memory import NodeMemory
 from resilient_run.network.peers import Connection
 from resilient_run.workers.process import ZygoteChannel
+from resilient_run.zygote.zygote import SignalGroup
 
 MAX_ATTEMPTS = 3
 """The agent abandons a checkpoint after this many writer processes have died while writing it."""
@@ -81,7 +83,7 @@ class WriterProcess:
             self._num_silent_polls += 1
             if self._num_silent_polls == SILENT_POLLS:
                 self._say("the checkpoint writer does not respond, and is killed")
-                self._zygote.kill_writer(pid)
+                self._zygote.send(SignalGroup(-pid, signal.SIGKILL))
 
     def receive(self, fd: int) -> None:
         """Give the process a connection on which another node sends a checkpoint."""

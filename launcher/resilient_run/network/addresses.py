@@ -13,6 +13,8 @@ import ipaddress
 import socket
 from collections.abc import Iterable, Sequence
 
+import psutil
+
 from resilient.errors import ConfigError
 
 LOOPBACK = "127.0.0.1"
@@ -100,8 +102,6 @@ def _source_for(address: str, family: int) -> str | None:
 
 
 def _interface_addresses() -> list[str]:
-    import psutil
-
     families = (socket.AF_INET, socket.AF_INET6)
     found = [
         (families.index(known.family), known.address.partition("%")[0])
@@ -119,8 +119,6 @@ def _is_reachable(address: str) -> bool:
 
 def interface_of(address: str) -> str:
     """Return the name of the network interface that has this address, or ""."""
-    import psutil
-
     for name, addresses in sorted(psutil.net_if_addrs().items()):
         if any(address in (known.address, known.address.partition("%")[0]) for known in addresses):
             return name
@@ -140,7 +138,7 @@ def parse_port_range(text: str) -> range:
     return range(int(low), int(high) + 1)
 
 
-def listen(host: str, ports: Iterable[int] | None = None, *, backlog: int = 2048) -> socket.socket:
+def listen(host: str, ports: Iterable[int] | None = None) -> socket.socket:
     """Return a listening socket with this address and the first free port.
 
     Args:
@@ -152,7 +150,7 @@ def listen(host: str, ports: Iterable[int] | None = None, *, backlog: int = 2048
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for port in ports if ports is not None else (0,):
         try:
-            return socket.create_server((host, port), family=family, backlog=backlog)
+            return socket.create_server((host, port), family=family, backlog=2048)
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE):
                 raise  # no file descriptor is left, so another port would not help

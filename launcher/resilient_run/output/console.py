@@ -68,7 +68,8 @@ class Console:
     """Prints events, the progress line and the report."""
 
     def __init__(self, stream: TextIO | None = None) -> None:
-        self._stream = NonblockingStream(stream or sys.stderr)
+        self._terminal = stream or sys.stderr  # only for questions, because a write may block
+        self._stream = NonblockingStream(self._terminal)
         self._num_rows = 0  # of the terminal, while the progress line has the last one
         self._is_closed = False
         self._timer = StepTimer()
@@ -245,13 +246,13 @@ class Console:
 
     def _terminal_size(self) -> tuple[int, int]:
         """Return the columns and rows of the terminal, or zeros if no line may be drawn on it."""
-        if not self._stream.isatty() or os.environ.get("TERM") == "dumb":
+        if not self._terminal.isatty() or os.environ.get("TERM") == "dumb":
             return 0, 0
         with suppress(OSError):  # the terminal may belong to another session
-            if os.tcgetpgrp(self._stream.fileno()) != os.getpgrp():
+            if os.tcgetpgrp(self._terminal.fileno()) != os.getpgrp():
                 return 0, 0  # the job runs in the background of a shell
         with suppress(OSError):
-            return os.get_terminal_size(self._stream.fileno())
+            return os.get_terminal_size(self._terminal.fileno())
         return 0, 0
 
     def _progress(self, status: dict[str, Any]) -> str:

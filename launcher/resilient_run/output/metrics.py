@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
+from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
 from resilient.control.model import FaultKind
@@ -23,8 +23,6 @@ class Metrics:
         self._highest: dict[tuple[str, str], float] = {}  # the highest value of each counter so far
         self._summary: Summary | None = None
         self._now: Mapping[str, Any] = {}
-        self._registry = CollectorRegistry()
-        self._registry.register(self)
 
     def render(self, summary: Summary | None, now: Mapping[str, Any]) -> tuple[str, bytes]:
         """Return the type of the content, and the content.
@@ -34,10 +32,10 @@ class Metrics:
             now: what `Agent.describe` returns.
         """
         self._summary, self._now = summary, now
-        return CONTENT_TYPE_LATEST, generate_latest(self._registry)
+        return CONTENT_TYPE_LATEST, generate_latest(self)
 
     def collect(self) -> Iterator[Any]:
-        """Yield all metrics. The registry calls this method."""
+        """Yield all metrics. `generate_latest` calls this method."""
         now, past = self._now, self._summary
         yield self._gauge("generation", "Newest generation of the job.", now["generation"])
         counts = Counter(now["states"].values())

@@ -25,23 +25,18 @@ class NonblockingStream:
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self.encoding = stream.encoding
         self._texts: deque[bytes] = deque()
         self._changed = threading.Condition()
         # Start the thread now. When a message must be written, the machine may not be able to start
         # one.
         threading.Thread(target=self._write_all, daemon=True).start()
 
-    def isatty(self) -> bool:
-        return self._stream.isatty()
-
-    def fileno(self) -> int:
-        return self._stream.fileno()
-
     def write(self, text: str) -> int:
         with self._changed:
             if len(self._texts) < MAX_TEXTS:
-                self._texts.append(text.encode(self.encoding or "utf-8", "backslashreplace"))
+                self._texts.append(
+                    text.encode(self._stream.encoding or "utf-8", "backslashreplace")
+                )
             self._changed.notify_all()
         return len(text)
 
@@ -58,7 +53,7 @@ class NonblockingStream:
                     self._changed.wait()
                 data = self._texts[0]
             try:
-                num_written = os.write(self.fileno(), data[:CHUNK_BYTES])
+                num_written = os.write(self._stream.fileno(), data[:CHUNK_BYTES])
             except (OSError, ValueError):
                 num_written = len(data)  # the stream is closed, so drop the text
             with self._changed:

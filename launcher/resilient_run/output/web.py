@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
-import ipaddress
 import os
 import re
 import threading
@@ -21,6 +20,7 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
+from resilient.rendezvous.tcp.dns import as_address
 from resilient.report.live import Follower, page, page_data
 from resilient.report.summary import Summary
 from resilient_run.network.addresses import join_host_port, split_host_port
@@ -262,10 +262,6 @@ def _names_this_machine(host: str) -> bool:
     return name.lower() == "localhost" or _is_loopback(name)
 
 
-def _is_loopback(address: str) -> bool:
-    try:
-        known = ipaddress.ip_address(address.partition("%")[0])
-    except ValueError:
-        return False
-    mapped = getattr(known, "ipv4_mapped", None)  # of a socket that has both IPv4 and IPv6
-    return (mapped or known).is_loopback
+def _is_loopback(text: str) -> bool:
+    address = as_address(text)
+    return address is not None and address.is_loopback

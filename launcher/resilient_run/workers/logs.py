@@ -22,7 +22,7 @@ import sys
 import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from string import Template
 from typing import TextIO
 
@@ -52,9 +52,13 @@ class WorkerLogs:
 
     def last_lines(self) -> str:
         """Return the last lines of stderr, or "" if stderr is not in a file."""
-        if not self.stderr or self.stderr == os.devnull:
+        try:
+            with open(self.stderr, "rb") as file:
+                file.seek(max(0, file.seek(0, os.SEEK_END) - LAST_BYTES))
+                text = file.read().decode(errors="replace")
+        except OSError:
             return ""
-        return _last_lines(self.stderr)
+        return "\n".join(text.splitlines()[-NUM_LAST_LINES:])
 
 
 @dataclass(frozen=True)
@@ -79,8 +83,6 @@ class _Attempt:
 
     destinations: LogsDest
     directory: str
-    tails: list[TailLog] = field(default_factory=list)
-    files: list[TextIO] = field(default_factory=list)
 
 
 class Logs:
@@ -91,9 +93,9 @@ class Logs:
         self._num_slots = num_slots
         self._run_id = run_id
         self._attempts: dict[int, _Attempt] = {}
-        self._begin_attempt(0)
-        first = self._attempts[0].directory
-        self.run_directory = os.path.dirname(first)
+        self._tails: list[TailLog] = []
+        self._filtered_files: list[TextIO] = []
+        self.run_directory = os.path.dirname(self._begin_attempt(0).directory)
 
     def _begin_attempt(self, number: int) -> _Attempt:
         environments: dict[int, dict[str, str]] = {
@@ -126,13 +128,11 @@ class Logs:
             ("stdout", options.stdout_filters, sys.stdout, destinations.tee_stdouts),
             ("stderr", options.stderr_filters, sys.stderr, destinations.tee_stderrs),
         ):
-            attempt.tails.append(
-                TailLog(options.role, files, console, self._prefixes(files)).start()
-            )
-            path = getattr(destinations, f"filtered_{name}", "")
+            self._tails.append(TailLog(options.role, files, console, self._prefixes(files)).start())
+            path = getattr(destinations, f"filtered_{name}")
             if filters and path and not path.startswith(os.devnull):
                 file = open(path, "w", errors="replace", buffering=1)
-                attempt.files.append(file)
+                self._filtered_files.append(file)
                 tail = TailLog(
                     options.role,
                     files,
@@ -140,7 +140,7 @@ class Logs:
                     self._prefixes(files),
                     log_line_filter=lambda line, wanted=filters: any(w in line for w in wanted),  # type: ignore[misc]
                 )
-                attempt.tails.append(tail.start())
+                self._tails.append(tail.start())
         return attempt
 
     def _prefixes(self, local_ranks: Mapping[int, object]) -> dict[int, str] | None:
@@ -213,28 +213,14 @@ class Logs:
             else:
                 continue
             tail = TailLog(self._options.role, {local_rank: path}, console, prefixes)
-            attempt.tails.append(tail.start())
+            self._tails.append(tail.start())
 
     def close(self) -> None:
         """Show the rest of the output, and close the files. All workers must have ended. This may
         take 0.1 s."""
-        for attempt in self._attempts.values():
-            for tail in attempt.tails:
-                tail.stop()
-            for file in attempt.files:
-                try:
-                    file.close()
-                except OSError:
-                    pass  # the disk is full, so the last lines are lost
-            attempt.tails, attempt.files = [], []
-
-
-def _last_lines(path: str) -> str:
-    try:
-        with open(path, "rb") as file:
-            file.seek(0, os.SEEK_END)
-            file.seek(max(0, file.tell() - LAST_BYTES))
-            text = file.read().decode(errors="replace")
-    except OSError:
-        return ""
-    return "\n".join(text.splitlines()[-NUM_LAST_LINES:])
+        for tail in self._tails:
+            tail.stop()
+        for file in self._filtered_files:
+            with suppress(OSError):  # the disk is full, so the last lines are lost
+                file.close()
+        self._tails, self._filtered_files = [], []

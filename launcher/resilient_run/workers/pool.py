@@ -285,7 +285,7 @@ class WorkerPool:
     def _terminate(self, effect: ev.TerminateWorker) -> None:
         if effect.worker in self.processes:
             self._terminated.add(effect.worker)
-            self.zygote.signal_group(effect.worker.number, effect.signum)
+            self.zygote.send(zg.SignalGroup(effect.worker.number, effect.signum))
 
     def _send(self, worker: Worker, message: wire.Message, fds: tuple[int, ...] = ()) -> None:
         process = self.processes.get(worker)
@@ -440,11 +440,8 @@ class WorkerPool:
                     self._on_imports_done(reply)
                 elif isinstance(reply, zg.Forked):
                     self._on_forked(reply, fds[0])
-                elif isinstance(reply, zg.ForkFailed):
-                    note = f"could not be started: {reply.error}"
-                    self._on_exited(reply.number, 1, note)
                 else:
-                    self._on_exited(reply.number, reply.status)
+                    self._on_exited(reply.number, reply.status, reply.note)
         except ConnectionError:
             self._lost()
         except OSError as error:
@@ -475,7 +472,7 @@ class WorkerPool:
         self.loop.remove_reader(pidfd)
         self._zygote_timers[worker] = self.loop.call_later(ZYGOTE_TIMEOUT_S, self._lost)
 
-    def _on_exited(self, number: int, status: int, note: str = "") -> None:
+    def _on_exited(self, number: int, status: int, note: str) -> None:
         worker = Worker(self.options.node, number)
         process = self.processes[worker]
         self._on_worker(process)  # first handle the messages that the worker sent before it ended
@@ -571,7 +568,7 @@ class WorkerPool:
         process.ready = True
         if not self.managed:
             self.managed = True
-            self.zygote.always_kill_groups()
+            self.zygote.send(zg.AlwaysKillGroup())
             may_send = ready.parallel is not None and self.options.rendezvous.has_peers
             if self.options.checkpoint_every or may_send:
                 self.writer.start()
@@ -646,7 +643,7 @@ class WorkerPool:
         if self._has_zygote and not self._is_closed:
             of_script = {k: v for k, v in known.items() if k not in environment.OF_A_RANK}
             try:
-                self.zygote.import_ahead(modules, of_script)
+                self.zygote.send(zg.ImportAhead(modules, of_script))
             except ConnectionError:
                 self._lost()
 

@@ -14,7 +14,7 @@ import os
 import select
 import signal
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -152,7 +152,7 @@ class ZygoteChannel:
             stacks_fd = os.open(os.devnull, os.O_WRONLY)
         try:
             page = Page.create(f"worker-{worker.number}")
-            self._send(request, [theirs.fileno(), page.fd, stacks_fd] if attach else [])
+            self.send(request, [theirs.fileno(), page.fd, stacks_fd] if attach else [])
         finally:
             theirs.close()
             os.close(stacks_fd)
@@ -162,34 +162,21 @@ class ZygoteChannel:
         """Ask the zygote for a writer process. Return a socket that reads EOF when it exits."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours, theirs:
-            self._send(zg.ForkWriter(), [theirs.fileno(), memory_fd])
+            self.send(zg.ForkWriter(), [theirs.fileno(), memory_fd])
             return ours.dup()
 
-    def kill_writer(self, pid: int) -> None:
-        self.signal_group(-pid, signal.SIGKILL)
-
-    def signal_group(self, number: int, signum: int) -> None:
-        self._send(zg.SignalGroup(number, signum))
-
-    def import_ahead(self, modules: tuple[str, ...], environment: dict[str, str]) -> None:
-        """Have the zygote import modules ahead for the workers that it forks later."""
-        self._send(zg.ImportAhead(modules, environment))
-
-    def always_kill_groups(self) -> None:
-        self._send(zg.AlwaysKillGroup())
-
-    def _send(self, request: zg.Request, fds: list[int] | None = None) -> None:
+    def send(self, request: zg.Request, fds: Sequence[int] = ()) -> None:
         data = zg.encode(request)
         try:
             try:
-                socket.send_fds(self.socket, [data], fds or [])
+                socket.send_fds(self.socket, [data], fds)
             except BlockingIOError:
                 # The zygote takes about 10 ms for each new worker, so many requests at once fill
                 # the socket.
                 room = select.poll()
                 room.register(self.socket, select.POLLOUT)
                 room.poll(1000 * SEND_TIMEOUT_S)
-                socket.send_fds(self.socket, [data], fds or [])
+                socket.send_fds(self.socket, [data], fds)
         except OSError as error:
             raise ConnectionError(f"the zygote does not take requests: {error}") from error
 
@@ -212,8 +199,8 @@ class ZygoteChannel:
             raise OSError(errno.EMFILE, "no file descriptor is left for a new worker")
         return zg.decode_reply(data), fds
 
-    def close(self) -> int:
-        """End the zygote, and with it every worker. Return its exit status.
+    def close(self) -> None:
+        """End the zygote, and with it every worker.
 
         The zygote ends when its socket closes. If it takes longer than 5 seconds, it is killed.
         """
@@ -226,4 +213,4 @@ class ZygoteChannel:
                 os.kill(self.pid, signal.SIGKILL)
         finally:
             os.close(pidfd)
-        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        os.waitpid(self.pid, 0)

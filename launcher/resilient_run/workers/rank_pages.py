@@ -28,7 +28,7 @@ class RankPages:
 
     def __init__(self) -> None:
         self._by_rank: dict[int, list[tuple[Worker, Page]]] = {}
-        self._dead: set[Worker] = set()
+        self._of_dead: dict[Worker, Page] = {}  # the pages that are still open
         self._restored: set[Worker] = set()
         self._injections_done: Counter[int] = Counter()
 
@@ -95,19 +95,13 @@ class RankPages:
         """Note that a worker has ended. Its page is closed when no other worker can need it any
         more."""
         self._injections_done.update(_bits(page.read().injections_fired))
-        self._dead.add(worker)
+        self._of_dead[worker] = page
         self._restored.discard(worker)
-        if not any(worker == w for held in self._by_rank.values() for w, _ in held):
-            self._dead.discard(worker)
-            page.close()
         self._prune()
 
     def _prune(self) -> None:
-        for rank, held in self._by_rank.items():
-            surplus, kept = held[:-NUM_KEPT], held[-NUM_KEPT:]
-            self._by_rank[rank] = kept
-            for worker, page in surplus:
-                still = any(worker == w for h in self._by_rank.values() for w, _ in h)
-                if worker in self._dead and not still:
-                    self._dead.discard(worker)
-                    page.close()
+        for held in self._by_rank.values():
+            del held[:-NUM_KEPT]
+        needed = {worker for held in self._by_rank.values() for worker, _ in held}
+        for worker in self._of_dead.keys() - needed:
+            self._of_dead.pop(worker).close()

@@ -301,7 +301,7 @@ def _prepare(launch: Launch) -> Callable[[], object]:
     """Make a new `__main__` module, and return a function that runs the script in it."""
     sys.argv = [launch.target, *launch.arguments]
     if launch.kind == "module":
-        spec = _find_main_spec(launch.target)
+        spec = find_main_spec(launch.target)
         loader: Any = spec.loader
         sys.argv[0] = str(spec.origin)
         code = loader.get_code(spec.name)
@@ -324,7 +324,8 @@ def _is_source(path: str) -> bool:
         return not path.endswith(".pyc") and file.read(4) != b"PK\x03\x04"
 
 
-def _find_main_spec(name: str) -> importlib.machinery.ModuleSpec:
+def find_main_spec(name: str) -> importlib.machinery.ModuleSpec:
+    """Return the module that `python -m name` runs."""
     spec = importlib.util.find_spec(name)
     if spec is not None and spec.submodule_search_locations is not None:
         spec = importlib.util.find_spec(f"{name}.__main__")

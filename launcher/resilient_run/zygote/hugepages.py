@@ -18,11 +18,10 @@ _MADV_COLLAPSE = 25  # Linux 6.1
 _HUGE_BYTES = 2 << 20
 
 
-def collapse_heap() -> int:
-    """Move the heap to huge pages. Return the number of bytes that were moved."""
+def collapse_heap() -> None:
+    """Move the heap to huge pages."""
     madvise = ctypes.CDLL(None).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
-    num_bytes = 0
     with open("/proc/self/maps") as file:
         lines = file.read().splitlines()
     for line in lines:
@@ -32,6 +31,5 @@ def collapse_heap() -> int:
         start, end = (int(text, 16) for text in span.split("-"))
         start = -(-start // _HUGE_BYTES) * _HUGE_BYTES
         length = end // _HUGE_BYTES * _HUGE_BYTES - start
-        if length > 0 and madvise(start, length, _MADV_COLLAPSE) == 0:
-            num_bytes += length
-    return num_bytes
+        if length > 0:
+            madvise(start, length, _MADV_COLLAPSE)

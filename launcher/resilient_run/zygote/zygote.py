@@ -40,7 +40,7 @@ import signal
 import socket
 import sys
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn, Union
@@ -136,6 +136,8 @@ class SignalGroup(msgspec.Struct, frozen=True, tag=True):
     The zygote does this, and not the agent, because only the zygote knows that it has not reaped
     the worker yet. Once a worker is reaped, the kernel can give the number of its group to other
     processes.
+
+    number: the number of the worker, or minus the pid of a writer process.
     """
 
     number: int
@@ -184,25 +186,21 @@ class Forked(msgspec.Struct, frozen=True, tag=True):
     pid: int
 
 
-class ForkFailed(msgspec.Struct, frozen=True, tag=True):
-    """A worker could not be started."""
-
-    number: int
-    error: str
-
-
 class Exited(msgspec.Struct, frozen=True, tag=True):
-    """A worker has ended, and was reaped.
+    """A worker has ended and was reaped, or it could not be started.
 
-    status: the exit code, or minus the signal number.
+    Attributes:
+        status: the exit code, or minus the signal number.
+        note: why the worker could not be started.
     """
 
     number: int
     status: int
+    note: str = ""
 
 
 Request = Union[Fork, ForkWriter, SignalGroup, ImportAhead, AlwaysKillGroup]
-Reply = Union[ImportsDone, Forked, ForkFailed, Exited]
+Reply = Union[ImportsDone, Forked, Exited]
 encode = msgspec.msgpack.Encoder().encode
 decode_request = msgspec.msgpack.Decoder(Request).decode
 decode_reply = msgspec.msgpack.Decoder(Reply).decode
@@ -221,17 +219,11 @@ def num_threads() -> int:
     return len(os.listdir("/proc/self/task"))
 
 
-def first_path(launch: Launch) -> str:
-    """Return the entry that Python puts first in sys.path for this script or module."""
-    if launch.kind == "module":
-        return os.getcwd()
-    target = os.path.realpath(launch.target)
-    return target if os.path.isdir(target) else os.path.dirname(target)
-
-
 def set_first_path(launch: Launch) -> None:
+    """Set the entry that Python puts first in sys.path for this script or module."""
     if not getattr(sys.flags, "safe_path", False):
-        sys.path[0] = first_path(launch)
+        target = os.getcwd() if launch.kind == "module" else os.path.realpath(launch.target)
+        sys.path[0] = target if os.path.isdir(target) else os.path.dirname(target)
 
 
 def start(launch: Launch) -> tuple[int, socket.socket] | Handover:
@@ -285,6 +277,19 @@ _WITHOUT_THREADS = {
     "JE_ARROW_MALLOC_CONF": "background_thread:false",  # for pyarrow, which transformers imports
 }
 """Variables that keep libraries from starting threads when they are imported."""
+
+
+@contextlib.contextmanager
+def without_threads() -> Iterator[None]:
+    """Keep the imports in this block from starting threads, so that this process can fork."""
+    before = {name: os.environ[name] for name in _WITHOUT_THREADS if name in os.environ}
+    os.environ.update(_WITHOUT_THREADS)
+    try:
+        yield
+    finally:
+        for name in _WITHOUT_THREADS:
+            os.environ.pop(name, None)
+        os.environ.update(before)
 
 
 def _can_fork() -> bool:
@@ -356,9 +361,7 @@ class _Zygote:
     def _import_all(self) -> None:
         if self.launch.preload:
             set_first_path(self.launch)
-        before = {name: os.environ.get(name) for name in _WITHOUT_THREADS}
-        os.environ.update(_WITHOUT_THREADS)
-        try:
+        with without_threads():
             for name in DEFAULT_PRELOAD:
                 importlib.import_module(name)
             for name in self.launch.preload:
@@ -375,12 +378,6 @@ class _Zygote:
                         f"({', '.join(_thread_names())}), and a process with threads cannot be "
                         "forked safely. Remove the option, or use --start-method spawn"
                     )
-        finally:
-            for variable, value in before.items():
-                if value is None:
-                    del os.environ[variable]
-                else:
-                    os.environ[variable] = value
         if num_threads() != 1:
             raise ConfigError(
                 "the import of torch starts threads on this machine, and a process with threads "
@@ -406,7 +403,7 @@ class _Zygote:
             if os.getppid() != self.agent_pid:
                 return None
             # Workers inherit the lock on the directory.
-            self.scratch_fd = scratch.make(self.launch.scratch)
+            scratch.make(self.launch.scratch)
         self.selector = selectors.DefaultSelector()
         self.selector.register(agent_pidfd, selectors.EVENT_READ, "agent")
         self.selector.register(self.channel, selectors.EVENT_READ, "channel")
@@ -474,7 +471,7 @@ class _Zygote:
         try:
             pid = os.fork()
         except OSError as error:
-            self._reply(ForkFailed(request.number, str(error)))
+            self._reply(Exited(request.number, 1, f"could not be started: {error}"))
             pid = -1
         if pid == 0:
             return self._become_worker(request, fds, mask)
