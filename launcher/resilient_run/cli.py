@@ -182,7 +182,7 @@ def parse(arguments: Sequence[str]) -> Options:
 
 def _make_options(args: argparse.Namespace, argv: tuple[str, ...]) -> Options:
     from resilient_run import rendezvous_options
-    from resilient_run.options import HealthOptions, KubeflowOptions, Options, job_spec
+    from resilient_run.options import KubeflowOptions, Options, job_spec
 
     # Removed, so that workers do not inherit it: scripts often log their whole environment.
     rendezvous = rendezvous_options.read(args, os.environ.pop("RESILIENT_RDZV_SECRET", None))
@@ -200,13 +200,15 @@ def _make_options(args: argparse.Namespace, argv: tuple[str, ...]) -> Options:
     kubeflow = [os.environ.get(f"KUBEFLOW_TRAINER_SERVER_{name}", "") for name in names]
     # With c10d, the rendezvous itself may listen on --master-port.
     args.master_port = 0 if rendezvous.backend == "c10d" else args.master_port or 0
+    if not args.log_line_prefix_template:
+        args.log_line_prefix_template = os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", "")
     return Options(
         **{one.name: getattr(args, one.name) for one in fields(Options) if one.name in args},
         launch=launch,
         config=config,
         num_slots=args.nproc_per_node,
         signals=_parse_signals(args.signals_to_handle),
-        logs=_make_log_options(args),
+        logs=_make_logs_specs(args),
         limits=Limits(hang_timeout_s=hang_timeout_s, first_step_timeout_s=args.first_step_timeout),
         run_id=rendezvous.run_id,
         argv=argv,
@@ -218,7 +220,6 @@ def _make_options(args: argparse.Namespace, argv: tuple[str, ...]) -> Options:
         rendezvous=replace(rendezvous, spec=spec),
         detect_hangs=args.hang_timeout != "off",
         injections=tuple(args.inject),
-        health=HealthOptions(tuple(args.health_check), args.health_interval, args.checkpoint_dir),
         error_file=os.environ.get("TORCHELASTIC_ERROR_FILE", ""),
         kubeflow=KubeflowOptions(*kubeflow) if all(kubeflow) else None,
     )
@@ -338,15 +339,13 @@ def _parse_signals(text: str) -> tuple[int, ...]:
     return tuple(dict.fromkeys(numbers))
 
 
-def _make_log_options(args: argparse.Namespace) -> Any:
+def _make_logs_specs(args: argparse.Namespace) -> Any:
     from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
-
-    from resilient_run.workers.logs import LogOptions
 
     if args.log_dir and os.path.isfile(args.log_dir):
         raise ConfigError(f"--log-dir {args.log_dir}: is a file")
     try:
-        specs = (args.logs_specs or DefaultLogsSpecs)(
+        return (args.logs_specs or DefaultLogsSpecs)(
             log_dir=args.log_dir,
             redirects=args.redirects,
             tee=args.tee,
@@ -354,14 +353,6 @@ def _make_log_options(args: argparse.Namespace) -> Any:
         )
     except OSError as error:
         raise ConfigError(f"--log-dir {args.log_dir}: {error.strerror or error}") from None
-    return LogOptions(
-        specs=specs,
-        role=args.role,
-        prefix=args.log_line_prefix_template
-        or os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", ""),
-        stdout_filters=tuple(args.duplicate_stdout_filters),
-        stderr_filters=tuple(args.duplicate_stderr_filters),
-    )
 
 
 if __name__ == "__main__":

@@ -15,12 +15,12 @@ import re
 import shlex
 import textwrap
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from torch.distributed.argparse_util import check_env, env
-from torch.distributed.elastic.multiprocessing import Std
+from torch.distributed.elastic.multiprocessing import LogsSpecs, Std
 from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
 from resilient.control.cluster.hang_detector import Limits
@@ -32,25 +32,7 @@ from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options
 from resilient_run.network import addresses
 from resilient_run.network.names import NodeName
-from resilient_run.workers.logs import LogOptions
 from resilient_run.zygote.zygote import Launch
-
-
-@dataclass(frozen=True)
-class HealthOptions:
-    """The options of the health checks.
-
-    Attributes:
-        checks: the checks of the user, see `resilient.health.custom_checks`.
-        interval_s: the time between two rounds in seconds. 0: there are only checks before the
-            start.
-        checkpoint_dir: the directory that is checked too. Before the start, a file is written to
-            it.
-    """
-
-    checks: tuple[str, ...] = ()
-    interval_s: float = 10.0
-    checkpoint_dir: str = ""
 
 
 class KubeflowOptions(NamedTuple):
@@ -87,7 +69,7 @@ class Options:
     launch: Launch
     config: Config
     num_slots: int
-    logs: LogOptions
+    logs: LogsSpecs
     limits: Limits
     run_id: str
     argv: tuple[str, ...] = ()
@@ -114,7 +96,11 @@ class Options:
     signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
     signals: tuple[int, ...] = field(default=(15, 2, 1, 3))
     virtual_local_rank: bool = False
-    health: HealthOptions = field(default_factory=HealthOptions)
+    health_check: Sequence[str] = ()
+    health_interval: float = 10.0
+    log_line_prefix_template: str = ""
+    duplicate_stdout_filters: Sequence[str] = ()
+    duplicate_stderr_filters: Sequence[str] = ()
     error_file: str = ""
     dashboard: tuple[str, int] | None = None
     metrics: tuple[str, int] | None = None

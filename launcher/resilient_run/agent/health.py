@@ -22,7 +22,7 @@ from resilient.health.checks import NUM_BAD, Check, Standing, Verdict, standings
 from resilient.health.host import read_host
 from resilient.health.host_verdicts import Host, judge
 from resilient.health.threads import in_thread
-from resilient_run.options import HealthOptions
+from resilient_run.options import Options
 
 _LOGGED = (Verdict.WARN, Verdict.EXCLUDE)
 
@@ -32,9 +32,7 @@ class Health:
 
     def __init__(
         self,
-        options: HealthOptions,
-        node: str,
-        num_slots: int,
+        options: Options,
         *,
         see: Callable[[ev.Event], None],
         say: Callable[[str], None],
@@ -50,7 +48,7 @@ class Health:
                 other processes on a device. It is called in a thread.
             drain: makes this node leave the job. It takes the reason.
         """
-        self._options, self._node, self._num_slots = options, node, num_slots
+        self._options, self._node, self._num_slots = options, options.node, options.num_slots
         self._see, self._say, self._drain = see, say, drain
         self._processes, self._gpus = processes, gpu.Gpus()
         self._standings: dict[int | None, Standing] = {}  # by slot; None is the node
@@ -84,7 +82,7 @@ class Health:
         held, self._held = self._held, []
         for event in held:
             self._see(event)
-        if self._options.interval_s > 0 and self._task is None:
+        if self._options.health_interval > 0 and self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._watch())
 
     def stop(self) -> None:
@@ -95,7 +93,7 @@ class Health:
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(self._options.interval_s)
+            await asyncio.sleep(self._options.health_interval)
             self.take(await self._round())
 
     def take(self, checks: Sequence[Check]) -> None:
@@ -146,7 +144,7 @@ class Health:
     def _read_all(self) -> list[Check]:
         """Run all checks at the same time. So several checks that hang take no longer than one."""
         by_s = time.monotonic() + gpu.TIMEOUT_S
-        whats = (*self._options.checks, *custom_checks.entry_points())
+        whats = (*self._options.health_check, *custom_checks.entry_points())
         runs = [(what, custom_checks.start(what)) for what in whats]
         ours = self._processes()
         self._gpus.ask(ours)

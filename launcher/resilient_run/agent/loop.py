@@ -65,7 +65,7 @@ class Agent:
     def __init__(self, options: Options, zygote: ZygoteChannel) -> None:
         self.options = options
         self.zygote = zygote
-        self.logs = Logs(options.logs, options.num_slots, options.run_id)
+        self.logs = Logs(options)
         self.stores = Stores(options.host, options.master_port, options.ports)
         self.console = Console()
         self.journal = JournalWriter(self.logs.run_directory, self.console.say)
@@ -84,9 +84,7 @@ class Agent:
             fail=self._end_with,
         )
         self.health = Health(
-            options.health,
-            options.node,
-            options.num_slots,
+            options,
             see=self.see,
             say=self.console.say,
             processes=self.pool.pids,

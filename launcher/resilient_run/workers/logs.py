@@ -26,8 +26,10 @@ from dataclasses import dataclass
 from string import Template
 from typing import TextIO
 
-from torch.distributed.elastic.multiprocessing import LogsDest, LogsSpecs
+from torch.distributed.elastic.multiprocessing import LogsDest
 from torch.distributed.elastic.multiprocessing.tail_log import TailLog
+
+from resilient_run.options import Options
 
 NUM_LAST_LINES = 12
 LAST_BYTES = 16_384
@@ -61,22 +63,6 @@ class WorkerLogs:
         return "\n".join(text.splitlines()[-NUM_LAST_LINES:])
 
 
-@dataclass(frozen=True)
-class LogOptions:
-    """The options of torchrun that concern output.
-
-    Attributes:
-        prefix: template for the prefix of teed lines. "": the prefix of torchrun, such as
-            `[role0]:`.
-    """
-
-    specs: LogsSpecs
-    role: str
-    prefix: str = ""
-    stdout_filters: tuple[str, ...] = ()
-    stderr_filters: tuple[str, ...] = ()
-
-
 @dataclass
 class _Attempt:
     """The log files of one start of all processes."""
@@ -88,10 +74,8 @@ class _Attempt:
 class Logs:
     """All the log files of a run."""
 
-    def __init__(self, options: LogOptions, num_slots: int, run_id: str) -> None:
+    def __init__(self, options: Options) -> None:
         self._options = options
-        self._num_slots = num_slots
-        self._run_id = run_id
         self._attempts: dict[int, _Attempt] = {}
         self._tails: list[TailLog] = []
         self._filtered_files: list[TextIO] = []
@@ -100,15 +84,15 @@ class Logs:
     def _begin_attempt(self, number: int) -> _Attempt:
         environments: dict[int, dict[str, str]] = {
             local_rank: {
-                "TORCHELASTIC_RUN_ID": self._run_id,
+                "TORCHELASTIC_RUN_ID": self._options.run_id,
                 "TORCHELASTIC_RESTART_COUNT": str(number),
                 "RANK": str(local_rank),
                 "LOCAL_RANK": str(local_rank),
             }
-            for local_rank in range(self._num_slots)
+            for local_rank in range(self._options.num_slots)
         }
         try:
-            destinations = self._options.specs.reify(environments)
+            destinations = self._options.logs.reify(environments)
         except OSError:
             if not self._attempts:
                 raise
@@ -125,8 +109,8 @@ class Logs:
         self._attempts[number] = attempt
         options = self._options
         for name, filters, console, files in (
-            ("stdout", options.stdout_filters, sys.stdout, destinations.tee_stdouts),
-            ("stderr", options.stderr_filters, sys.stderr, destinations.tee_stderrs),
+            ("stdout", options.duplicate_stdout_filters, sys.stdout, destinations.tee_stdouts),
+            ("stderr", options.duplicate_stderr_filters, sys.stderr, destinations.tee_stderrs),
         ):
             self._tails.append(TailLog(options.role, files, console, self._prefixes(files)).start())
             path = getattr(destinations, f"filtered_{name}")
@@ -144,9 +128,10 @@ class Logs:
         return attempt
 
     def _prefixes(self, local_ranks: Mapping[int, object]) -> dict[int, str] | None:
-        if not self._options.prefix:
+        """Return the prefixes of teed lines. None: those of torchrun, such as `[role0]:`."""
+        template = Template(self._options.log_line_prefix_template)
+        if not template.template:
             return None
-        template = Template(self._options.prefix)
         names = {"role_name": self._options.role, "hostname": socket.gethostname()}
         return {n: template.safe_substitute(names, rank=n, local_rank=n) for n in local_ranks}
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -10,9 +12,12 @@ from resilient.control.events import HealthCheckFailed, HealthRestored
 from resilient.health.host_verdicts import Host
 from resilient_run.agent import health as rounds
 from resilient_run.agent.health import Health
-from resilient_run.options import HealthOptions
+from resilient_run.options import Options
 from tests.components.health.conftest import H100, PLAIN
 from tests.support.waiting import wait_until
+
+ANY: Any = None
+OPTIONS = Options(ANY, ANY, 2, ANY, ANY, "id", node="n0", health_interval=0.0)
 
 
 class FailoverInputs(Health):
@@ -22,9 +27,7 @@ class FailoverInputs(Health):
         self.events: list[object] = []
         self.reasons: list[str] = []
         super().__init__(
-            HealthOptions(checks, 0.0, checkpoint_dir),
-            "n0",
-            2,
+            replace(OPTIONS, health_check=checks, checkpoint_dir=checkpoint_dir),
             see=self.events.append,
             say=lambda text: None,
             processes=lambda: [],

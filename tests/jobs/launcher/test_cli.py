@@ -142,7 +142,7 @@ def test_every_option_of_torchrun_is_taken(script: Path, tmp_path: Path) -> None
     assert (options.host, options.master_port) == ("localhost", 29777)
     assert (options.config.max_restarts, options.config.grace_s) == (3, 7.0)
     assert options.signals == (signal.SIGTERM,)
-    assert options.logs.stdout_filters == ("a", "b")
+    assert options.duplicate_stdout_filters == ["a", "b"]
     assert options.virtual_local_rank
 
 
