@@ -190,3 +190,28 @@ def test_unknown_name_is_an_attribute_error() -> None:
 
     with pytest.raises(AttributeError, match="no_such_name"):
         resilient.no_such_name  # noqa: B018
+
+
+def num_branches(function: ast.AST) -> int:
+    """Return McCabe's number. Boolean operators and the clauses of comprehensions count, too."""
+    forks = (ast.If, ast.IfExp, ast.For, ast.AsyncFor, ast.While, ast.ExceptHandler, ast.match_case)
+    number = 1
+    for node in ast.walk(function):
+        if isinstance(node, ast.BoolOp):
+            number += len(node.values) - 1
+        elif isinstance(node, ast.comprehension):
+            number += 1 + len(node.ifs)
+        else:
+            number += isinstance(node, forks)
+    return number
+
+
+def test_no_function_has_more_than_20_branches() -> None:
+    found = [
+        f"{path.relative_to(ROOT)}: {node.name} has {number}"
+        for path in [*sources("resilient"), *sources("launcher")]
+        for node in nodes_of(path)
+        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
+        and (number := num_branches(node)) > 20
+    ]
+    assert not found

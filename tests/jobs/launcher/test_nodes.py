@@ -52,7 +52,7 @@ def test_ranks_of_a_role(launch: Launcher, script: object) -> None:
     assert found == [("0", "1", "3"), ("0", "2", "3"), ("1", "2", "3")]
 
 
-def test_a_node_with_another_timeout_is_refused(launch: Launcher) -> None:
+def test_a_node_with_another_timeout_is_refused_and_the_job_waits_on(launch: Launcher) -> None:
     launch.script("")
     nodes = Nodes(launch, "--nnodes=2")
     first = nodes.start("script.py")
@@ -60,6 +60,9 @@ def test_a_node_with_another_timeout_is_refused(launch: Launcher) -> None:
     other = nodes.start("script.py", "--kill-timeout=20")
     assert other.wait() == 2, other.stderr
     assert "--kill-timeout '20' (theirs: '10')" in other.stderr
+    wait = wait_until(lambda: first.ask_status()["wait"], "a wait", lambda: first.stderr)
+    assert wait["text"] == "more nodes, because 1 of at least 2 nodes have joined"
+    assert wait["kind"] == "nodes" and wait["left_s"] <= 600
     for run in (nodes.start("script.py"), first):
         assert run.wait() == 0, run.stderr
 
