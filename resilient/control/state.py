@@ -1,9 +1,9 @@
 """The state of the coordinator, divided by the lifetime of its parts.
 
-    Durable      lasts as long as the job. It is all that a new leader inherits.
-    Generation   lasts from one plan to the next.
-    Recovery     lasts from the first fault of a generation to the next plan.
-    Ending       exists from the moment at which the outcome of the job is decided.
+    Durable           lasts as long as the job. It is all that a new leader inherits.
+    GenerationState   lasts from one plan to the next.
+    RecoveryState     lasts from the first fault of a generation to the next plan.
+    Ending            exists from the moment at which the outcome of the job is decided.
 
 A part begins anew as a whole, so a new field needs no code that resets or archives it. All times
 are in seconds of the leader's monotonic clock.
@@ -211,7 +211,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     num_without_progress: int = 0
 
 
-class Generation(Struct, frozen=True):
+class GenerationState(Struct, frozen=True):
     """The knowledge about the generation of the current plan.
 
     Attributes:
@@ -233,7 +233,7 @@ class Generation(Struct, frozen=True):
     num_spare_deaths: int = 0
 
 
-class Recovery(Struct, frozen=True):
+class RecoveryState(Struct, frozen=True):
     """The evidence from which the next plan is made.
 
     Attributes:
@@ -310,8 +310,8 @@ class JobState(Durable, frozen=True):
     root_cause: Fault | None = None
     last_call_over: bool = False
     num_scale_ups: int = 0
-    generation: Generation = Generation()
-    recovery: Recovery = Recovery()
+    generation: GenerationState = GenerationState()
+    recovery: RecoveryState = RecoveryState()
     drain: Drain | None = None
     ending: Ending | None = None
 

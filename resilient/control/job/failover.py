@@ -34,7 +34,7 @@ from resilient.control.model import (
 from resilient.control.ranks import from_ranks
 from resilient.control.state import (
     Durable,
-    Generation,
+    GenerationState,
     JobState,
     Roster,
     WorkerState,
@@ -159,7 +159,7 @@ def _inherited(
     if published is None:
         return JobState(config, managed=managed)
     durable, plan = published.archive or Durable(managed=managed), published.plan
-    generation = Generation(now_s, durable.committed_step)
+    generation = GenerationState(now_s, durable.committed_step)
     return JobState(
         config, plan=plan, parallel=plan.parallel, generation=generation, **asdict(durable)
     )

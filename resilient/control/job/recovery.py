@@ -75,9 +75,9 @@ from resilient.control.model import (
 from resilient.control.ranks import full
 from resilient.control.state import (
     Ending,
-    Generation,
+    GenerationState,
     JobState,
-    Recovery,
+    RecoveryState,
     Roster,
     WorkerState,
 )
@@ -481,8 +481,8 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
     draft.set(
         stores={g: s for g, s in state.stores.items() if g > plan.generation},
         mismatch=point.mismatch or state.mismatch,
-        generation=Generation(draft.now_s, draft.state.committed_step),
-        recovery=Recovery(),
+        generation=GenerationState(draft.now_s, draft.state.committed_step),
+        recovery=RecoveryState(),
     )
     draft.do(ev.PublishPlan(plan), ev.OpenStore(plan.generation + 1))
     draft.enter(Phase.RESTORING)

@@ -18,7 +18,7 @@ from resilient.control.model import (
     Wait,
     WaitKind,
 )
-from resilient.control.state import JobState, Recovery, Roster
+from resilient.control.state import JobState, RecoveryState, Roster
 
 
 def stop_script(draft: DecisionDraft, reason: str, signum: int = SIGTERM) -> None:
@@ -53,7 +53,7 @@ def advance_stopping_script(draft: DecisionDraft) -> None:
         close(draft, Outcome.SIGNALLED, f"asked to stop by signal {state.drain.signum}")
     elif state.num_restarts < max_restarts and not _cannot_import(state.root_cause):
         number = state.num_restarts + 1
-        draft.set(num_restarts=number, plan=None, roster=Roster(), recovery=Recovery())
+        draft.set(num_restarts=number, plan=None, roster=Roster(), recovery=RecoveryState())
         draft.do(ev.OpenStore(number))
         draft.enter(Phase.FORMING)
         draft.why(f"restart {number} of {max_restarts}")

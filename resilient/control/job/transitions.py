@@ -39,7 +39,7 @@ from resilient.control.model import (
 )
 from resilient.control.ranks import Ranks, from_ranks, from_spans
 from resilient.control.ranks import count as count_ranks
-from resilient.control.state import Generation, JobState, Roster
+from resilient.control.state import GenerationState, JobState, Roster
 
 
 def advance(draft: DecisionDraft) -> None:
@@ -143,7 +143,7 @@ def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
     unranked = {w: k for w, k in draft.state.unranked.items() if plan.rank_of(w) is None}
     new = [member for member in members if member.worker not in draft.state.unranked]
     draft.set(plan=plan, roster=roster, unranked=unranked, next_number=first + len(members))
-    draft.set(generation=Generation(draft.now_s), wait=None)
+    draft.set(generation=GenerationState(draft.now_s), wait=None)
     draft.do(ev.AnnouncePlan(plan))
     for member in new:
         draft.do(ev.StartWorker(member.worker, member.slot, generation))
