@@ -122,7 +122,11 @@ class Leading:
                         self._loop.call_soon(self._handle_changes)
                     self._new_changes.append(change)
                 return
-            except (Compacted, RendezvousClosed, StoreLost):
+            except Compacted as error:
+                # Reports were missed, so this term must end. The next one reads everything again.
+                self.feed(leader.WriteRefused(str(error)))
+                return
+            except (RendezvousClosed, StoreLost):
                 return  # the session of this node reports this error, too
             except RendezvousError:
                 await asyncio.sleep(leader.REPEAT_S)

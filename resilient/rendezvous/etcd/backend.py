@@ -44,7 +44,7 @@ from resilient.rendezvous.etcd.keys import (
     NodeValue,
     check_name,
 )
-from resilient.rendezvous.etcd.stream import CLOSED, ChangeStream, events_of
+from resilient.rendezvous.etcd.stream import CLOSED, ChangeStream, events_in_bulk, events_of
 from resilient.rendezvous.etcd.transactions import RETRY_S, Transactions, lost
 from resilient.rendezvous.tcp.protocol import within
 
@@ -295,18 +295,18 @@ class EtcdRendezvous:
         own = keys.node(lease.node)
 
         async def changed() -> None:
-            # The range from "closed" to the end of "nodes/" contains the end of the job, the
-            # leader, and the key of this node.
+            # The range contains the job, the leader and all nodes. Only deleted keys matter, so
+            # the nodes that join cause no message to each node that waits here.
             watch = self._client.watch(
-                keys.closed, range_end=keys.nodes_end, start_revision=revision + 1
+                keys.job, range_end=keys.nodes_end, start_revision=revision + 1, puts=False
             )
             batches = events_of(watch)
             try:
                 async for batch in batches:
                     for event in batch:
-                        if event.key == own and event.value is None:
+                        if event.key == own:
                             self._lose(lease.incarnation)
-                        if event.key in (keys.job, keys.leader, keys.closed, own):
+                        if event.key in (keys.job, keys.leader, own):
                             return
             finally:
                 await batches.aclose()
@@ -387,9 +387,7 @@ class EtcdRendezvous:
                 yield self._seen(change)
                 if job_watch.is_over:
                     return
-            batches = events_of(
-                self._client.watch(keys.root, range_end=end, start_revision=there.revision + 1)
-            )
+            batches = events_in_bulk(self._client, keys.root, end, there.revision)
             try:
                 async for batch in batches:
                     for change in stream.take_in(batch):

@@ -25,7 +25,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 
@@ -38,6 +38,7 @@ FIRST_PAUSE_S, MAX_PAUSE_S = 0.02, 0.5
 MAX_WATCH_PAUSE_S = 1.0
 MAX_ATTEMPT_GROWTH = 4
 PAGE_KEYS = 1000
+_NO_PUT = 0  # a value of FilterType in the API of etcd
 _LINEARIZABLE = ("Range", "Put", "DeleteRange", "Txn", "LeaseGrant")
 """The answers to these calls never have an older revision than any earlier answer."""
 _CHANNEL_OPTIONS = (
@@ -112,8 +113,7 @@ class Tls:
     key: str = ""
 
 
-@dataclass(frozen=True)
-class KeyValue:
+class KeyValue(NamedTuple):
     key: bytes
     value: bytes
     create_revision: int
@@ -122,22 +122,13 @@ class KeyValue:
     lease: int
 
 
-@dataclass(frozen=True)
-class WatchEvent:
-    """A change of one key.
-
-    Attributes:
-        value: None if the key was deleted.
-        prev: the key before the change. None if the watch did not ask for it, or if it was
-            compacted.
-    """
+class WatchEvent(NamedTuple):
+    """A change of one key. Its value is None if the key was deleted."""
 
     key: bytes
     value: bytes | None
     mod_revision: int
     create_revision: int
-    prev: KeyValue | None
-    lease: int
 
 
 @dataclass(frozen=True)
@@ -378,15 +369,15 @@ class EtcdClient:
     # ------------------------------------------------------------ other calls
 
     def watch(
-        self, key: bytes, *, range_end: bytes = b"", start_revision: int, prev: bool = False
+        self, key: bytes, *, range_end: bytes = b"", start_revision: int, puts: bool = True
     ) -> Watch:
         """Watch a key or a range.
 
         Args:
             start_revision: the revision of the first event.
-            prev: each event also has the key before the change.
+            puts: if False, etcd sends only the events of deleted keys.
         """
-        watch = Watch(self, key, range_end, start_revision, prev=prev)
+        watch = Watch(self, key, range_end, start_revision, puts=puts)
         with self._lock:
             self._watches.add(watch)
         return watch
@@ -581,9 +572,9 @@ class Watch:
     """
 
     def __init__(
-        self, client: EtcdClient, key: bytes, range_end: bytes, start: int, *, prev: bool
+        self, client: EtcdClient, key: bytes, range_end: bytes, start: int, *, puts: bool
     ) -> None:
-        self._prev = prev
+        self._filters = [] if puts else [_NO_PUT]
         self._client = client
         self._key, self._range_end = key, range_end
         self._next = start  # the revision of the next event
@@ -655,7 +646,7 @@ class Watch:
         create = request.create_request
         create.key, create.range_end = self._key, self._range_end
         create.start_revision = self._next
-        create.progress_notify, create.prev_kv = True, self._prev
+        create.progress_notify, create.filters[:] = True, self._filters
         hang_up = threading.Event()
 
         def requests() -> Iterator[Any]:
@@ -708,9 +699,8 @@ def _key_value(kv: Any) -> KeyValue:
 
 def _watch_event(event: Any) -> WatchEvent:
     kv = event.kv
-    prev = _key_value(event.prev_kv) if event.HasField("prev_kv") else None
     value = None if event.type == 1 else kv.value
-    return WatchEvent(kv.key, value, kv.mod_revision, kv.create_revision, prev, kv.lease)
+    return WatchEvent(kv.key, value, kv.mod_revision, kv.create_revision)
 
 
 def _compare(compare: Compare) -> Any:

@@ -7,7 +7,7 @@ job, or that of a node.
     nodes/NODE                node   the node is in the job
     gone/NODE                 job    the last incarnation that was removed, and whether its workers
                                      are known to be dead; written when the node is removed
-    leader                    node   the leader
+    leader                    node   the leader; deleted when the job ends
     plan                      job    the last plan
     orders/TERM/NUMBER        job    the orders since the plan before the last one
     heartbeat                 job    written every minute, so that a watch always has an event

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 import warnings
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -33,6 +34,9 @@ from resilient.rendezvous.etcd.keys import GoneValue, Keys, LeaderValue, NodeVal
 
 CLOSED = "this agent has closed its connection to the rendezvous"
 _RECORDS = {"plan": Published, "orders": Ordered, "closed": Closed}
+
+FLOOD_REVISIONS, FLOOD_S, FLOOD_PAUSE_S = 100, 0.5, 0.1
+"""A watch that gets this many revisions within this time is closed for the time of the pause."""
 
 Events = tuple[etcd.WatchEvent, ...]
 
@@ -75,6 +79,31 @@ async def events_of(watch: etcd.Watch) -> AsyncGenerator[Events, None]:
         watch.cancel()
 
 
+async def events_in_bulk(
+    client: etcd.EtcdClient, key: bytes, range_end: bytes, revision: int
+) -> AsyncGenerator[Events, None]:
+    """Yield the events of a range after this revision, like `events_of`.
+
+    etcd sends a message for each revision, and a message costs much more processor time than its
+    events. But a watch that begins in the past gets up to a thousand revisions in one message. So
+    while many nodes write at once, the watch is closed again and again, and begins where it ended.
+    """
+    while True:
+        batches = events_of(client.watch(key, range_end=range_end, start_revision=revision + 1))
+        since_s, num_revisions = time.monotonic(), 0
+        try:
+            while num_revisions < FLOOD_REVISIONS:
+                batch = await anext(batches)
+                if time.monotonic() > since_s + FLOOD_S:
+                    since_s, num_revisions = time.monotonic(), 0
+                num_revisions += len({event.mod_revision for event in batch})
+                revision = batch[-1].mod_revision
+                yield batch
+        finally:
+            await batches.aclose()
+        await asyncio.sleep(FLOOD_PAUSE_S)
+
+
 @dataclass
 class ChangeStream:
     """The stream of changes for one watcher. Call `begin` once, and then `take_in`.
@@ -111,11 +140,11 @@ class ChangeStream:
 
         The end of a lease deletes several keys at once. The change of the node comes first.
         """
-        first = ("gone", "nodes")
+        gone, nodes = self.keys.gone(""), self.keys.nodes
 
-        def place(event: etcd.WatchEvent) -> tuple[int, int]:
-            kind = self._kind(event.key)
-            return event.mod_revision, first.index(kind) if kind in first else len(first)
+        def place(event: etcd.WatchEvent) -> tuple[int, bool, bool]:
+            key = event.key
+            return event.mod_revision, not key.startswith(gone), not key.startswith(nodes)
 
         changes: list[Change] = []
         last_revision = None
@@ -185,8 +214,7 @@ class ChangeStream:
         return changes
 
     def _deleted(self, event: etcd.WatchEvent) -> list[Change]:
-        kind = self._kind(event.key)
-        if kind == "nodes":
+        if event.key.startswith(self.keys.nodes):
             node = event.key[len(self.keys.nodes) :].decode(errors="replace")
             incarnation = self._nodes.pop(node, None)
             if incarnation is not None:

@@ -353,6 +353,8 @@ class Transactions:
                     return  # the order was written by an earlier attempt
             if isinstance(record, Published) and before is not None:
                 also = self._older_orders(before.mod_revision, deadline_s)
+            elif isinstance(record, Closed):
+                also = [etcd.Delete(self._keys.leader)]  # this ends the wait of all campaigns
             unchanged = etcd.modified_at(key, before.mod_revision if before is not None else 0)
             done = self._client.txn(
                 [*self._conditions(lease, term), unchanged],

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
+import math
 import signal
 import threading
 import time
@@ -15,6 +17,7 @@ import pytest
 
 from resilient.errors import ConfigError
 from resilient.rendezvous.etcd import client as ec
+from resilient.rendezvous.etcd import stream
 from tests.components.rendezvous import etcd_server
 from tests.components.rendezvous.certificates import Authority
 from tests.support import waiting
@@ -154,6 +157,38 @@ def test_a_watch_tells_transactions_whole(client: ec.EtcdClient, key: bytes) -> 
     revisions = {e.mod_revision for events in watching.batches for e in events if e.value != b"1"}
     assert len(revisions) == 1
     watching.end()
+
+
+def test_a_watch_can_leave_out_the_puts(client: ec.EtcdClient, key: bytes) -> None:
+    start = client.put(key, b"1", timeout_s=5)
+    watching = Watching(client.watch(key, start_revision=start, puts=False))
+    client.delete(key, timeout_s=5)
+    wait_until(lambda: watching.values, "an event")
+    assert watching.values == [None]
+    watching.end()
+
+
+def test_a_flood_of_events_comes_in_few_messages(
+    client: ec.EtcdClient, key: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "FLOOD_REVISIONS", 3)
+    monkeypatch.setattr(stream, "FLOOD_S", math.inf)
+    values = [b"%d" % number for number in range(30)]
+
+    async def read() -> list[stream.Events]:
+        revision = client.put(key, b"before", timeout_s=5)
+        batches = stream.events_in_bulk(client, key, b"", revision)
+        seen = []
+        for value in values[:3]:
+            client.put(key, value, timeout_s=5)
+            seen.append(await anext(batches))
+        for value in values[3:]:
+            client.put(key, value, timeout_s=5)
+        seen.append(await anext(batches))
+        await batches.aclose()
+        return seen
+
+    assert [event.value for batch in asyncio.run(read()) for event in batch] == values
 
 
 def test_a_watch_of_what_is_compacted_says_so(client: ec.EtcdClient, key: bytes) -> None:

@@ -34,11 +34,11 @@ def kv(key: bytes, value: bytes, revision: int) -> KeyValue:
 
 
 def put(key: bytes, value: bytes, revision: int) -> WatchEvent:
-    return WatchEvent(key, value, revision, revision, None, 0)
+    return WatchEvent(key, value, revision, revision)
 
 
 def deleted(key: bytes, revision: int) -> WatchEvent:
-    return WatchEvent(key, None, revision, 0, None, 0)
+    return WatchEvent(key, None, revision, 0)
 
 
 def gone(incarnation: int, certain: int) -> bytes:
