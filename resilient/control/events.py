@@ -123,8 +123,8 @@ class WorkerRestored(Message, frozen=True):
 
 
 class WorkerStepped(Message, frozen=True):
-    """The worker has committed its first step of the generation. step: number of committed
-    steps."""
+    """The worker has committed its first step of the generation. A node reports this for only one
+    of its workers. step: number of committed steps."""
 
     worker: Worker
     generation: int
@@ -357,7 +357,7 @@ MemberEvent = WorkerJoined | WorkerRestored | WorkerStepped | WorkerInterrupted 
 class Alike(Message, frozen=True):
     """The same event of many ranks of one generation.
 
-    In a world of 80,000 ranks, each phase of a recovery brings 80,000 equal events. To handle them
+    In a world of 8,000 ranks, each phase of a recovery brings 8,000 equal events. To handle them
     one by one would take seconds. So the leader merges events that differ only in the worker.
 
     Attributes:

@@ -68,7 +68,7 @@ class Roster(Struct, frozen=True):
     """What the members of the current plan are doing, as sets of ranks.
 
     Each living rank is in exactly one of the sets that are named like the values of `Status`. A
-    rank in none of these sets has no process any more. Sets keep a decision about 80,000 ranks as
+    rank in none of these sets has no process any more. Sets keep a decision about many ranks as
     fast as one about a few.
 
     Attributes:

@@ -110,6 +110,7 @@ class Agent:
             self.key,
             dead=lambda peer: self.feed(node.PeerDied(peer)),
             silent=lambda silent_s, num_peers: self.feed(node.PeersSilent(silent_s, num_peers)),
+            ttl_s=meeting.ttl_s,
         )
         self.state = node.initial(options.node_config)
         self._events: deque[node.NodeEvent] = deque()

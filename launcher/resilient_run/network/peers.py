@@ -38,6 +38,8 @@ from resilient.rendezvous.tcp.protocol import within
 from resilient_run.network.addresses import join_host_port, listen, split_host_port
 
 PING_S = 1.0
+"""Seconds between two pings, and the time for an answer, unless the lease is long."""
+PINGS_PER_LEASE = 10
 DIAL_TIMEOUT_S = 1.0
 REPORT_S = 0.05
 """Seconds in which the missed pings of all agents are collected for one report."""
@@ -49,9 +51,6 @@ MAX_HELLO_BYTES = 4096
 MAX_FILES = 65536
 PURPOSE = "agent"
 """The kind of port, for the key of the handshake."""
-MAX_GAP_S = 2.0
-"""Longest time without an answer that is counted at once. After a longer one, this process itself
-was probably stopped."""
 
 
 class AgentHello(msgspec.Struct, frozen=True, tag="resilient-agent"):
@@ -199,6 +198,8 @@ class Peers:
         dead: is called once when an agent has certainly died.
         silent: is called again and again while any agent misses its pings. It gets the seconds
             without an answer of each such agent, and the number of all agents that are watched.
+        ttl_s: the time that a lease lasts. A long lease makes the pings rarer, because the leader
+            of a large job spends most of its time on them.
     """
 
     def __init__(
@@ -208,8 +209,10 @@ class Peers:
         *,
         dead: Callable[[NodeArrived], None],
         silent: Callable[[dict[NodeArrived, float], int], None],
+        ttl_s: float = 0.0,
     ) -> None:
         self._me, self._key = me, key
+        self._ping_s = max(PING_S, min(ttl_s, FORGET_S) / PINGS_PER_LEASE)
         self._next_report: asyncio.TimerHandle | None = None
         self._dead, self._silent = dead, silent
         self._peers: dict[tuple[str, int], _Peer] = {}
@@ -238,9 +241,8 @@ class Peers:
         pause_s = FIRST_PAUSE_S
         while True:
             began_s = clock()
-            answer = await dial(
-                peer.node.node, peer.node.address, self._me(), self._key, DIAL_TIMEOUT_S
-            )
+            timeout_s = max(DIAL_TIMEOUT_S, self._ping_s)
+            answer = await dial(peer.node.node, peer.node.address, self._me(), self._key, timeout_s)
             if isinstance(answer, Connection):
                 if self._is_newer_agent(answer.hello, peer.node):
                     answer.close()
@@ -288,7 +290,7 @@ class Peers:
             if not connection.ping():
                 return
             try:
-                heard = await within(PING_S, connection.reader.read(64))
+                heard = await within(self._ping_s, connection.reader.read(64))
             except asyncio.TimeoutError:
                 self._on_silence(peer, clock() - began_s)
                 return
@@ -298,7 +300,7 @@ class Peers:
                 return
             self._on_answer(peer)
             try:  # wait until the next ping is due, or until the connection ends
-                if not await within(PING_S, connection.reader.read(64)):
+                if not await within(self._ping_s, connection.reader.read(64)):
                     return
             except asyncio.TimeoutError:
                 pass
@@ -309,7 +311,8 @@ class Peers:
         peer.silent_s = 0.0
 
     def _on_silence(self, peer: _Peer, seconds: float) -> None:
-        peer.silent_s += min(seconds, MAX_GAP_S)
+        # If one attempt has taken much longer than its limit, this process itself was stopped.
+        peer.silent_s += min(seconds, 2 * self._ping_s)
         if self._next_report is None:
             self._next_report = asyncio.get_running_loop().call_later(REPORT_S, self._report)
 

@@ -507,6 +507,12 @@ def _take_over_if_due(turn: _Turn) -> None:
         # Not even the report of this node has arrived, so the changes are late. Keep waiting.
         turn.set(listen_until_s=turn.now_s + LISTEN_S)
         return
+    _take_over(turn, inventories)
+
+
+def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
+    """Make the first state of the coordinator, and let it handle the reports that have waited."""
+    state = turn.state
     backlog = [
         report.event
         for report in state.backlog

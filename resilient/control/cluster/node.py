@@ -64,6 +64,10 @@ PROBE_S, NUM_FROZEN_PROBES = 0.1, 50
 """A worker that writes the last checkpoint is probed at this interval. It is killed if more probes
 in a row than this number have found it stopped."""
 
+GATHER_PER_NODE_S = 100e-6
+"""The longest time that the report of a rank waits for those of the other ranks on its node, for
+each other node of the plan. With 1,000 nodes, this is 0.1 s."""
+
 _ADVICE = (ev.PaceMeasured, ev.WorkMeasured, ev.TimePassed)
 """Events that are sent once and never repeated. Losing one does not change any decision."""
 
@@ -528,6 +532,8 @@ class NodeState(Struct, frozen=True):
         unfit: slots of this node that a health check has excluded, and why. Each new leader is
             told.
         sent_s: when the reports were sent that the rendezvous has not confirmed yet.
+        gather_s: until when the reports of some ranks wait for those of the others; None if no
+            report waits.
         fenced: the node has fenced itself, and waits for a new lease.
         kill_s: when workers are killed that have not left `fenced_generation` or an older one.
         has_killed: they were killed. kill_s now says when to report that they did not end.
@@ -575,6 +581,7 @@ class NodeState(Struct, frozen=True):
     outbox: tuple[Report, ...] = ()
     unfit: Mapping[Slot, str] = {}
     sent_s: float | None = None
+    gather_s: float | None = None
     next_number: int = 1
     fenced: bool = False
     kill_s: float | None = None
@@ -1131,7 +1138,12 @@ def _writers_probed(state: NodeState, event: WritersProbed, now_s: float) -> _Re
 
 
 def _enqueue(state: NodeState, event: ev.Event) -> NodeState:
-    """Add a report to the outbox."""
+    """Add a report to the outbox. The first step of a generation is reported for one rank only,
+    because no rank commits a step alone."""
+    if isinstance(event, ev.WorkerStepped):
+        stepped = (r.event for r in state.outbox if isinstance(r.event, ev.WorkerStepped))
+        if any(other.generation == event.generation for other in stepped):
+            return state
     report = Report(state.next_number, event)
     return replace(state, outbox=(*state.outbox, report), next_number=report.number + 1)
 
@@ -1482,7 +1494,13 @@ def _report_inventory(state: NodeState, event: NodeEvent, now_s: float) -> _Resu
 
 def _send_due(state: NodeState, now_s: float) -> tuple[NodeState, list[NodeEffect]]:
     """Send the reports that the rendezvous does not have: at once, or when the last attempt has
-    taken too long."""
+    taken too long.
+
+    The leader of a large job would get a write from each rank in each phase of a recovery. So the
+    ranks of a node wait a moment for each other. The leader needs the reports of all of them
+    anyway.
+    """
+    gather_s, state = state.gather_s, replace(state, gather_s=None)
     if state.incarnation is None or state.lost_lease:
         return state, []
     reports = tuple([(r.number, r.event) for r in state.outbox if not r.stored])
@@ -1490,7 +1508,20 @@ def _send_due(state: NodeState, now_s: float) -> tuple[NodeState, list[NodeEffec
         return state if state.sent_s is None else replace(state, sent_s=None), []
     if state.sent_s is not None and now_s < state.sent_s + state.config.repeat_s:
         return state, []
+    if state.plan is not None and _are_more_to_come(state, [event for _, event in reports]):
+        gather_s = gather_s or now_s + GATHER_PER_NODE_S * (state.plan.num_nodes - 1)
+        if now_s < gather_s:
+            return replace(state, gather_s=gather_s), []
     return replace(state, sent_s=now_s), [SendReports(reports)]
+
+
+def _are_more_to_come(state: NodeState, events: list[ev.Event]) -> bool:
+    """Return whether these events only tell the progress of ranks, and another rank of this node is
+    not as far as the one that has reported last."""
+    progress = [event for event in events if isinstance(event, ev.MemberEvent)]
+    last = state.workers.get(progress[-1].worker) if len(progress) == len(events) else None
+    inside = (state.workers[worker] for worker in _inside(state))
+    return last is not None and any(other.status is not last.status for other in inside)
 
 
 def _wake_s(state: NodeState, now_s: float) -> float | None:
@@ -1503,8 +1534,7 @@ def _wake_s(state: NodeState, now_s: float) -> float | None:
         times += [ends_s - state.config.fence_margin_s, ends_s + state.config.orphan_timeout_s]
     if state.waits_s is not None and state.config.give_up_s < math.inf:
         times.append(state.waits_s + state.config.give_up_s)
-    if state.kill_s is not None:
-        times.append(state.kill_s)
+    times += [time for time in (state.gather_s, state.kill_s) if time is not None]
     if state.asked is not None:
         times += _stop_times(state.config, state.asked)
     if state.attempts.due_s is not None:

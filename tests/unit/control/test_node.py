@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import pytest
 from msgspec.structs import replace
 
@@ -112,8 +114,8 @@ def test_reports_go_one_request_at_a_time_and_cannot_overtake() -> None:
     assert agent.tell(n.Seen(STEPPED)) == [n.SendReports(((1, STEPPED),))]
     assert agent.tell(n.Seen(EXIT)) == []
     assert agent.tell(n.ReportsStored(1)) == [n.SendReports(((2, EXIT),))]
-    assert agent.tell(n.Seen(STEPPED)) == []
-    both = n.SendReports(((2, EXIT), (3, STEPPED)))
+    assert agent.tell(n.Seen(LEFT.event)) == []
+    both = n.SendReports(((2, EXIT), (3, LEFT.event)))
     assert agent.at(1.0) == [both]  # what may be on its way still is in it, too
 
 
@@ -762,3 +764,48 @@ def test_the_late_report_of_a_restarted_worker_does_not_hide_its_new_generation(
     agent.tell(published(plan(2, "n0")))
     agent.tell(n.Seen(left))
     assert n.Fence(2, "the lease is ending") in agent.at(8.0)
+
+
+def recover(num_nodes: int, num_slots: int) -> list[n.SendReports]:
+    """Return what a node writes in a recovery if its ranks report one after the other, 0.1 ms
+    apart, and the rendezvous answers at once."""
+    runs = tuple(RankRun(f"n{i}", 0, i * num_slots, num_slots) for i in range(num_nodes))
+    first = replace(plan(0, "n0"), runs=runs)
+    agent, writes = Agent(), []
+    agent.enter(first)
+    agent.store()
+    workers = [member.worker for member in first.members_on("n0")]
+
+    def report(events: Iterable[ev.Event]) -> None:
+        for event in events:
+            agent.now_s += 1e-4
+            for effect in agent.tell(n.Seen(event)):
+                assert isinstance(effect, n.SendReports)
+                writes.append(effect)
+                agent.tell(n.ReportsStored(effect.reports[-1][0]))
+
+    report(ev.WorkerInterrupted(worker, 0, 5, (StateCopy(5),)) for worker in workers)
+    agent.tell(published(replace(first, generation=1), agent.state.next_number - 1))
+    report(ev.WorkerJoined(worker, 1) for worker in workers)
+    report(ev.WorkerRestored(worker, 1) for worker in workers)
+    report(ev.WorkerStepped(worker, 1, 6) for worker in workers)
+    return writes
+
+
+@pytest.mark.parametrize(("num_nodes", "num_slots"), [(10, 8), (1000, 8), (1000, 2)])
+def test_the_writes_of_a_recovery_grow_only_with_the_nodes(num_nodes: int, num_slots: int) -> None:
+    writes = recover(num_nodes, num_slots)
+    assert [len(write.reports) for write in writes] == [num_slots, num_slots, num_slots, 1]
+
+
+def test_a_report_waits_only_a_moment_for_other_ranks_and_a_fault_not_at_all() -> None:
+    runs = (RankRun("n0", 0, 0, 2), *(RankRun(f"n{i}", 0, 2 * i, 2) for i in range(1, 1001)))
+    for ends_wait in (ev.TimePassed(), n.Seen(ev.WorkersHung(0, (W1,), 5, 0.0))):
+        agent = Agent()
+        agent.enter(replace(plan(0, "n0"), runs=runs))
+        agent.store()
+        assert agent.tell(LEFT) == [] and agent.at(0.05) == []
+        assert agent.wake_s == pytest.approx(0.1)
+        agent.now_s = 0.11 if isinstance(ends_wait, ev.TimePassed) else 0.06
+        (write,) = agent.tell(ends_wait)
+        assert isinstance(write, n.SendReports) and write.reports[0][1] == LEFT.event
