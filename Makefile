@@ -148,7 +148,7 @@ $(VENV)/.docs: pyproject.toml constraints.txt
 	@$(PIP) $$(sed -n 's/^docs = \[\(.*\)\]/\1/p' pyproject.toml | tr -d '",')
 	@touch $@
 
-bench: $(VENV)/.run
+bench: $(VENV)/.dev
 	$(BIN)/python bench/real_size.py
 	$(BIN)/python bench/recovery_time.py
 	$(BIN)/python bench/slow_ranks.py --jobs 5
@@ -157,6 +157,7 @@ bench: $(VENV)/.run
 	$(BIN)/python bench/checkpoint_stall.py
 	$(BIN)/python bench/exact_cost.py
 	$(BIN)/python bench/core_scale.py
+	$(BIN)/python bench/many_nodes.py
 
 clean:
 	rm -rf .venv .venv-torch-* .venv-frameworks .venv-gpu .venv-emulator .venv-docs build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
