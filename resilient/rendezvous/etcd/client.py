@@ -11,7 +11,7 @@ The client is synchronous and thread-safe. The class of an error says what the c
 
     Unavailable       There was no answer in time. Try again later.
     OutcomeUnknown    The same, and a write may have been applied.
-    EtcdCompacted         The next events of a watch were deleted. Read the keys again.
+    EtcdCompacted     The next events of a watch were deleted. Read the keys again.
     LeaseNotFound     The lease has ended.
     Unauthenticated   The user must correct the name, the password or the certificate.
     WentBack          etcd has lost data that it had before, so nothing in it is reliable.
@@ -25,21 +25,22 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import grpc
 
 from resilient.errors import ConfigError, RendezvousError, RendezvousTimeout
 from resilient.rendezvous import Compacted, StoreLost
 from resilient.rendezvous.etcd.messages import METHODS, message
+from resilient.rendezvous.etcd.options import TlsFiles
 
-ATTEMPT_S = 1.0
+ATTEMPT_S = 1.0  # the time limit for one attempt of a call
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.02, 0.5
 MAX_WATCH_PAUSE_S = 1.0
 MAX_ATTEMPT_GROWTH = 4
 PAGE_KEYS = 1000
 _NO_PUT = 0  # a value of FilterType in the API of etcd
-_LINEARIZABLE = ("Range", "Put", "DeleteRange", "Txn", "LeaseGrant")
+_LINEARIZABLE = ("Range", "Txn", "LeaseGrant")
 """The answers to these calls never have an older revision than any earlier answer."""
 _CHANNEL_OPTIONS = (
     # With these values, a server that is stopped or disconnected is noticed after about 7 s. The
@@ -71,15 +72,7 @@ class OutcomeUnknown(Unavailable):
 
 
 class EtcdCompacted(EtcdError, Compacted):
-    """The events from the requested revision on were deleted.
-
-    Attributes:
-        revision: the oldest revision that is left.
-    """
-
-    def __init__(self, text: str, revision: int) -> None:
-        super().__init__(text)
-        self.revision = revision
+    """The events from the requested revision on were deleted."""
 
 
 class LeaseNotFound(EtcdError):
@@ -90,27 +83,8 @@ class Unauthenticated(EtcdError, ConfigError):
     """etcd does not accept the user, the password or the certificate."""
 
 
-class RequestTooLarge(EtcdError):
-    """The request is larger than etcd accepts, which is 1.5 MiB by default."""
-
-
 class WentBack(EtcdError, StoreLost):
     """The revision of etcd is smaller than before, because its data directory is empty or older."""
-
-
-@dataclass(frozen=True)
-class Tls:
-    """Paths of PEM files.
-
-    Attributes:
-        ca: the authorities that have signed the certificates of the servers. "": those of the
-            system.
-        cert, key: the certificate of this client, and its key.
-    """
-
-    ca: str = ""
-    cert: str = ""
-    key: str = ""
 
 
 class KeyValue(NamedTuple):
@@ -143,40 +117,26 @@ class Ranged:
 class Committed:
     """The result of a transaction.
 
-    responses: the result of each operation: `Ranged` for Get, the number of keys for Delete, None
-    for Put.
+    responses: the result of each operation: `Ranged` for Get, and otherwise None.
     """
 
     succeeded: bool
     revision: int
-    responses: tuple[Ranged | int | None, ...]
-
-
-@dataclass(frozen=True)
-class EtcdStatus:
-    version: str
-    leader: int
-    member: int
-    revision: int
+    responses: tuple[Ranged | None, ...]
 
 
 # ---------------------------------------------------------------- the parts of a transaction
 
-_EQUAL = 0
 _CREATE, _MOD, _VALUE = 1, 2, 3  # values of CompareTarget in the API of etcd
 
 
-@dataclass(frozen=True)
-class Compare:
-    target: int
-    field: str
-    key: bytes
-    operand: int | bytes
-    range_end: bytes = b""
+Compare: TypeAlias = Any
+"""A condition of a transaction, as a message of etcd. It is true if the two values are equal."""
+_compare = message("Compare")
 
 
 def absent(key: bytes) -> Compare:
-    return Compare(_CREATE, "create_revision", key, 0)
+    return created_at(key, 0)
 
 
 def range_is_empty(key: bytes, range_end: bytes) -> Compare:
@@ -184,19 +144,19 @@ def range_is_empty(key: bytes, range_end: bytes) -> Compare:
 
     etcd compares an empty range like a key that does not exist.
     """
-    return Compare(_CREATE, "create_revision", key, 0, range_end)
+    return _compare(target=_CREATE, key=key, range_end=range_end, create_revision=0)
 
 
 def value_is(key: bytes, value: bytes) -> Compare:
-    return Compare(_VALUE, "value", key, value)
+    return _compare(target=_VALUE, key=key, value=value)
 
 
 def modified_at(key: bytes, revision: int) -> Compare:
-    return Compare(_MOD, "mod_revision", key, revision)
+    return _compare(target=_MOD, key=key, mod_revision=revision)
 
 
 def created_at(key: bytes, revision: int) -> Compare:
-    return Compare(_CREATE, "create_revision", key, revision)
+    return _compare(target=_CREATE, key=key, create_revision=revision)
 
 
 @dataclass(frozen=True)
@@ -259,27 +219,23 @@ class EtcdClient:
 
     Args:
         endpoints: "host:port" each, with IPv6 addresses in brackets.
-        attempt_s: the time limit for one attempt of a call.
 
     Raises:
-        ConfigError: there is no endpoint, or a certificate file cannot be read.
+        ConfigError: a certificate file cannot be read.
     """
 
     def __init__(
         self,
         endpoints: Sequence[str],
         *,
-        tls: Tls | None = None,
+        tls: TlsFiles | None = None,
         user: str = "",
         password: str = "",
-        attempt_s: float = ATTEMPT_S,
     ) -> None:
-        if not endpoints:
-            raise ConfigError("no etcd endpoint is given")
         credentials = _credentials(tls) if tls is not None else None
         self._endpoints = [_Endpoint(a, _open(a, credentials)) for a in endpoints]
+        self._addresses = endpoints
         self._user, self._password = user, password
-        self._attempt_s = attempt_s
         self._lock = threading.Lock()
         self._current = random.randrange(len(self._endpoints))
         self._token: str | None = None
@@ -300,24 +256,12 @@ class EtcdClient:
                 key=key, range_end=range_end, limit=PAGE_KEYS, revision=revision
             )
             left_s = deadline_s - time.monotonic()
-            response = self._call("Range", request, left_s, is_write=False)
+            response = self._call("Range", request, left_s)
             kvs += map(_key_value, response.kvs)
             revision = revision or response.header.revision
             if not response.more:
                 return Ranged(tuple(kvs), revision)
             key = kvs[-1].key + b"\0"
-
-    def put(self, key: bytes, value: bytes, *, lease: int = 0, timeout_s: float) -> int:
-        """Write a key and return the revision. Raise LeaseNotFound, RequestTooLarge or
-        OutcomeUnknown."""
-        request = message("PutRequest")(key=key, value=value, lease=lease)
-        return int(self._call("Put", request, timeout_s).header.revision)
-
-    def delete(self, key: bytes, *, range_end: bytes = b"", timeout_s: float) -> int:
-        """Delete keys and return how many there were. Repeating this is harmless, so a failed
-        attempt is repeated."""
-        request = message("DeleteRangeRequest")(key=key, range_end=range_end)
-        return int(self._call("DeleteRange", request, timeout_s, is_write=False).deleted)
 
     def txn(
         self,
@@ -329,7 +273,7 @@ class EtcdClient:
     ) -> Committed:
         """Run a transaction: `then` if all conditions are true, otherwise `otherwise`."""
         request = message("TxnRequest")(
-            compare=map(_compare, compares),
+            compare=compares,
             success=map(_operation, then),
             failure=map(_operation, otherwise),
         )
@@ -347,13 +291,13 @@ class EtcdClient:
         """Create a lease. A lease whose answer was lost ends by itself, so a failed attempt is
         repeated."""
         request = message("LeaseGrantRequest")(TTL=ttl_s)
-        return int(self._call("LeaseGrant", request, timeout_s, is_write=False).ID)
+        return int(self._call("LeaseGrant", request, timeout_s).ID)
 
     def revoke(self, lease: int, *, timeout_s: float) -> None:
         """End a lease and delete its keys, if it has not ended yet."""
         try:
             request = message("LeaseRevokeRequest")(ID=lease)
-            self._call("LeaseRevoke", request, timeout_s, is_write=False)
+            self._call("LeaseRevoke", request, timeout_s)
         except LeaseNotFound:
             pass
 
@@ -361,7 +305,7 @@ class EtcdClient:
         """Renew a lease. Return the seconds that it lasts now. Raise LeaseNotFound if it has
         ended."""
         request = message("LeaseKeepAliveRequest")(ID=lease)
-        response = self._call("LeaseKeepAlive", request, timeout_s, is_write=False, streams=True)
+        response = self._call("LeaseKeepAlive", request, timeout_s)
         if response.TTL <= 0:
             raise LeaseNotFound(f"lease {lease:x} has ended")
         return float(response.TTL)
@@ -382,18 +326,6 @@ class EtcdClient:
             self._watches.add(watch)
         return watch
 
-    def status(self, *, timeout_s: float) -> EtcdStatus:
-        """Return the status of the member that answers."""
-        response = self._call("Status", message("StatusRequest")(), timeout_s, is_write=False)
-        return EtcdStatus(
-            response.version, response.leader, response.header.member_id, response.header.revision
-        )
-
-    def call(self, method: str, *, timeout_s: float, **fields: Any) -> Any:
-        """Call any method of messages.METHODS and return its response. Tests use this to set up
-        servers."""
-        return self._call(method, message(f"{method}Request")(**fields), timeout_s)
-
     def close(self) -> None:
         """Close all connections. Watches end, and calls in progress raise Unavailable."""
         with self._lock:
@@ -406,15 +338,7 @@ class EtcdClient:
 
     # ------------------------------------------------------------ calls
 
-    def _call(
-        self,
-        method: str,
-        request: Any,
-        timeout_s: float,
-        *,
-        is_write: bool = True,
-        streams: bool = False,
-    ) -> Any:
+    def _call(self, method: str, request: Any, timeout_s: float, *, is_write: bool = False) -> Any:
         began_s = time.monotonic()
         deadline_s = began_s + timeout_s
         pause_s = FIRST_PAUSE_S
@@ -427,18 +351,18 @@ class EtcdClient:
             if left_s <= 0 or self._closed:
                 raise Unavailable(_no_answer(problems, self._addresses, time.monotonic() - began_s))
             index, endpoint = self._endpoint()
-            attempt_s = min(left_s, growth * self._attempt_s)
+            attempt_s = min(left_s, growth * ATTEMPT_S)
             token, is_sent = None, False
             try:
                 token = self._log_in(endpoint, attempt_s)
                 metadata = (("token", token),) if token else None
                 is_sent = True
-                if streams:
+                if method == "LeaseKeepAlive":  # etcd offers it only as a stream
                     response = _first_of(endpoint.stream(method), request, attempt_s, metadata)
                 else:
                     response = endpoint.unary(method)(request, timeout=attempt_s, metadata=metadata)
             except grpc.RpcError as error:
-                if self._is_token_refused(error) and token is not None and not logged_in:
+                if _is_token_refused(error) and token is not None and not logged_in:
                     logged_in = True
                     self._forget(token)
                     continue
@@ -458,10 +382,6 @@ class EtcdClient:
                 return response
             time.sleep(min(pause_s * random.uniform(0.5, 1), max(0, deadline_s - time.monotonic())))
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
-
-    @property
-    def _addresses(self) -> list[str]:
-        return [endpoint.address for endpoint in self._endpoints]
 
     def _endpoint(self) -> tuple[int, _Endpoint]:
         with self._lock:
@@ -511,11 +431,6 @@ class EtcdClient:
             if self._token == token:
                 self._token = None
 
-    @staticmethod
-    def _is_token_refused(error: grpc.RpcError) -> bool:
-        details = _details(error)
-        return "invalid auth token" in details or "revision of auth store is old" in details
-
     # ------------------------------------------------------------ for watches
 
     @property
@@ -528,7 +443,7 @@ class EtcdClient:
     ) -> tuple[str | None, Any]:
         """Open a stream to this endpoint. Return the token of the user and the gRPC call."""
         endpoint = self._endpoints[index]
-        token = self._log_in(endpoint, self._attempt_s)
+        token = self._log_in(endpoint, ATTEMPT_S)
         metadata = (("token", token),) if token else None
         return token, endpoint.stream(method)(requests, metadata=metadata)
 
@@ -538,7 +453,7 @@ class EtcdClient:
         A single member of etcd may be behind the others, which is harmless.
         """
         self.note_revision(revision)
-        self.get(key, timeout_s=self._attempt_s)
+        self.get(key, timeout_s=ATTEMPT_S)
 
     def note_revision(self, revision: int) -> None:
         """Remember the revision of an answer. No later answer may be older."""
@@ -606,7 +521,7 @@ class Watch:
                             self._client.note_revision(events[-1].mod_revision)
                             yield events
                 except grpc.RpcError as error:
-                    if EtcdClient._is_token_refused(error):
+                    if _is_token_refused(error):
                         refused = True
                     elif not self._stop.is_set() and error.code() != grpc.StatusCode.CANCELLED:
                         _raise_if_final(error, self._client.address_of(index))
@@ -677,8 +592,7 @@ class Watch:
         if response.compact_revision:
             raise EtcdCompacted(
                 f"etcd has deleted the events before revision {response.compact_revision}, but the "
-                f"watch needs those from {self._next} on",
-                response.compact_revision,
+                f"watch needs those from {self._next} on"
             )
         if not response.canceled:
             return False
@@ -703,16 +617,6 @@ def _watch_event(event: Any) -> WatchEvent:
     return WatchEvent(kv.key, value, kv.mod_revision, kv.create_revision)
 
 
-def _compare(compare: Compare) -> Any:
-    return message("Compare")(
-        result=_EQUAL,
-        target=compare.target,
-        key=compare.key,
-        range_end=compare.range_end,
-        **{compare.field: compare.operand},
-    )
-
-
 def _operation(op: Op) -> Any:
     made = message("RequestOp")()
     match op:
@@ -727,12 +631,10 @@ def _operation(op: Op) -> Any:
     return made
 
 
-def _result(response: Any, revision: int) -> Ranged | int | None:
+def _result(response: Any, revision: int) -> Ranged | None:
     if response.HasField("response_range"):
         ranged = response.response_range
         return Ranged(tuple(map(_key_value, ranged.kvs)), revision)
-    if response.HasField("response_delete_range"):
-        return int(response.response_delete_range.deleted)
     return None
 
 
@@ -745,9 +647,7 @@ def _open(address: str, credentials: Any) -> Any:
     return grpc.secure_channel(address, credentials, _CHANNEL_OPTIONS)
 
 
-def _credentials(tls: Tls) -> Any:
-    if bool(tls.cert) != bool(tls.key):
-        raise ConfigError("a client certificate needs two files: the certificate and its key")
+def _credentials(tls: TlsFiles) -> Any:
     return grpc.ssl_channel_credentials(_read(tls.ca), _read(tls.key), _read(tls.cert))
 
 
@@ -776,6 +676,11 @@ def _details(error: grpc.RpcError) -> str:
     return error.details() or ""
 
 
+def _is_token_refused(error: grpc.RpcError) -> bool:
+    details = _details(error)
+    return "invalid auth token" in details or "revision of auth store is old" in details
+
+
 def _raise_if_final(error: grpc.RpcError, address: str) -> None:
     """Raise the error if another attempt cannot succeed.
 
@@ -800,9 +705,9 @@ def _raise_if_final(error: grpc.RpcError, address: str) -> None:
     if "requested lease not found" in details:
         raise LeaseNotFound("the lease has ended")
     if code is codes.OUT_OF_RANGE:
-        raise EtcdCompacted(f"etcd at {address}: {details}", 0)
+        raise EtcdCompacted(f"etcd at {address}: {details}")
     if "too large" in details or "larger than max" in details:
-        raise RequestTooLarge(f"etcd at {address}: {details}")
+        raise EtcdError(f"etcd at {address}: {details}")
     if code in (codes.RESOURCE_EXHAUSTED, codes.INTERNAL):
         return  # etcd is full or busy, or the network has a problem
     raise EtcdError(f"etcd at {address}: {details or code.name}")

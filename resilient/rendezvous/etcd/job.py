@@ -36,9 +36,9 @@ def left_s(deadline_s: float) -> float:
     return max(0.001, deadline_s - time.monotonic())
 
 
-def first(ranged: etcd.Ranged | int | None) -> etcd.KeyValue | None:
+def first(ranged: etcd.Ranged | None) -> etcd.KeyValue | None:
     """Return the key that was read, or None if it does not exist."""
-    return ranged.kvs[0] if isinstance(ranged, etcd.Ranged) and ranged.kvs else None
+    return ranged.kvs[0] if ranged is not None and ranged.kvs else None
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ There is no generated code, for two reasons. Generated modules register their fi
 names as other packages for etcd, and two of them in one process are an error. They also need a
 certain range of protobuf releases. So this module describes the messages as data, and builds the
 classes at run time. The numbers and types of the fields are those of etcd's rpc.proto and kv.proto,
-which have not changed since etcd 3.2.
+which have not changed since etcd 3.2. Protobuf skips the fields that are not listed here.
 """
 
 from __future__ import annotations
@@ -31,20 +31,15 @@ _SCHEMA: dict[str, str] = {
     "value:5:bytes lease:6:int64",
     "Event": "type:1:int32 kv:2:KeyValue",
     "ResponseHeader": "cluster_id:1:uint64 member_id:2:uint64 revision:3:int64 raft_term:4:uint64",
-    "RangeRequest": "key:1:bytes range_end:2:bytes limit:3:int64 revision:4:int64 "
-    "sort_order:5:int32 sort_target:6:int32 serializable:7:bool keys_only:8:bool count_only:9:bool",
-    "RangeResponse": "header:1:ResponseHeader kvs:2:*KeyValue more:3:bool count:4:int64",
-    "PutRequest": "key:1:bytes value:2:bytes lease:3:int64 prev_kv:4:bool",
-    "PutResponse": "header:1:ResponseHeader prev_kv:2:KeyValue",
-    "DeleteRangeRequest": "key:1:bytes range_end:2:bytes prev_kv:3:bool",
-    "DeleteRangeResponse": "header:1:ResponseHeader deleted:2:int64 prev_kvs:3:*KeyValue",
+    "RangeRequest": "key:1:bytes range_end:2:bytes limit:3:int64 revision:4:int64",
+    "RangeResponse": "header:1:ResponseHeader kvs:2:*KeyValue more:3:bool",
+    "PutRequest": "key:1:bytes value:2:bytes lease:3:int64",
+    "DeleteRangeRequest": "key:1:bytes range_end:2:bytes",
     "RequestOp": "request_range:1:RangeRequest| request_put:2:PutRequest| "
     "request_delete_range:3:DeleteRangeRequest|",
-    "ResponseOp": "response_range:1:RangeResponse| response_put:2:PutResponse| "
-    "response_delete_range:3:DeleteRangeResponse|",
-    "Compare": "result:1:int32 target:2:int32 key:3:bytes version:4:int64| "
-    "create_revision:5:int64| mod_revision:6:int64| value:7:bytes| lease:8:int64| "
-    "range_end:64:bytes",
+    "ResponseOp": "response_range:1:RangeResponse|",
+    "Compare": "target:2:int32 key:3:bytes create_revision:5:int64| mod_revision:6:int64| "
+    "value:7:bytes| range_end:64:bytes",
     "TxnRequest": "compare:1:*Compare success:2:*RequestOp failure:3:*RequestOp",
     "TxnResponse": "header:1:ResponseHeader succeeded:2:bool responses:3:*ResponseOp",
     "WatchCreateRequest": "key:1:bytes range_end:2:bytes start_revision:3:int64 "
@@ -60,46 +55,26 @@ _SCHEMA: dict[str, str] = {
     "LeaseKeepAliveResponse": "header:1:ResponseHeader ID:2:int64 TTL:3:int64",
     "AuthenticateRequest": "name:1:string password:2:string",
     "AuthenticateResponse": "header:1:ResponseHeader token:2:string",
-    "StatusRequest": "",
-    "StatusResponse": "header:1:ResponseHeader version:2:string dbSize:3:int64 leader:4:uint64",
-    "CompactionRequest": "revision:1:int64 physical:2:bool",
-    "CompactionResponse": "header:1:ResponseHeader",
-    # Messages of the Auth service, with which tests create users.
-    "AuthEnableRequest": "",
-    "AuthEnableResponse": "header:1:ResponseHeader",
-    "AuthUserAddRequest": "name:1:string password:2:string",
-    "AuthUserAddResponse": "header:1:ResponseHeader",
-    "AuthUserGrantRoleRequest": "user:1:string role:2:string",
-    "AuthUserGrantRoleResponse": "header:1:ResponseHeader",
-    "AuthRoleAddRequest": "name:1:string",
-    "AuthRoleAddResponse": "header:1:ResponseHeader",
 }
 
 METHODS = {
     "Range": "/etcdserverpb.KV/Range",
-    "Put": "/etcdserverpb.KV/Put",
-    "DeleteRange": "/etcdserverpb.KV/DeleteRange",
     "Txn": "/etcdserverpb.KV/Txn",
-    "Compaction": "/etcdserverpb.KV/Compact",
     "LeaseGrant": "/etcdserverpb.Lease/LeaseGrant",
     "LeaseRevoke": "/etcdserverpb.Lease/LeaseRevoke",
     "LeaseKeepAlive": "/etcdserverpb.Lease/LeaseKeepAlive",
     "Authenticate": "/etcdserverpb.Auth/Authenticate",
-    "AuthEnable": "/etcdserverpb.Auth/AuthEnable",
-    "AuthUserAdd": "/etcdserverpb.Auth/UserAdd",
-    "AuthUserGrantRole": "/etcdserverpb.Auth/UserGrantRole",
-    "AuthRoleAdd": "/etcdserverpb.Auth/RoleAdd",
-    "Status": "/etcdserverpb.Maintenance/Status",
     "Watch": "/etcdserverpb.Watch/Watch",
 }
 """The path of each gRPC method. The key is the name of its messages without Request or Response."""
 
 
-def _build() -> dict[str, Any]:
+def build(schema: dict[str, str]) -> dict[str, Any]:
+    """Return the class of each message in the schema."""
     file = descriptor_pb2.FileDescriptorProto(
         name="resilient/etcd.proto", package=_PACKAGE, syntax="proto3"
     )
-    for name, fields in _SCHEMA.items():
+    for name, fields in schema.items():
         message = file.message_type.add(name=name)
         if "|" in fields:
             message.oneof_decl.add(name="one")
@@ -122,13 +97,13 @@ def _build() -> dict[str, Any]:
     pool.AddSerializedFile(file.SerializeToString())
     return {
         name: message_factory.GetMessageClass(pool.FindMessageTypeByName(f"{_PACKAGE}.{name}"))
-        for name in _SCHEMA
+        for name in schema
     }
 
 
-_CLASSES = _build()
+CLASSES = build(_SCHEMA)
 
 
 def message(name: str) -> Any:
     """Return the class of the message with this name."""
-    return _CLASSES[name]
+    return CLASSES[name]

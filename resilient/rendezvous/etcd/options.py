@@ -69,17 +69,6 @@ class EtcdOptions:
     ttl_s: int = DEFAULT_TTL_S
 
 
-def parse_endpoints(text: str) -> tuple[str, ...]:
-    """Convert "a,b:2380,[::1]" to ("a:2379", "b:2380", "[::1]:2379"), without duplicates.
-
-    Each endpoint may begin with http:// or https://.
-
-    Raises:
-        ConfigError: there is no endpoint, or one is invalid.
-    """
-    return tuple(dict.fromkeys(address for _, address in _endpoints(text)))
-
-
 def etcd_options(endpoint: str, conf: Mapping[str, str]) -> tuple[EtcdOptions, dict[str, str]]:
     """Read the options for etcd.
 
@@ -93,7 +82,7 @@ def etcd_options(endpoint: str, conf: Mapping[str, str]) -> tuple[EtcdOptions, d
     Raises:
         ConfigError: a value is wrong, or the file with the password cannot be read.
     """
-    endpoints = parse_endpoints(endpoint)
+    endpoints = _endpoints(endpoint)
     user, password = conf.get("user", ""), _password(conf)
     if bool(user) != bool(password):
         raise ConfigError(
@@ -102,8 +91,8 @@ def etcd_options(endpoint: str, conf: Mapping[str, str]) -> tuple[EtcdOptions, d
             else "--rdzv-conf: the password needs a user. Add user=NAME"
         )
     options = EtcdOptions(
-        endpoints=endpoints,
-        tls=_tls({scheme for scheme, _ in _endpoints(endpoint)}, conf),
+        endpoints=tuple(dict.fromkeys(address for _, address in endpoints)),
+        tls=_tls({scheme for scheme, _ in endpoints}, conf),
         user=user,
         password=password,
         prefix=_prefix(conf.get("prefix", DEFAULT_PREFIX)),
@@ -121,23 +110,23 @@ def connect(options: EtcdOptions) -> EtcdClient:
         ConfigError: grpcio or protobuf is not installed, or a certificate file cannot be read.
     """
     try:
-        from resilient.rendezvous.etcd.client import EtcdClient, Tls
+        from resilient.rendezvous.etcd.client import EtcdClient
     except ImportError as error:
         if (error.name or "").partition(".")[0] not in ("grpc", "google"):
             raise
         raise ConfigError(
             f"etcd needs two more packages ({error}): pip install grpcio protobuf"
         ) from None
-    files = options.tls
-    tls = Tls(ca=files.ca, cert=files.cert, key=files.key) if files is not None else None
-    return EtcdClient(options.endpoints, tls=tls, user=options.user, password=options.password)
+    return EtcdClient(
+        options.endpoints, tls=options.tls, user=options.user, password=options.password
+    )
 
 
 # ---------------------------------------------------------------- single options
 
 
 def _endpoints(text: str) -> list[tuple[str, str]]:
-    """Return the scheme and "host:port" of each endpoint."""
+    """Return the scheme and "host:port" of each endpoint in a text like "a,https://b:2380"."""
     if not text.strip():
         raise ConfigError("--rdzv-endpoint is missing: give HOST[:PORT][,HOST[:PORT]...] of etcd")
     return [_endpoint(one.strip()) for one in text.split(",")]

@@ -13,6 +13,7 @@ from resilient import rendezvous as rdzv
 from resilient.errors import RendezvousTimeout
 from resilient.rendezvous.etcd import client as etcd_client
 from resilient.rendezvous.etcd.backend import EtcdRendezvous
+from tests.components.rendezvous.etcd_admin import EtcdAdmin
 
 _ids = itertools.count()
 
@@ -38,7 +39,7 @@ class EtcdArena:
         self.root = f"/resilient/{self.run_id}/".encode()
         self.lost, self._dice = lost, random.Random(seed)
         self.agents: list[EtcdRendezvous] = []
-        self.admin = etcd_client.EtcdClient(endpoints)
+        self.admin = EtcdAdmin(endpoints)
 
     def new(self, *, spec: rdzv.JobSpec | None = None, ttl_s: int | None = None) -> EtcdRendezvous:
         client = etcd_client.EtcdClient(self.endpoints)

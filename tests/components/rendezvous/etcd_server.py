@@ -27,7 +27,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from resilient.rendezvous.etcd.client import EtcdClient, Tls, Unavailable
+from resilient.rendezvous.etcd.client import Unavailable
+from resilient.rendezvous.etcd.options import TlsFiles
+from tests.components.rendezvous.etcd_admin import EtcdAdmin
 from tests.support.waiting import wait_until
 
 START_TIMEOUT_S = 20.0
@@ -73,7 +75,7 @@ def free_port() -> int:
         return int(listener.getsockname()[1])
 
 
-def _knows_leader(client: EtcdClient) -> bool:
+def _knows_leader(client: EtcdAdmin) -> bool:
     try:
         return bool(client.status(timeout_s=0.5).leader)
     except Unavailable:
@@ -114,7 +116,7 @@ class EtcdCluster:
     members: list[Member]
     options: tuple[str, ...] = ()
     tls: dict[str, str] = field(default_factory=dict)
-    client_tls: Tls | None = None
+    client_tls: TlsFiles | None = None
     crashes: list[str] = field(default_factory=list)
     _lock: threading.RLock = field(default_factory=threading.RLock)
     _over: threading.Event = field(default_factory=threading.Event)
@@ -127,10 +129,10 @@ class EtcdCluster:
     def endpoint(self) -> str:
         return self.members[0].endpoint
 
-    def client(self, **details: object) -> EtcdClient:
+    def client(self, **details: object) -> EtcdAdmin:
         """details: as for EtcdClient."""
         details.setdefault("tls", self.client_tls)
-        return EtcdClient(self.endpoints, **details)  # type: ignore[arg-type]
+        return EtcdAdmin(self.endpoints, **details)  # type: ignore[arg-type]
 
     def start(self, index: int = 0, *, empty: bool = False) -> None:
         """empty: without the data of before."""
@@ -178,7 +180,7 @@ class EtcdCluster:
             if member.process is None:
                 continue
             log = member.directory.with_suffix(".log")
-            with closing(EtcdClient([member.endpoint], tls=self.client_tls)) as client:
+            with closing(EtcdAdmin([member.endpoint], tls=self.client_tls)) as client:
                 wait_until(
                     partial(_knows_leader, client),
                     f"{member.name} is ready",
@@ -226,12 +228,12 @@ class EtcdCluster:
         """The index of the member that leads."""
         for index, member in enumerate(self.members):
             if member.process is not None:
-                client = EtcdClient([member.endpoint], tls=self.client_tls)
+                client = EtcdAdmin([member.endpoint], tls=self.client_tls)
                 try:
                     status = client.status(timeout_s=2)
                 finally:
                     client.close()
-                if status.leader == status.member:
+                if status.leader == status.header.member_id:
                     return index
         raise AssertionError("no member leads")
 
@@ -243,7 +245,7 @@ def etcd_cluster(
     binary: str | None = None,
     options: Sequence[str] = (),
     tls: dict[str, str] | None = None,
-    client_tls: Tls | None = None,
+    client_tls: TlsFiles | None = None,
 ) -> Iterator[EtcdCluster]:
     """Running, and ready."""
     binary = binary or any_binary()

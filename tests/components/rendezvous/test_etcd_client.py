@@ -18,8 +18,10 @@ import pytest
 from resilient.errors import ConfigError
 from resilient.rendezvous.etcd import client as ec
 from resilient.rendezvous.etcd import stream
+from resilient.rendezvous.etcd.options import TlsFiles
 from tests.components.rendezvous import etcd_server
 from tests.components.rendezvous.certificates import Authority
+from tests.components.rendezvous.etcd_admin import EtcdAdmin
 from tests.support import waiting
 from tests.support.forms import slow
 
@@ -42,7 +44,7 @@ def server(binary: str) -> Iterator[etcd_server.EtcdCluster]:
 
 
 @pytest.fixture
-def client(server: etcd_server.EtcdCluster) -> Iterator[ec.EtcdClient]:
+def client(server: etcd_server.EtcdCluster) -> Iterator[EtcdAdmin]:
     client = server.client()
     yield client
     client.close()
@@ -86,7 +88,7 @@ wait_until = partial(waiting.wait_until, timeout_s=20.0)
 # ---------------------------------------------------------------- keys, leases, transactions
 
 
-def test_keys_and_transactions(client: ec.EtcdClient, key: bytes) -> None:
+def test_keys_and_transactions(client: EtcdAdmin, key: bytes) -> None:
     assert client.get(key, timeout_s=5).kvs == ()
     first = client.put(key + b"a", b"1", timeout_s=5)
     done = client.txn(
@@ -101,8 +103,8 @@ def test_keys_and_transactions(client: ec.EtcdClient, key: bytes) -> None:
         timeout_s=5,
     )
     assert done.succeeded and done.revision > first
-    none, deleted, ranged = done.responses
-    assert none is None and deleted == 1
+    put, deleted, ranged = done.responses
+    assert put is None and deleted is None
     assert isinstance(ranged, ec.Ranged) and [kv.value for kv in ranged.kvs] == [b"2"]
     for compare in (
         ec.value_is(key + b"b", b"3"),
@@ -117,7 +119,7 @@ def test_keys_and_transactions(client: ec.EtcdClient, key: bytes) -> None:
     assert client.delete(key, range_end=ec.prefix_end(key), timeout_s=5) == 1
 
 
-def test_a_large_range_comes_whole(client: ec.EtcdClient, key: bytes) -> None:
+def test_a_large_range_comes_whole(client: EtcdAdmin, key: bytes) -> None:
     num_keys = ec.PAGE_KEYS + 17
     for first in range(0, num_keys, 100):
         numbers = range(first, min(first + 100, num_keys))
@@ -127,7 +129,7 @@ def test_a_large_range_comes_whole(client: ec.EtcdClient, key: bytes) -> None:
     assert len(found.kvs) == num_keys
 
 
-def test_leases(client: ec.EtcdClient, key: bytes) -> None:
+def test_leases(client: EtcdAdmin, key: bytes) -> None:
     lease = client.grant(30, timeout_s=5)
     client.put(key, b"x", lease=lease, timeout_s=5)
     assert 20 < client.keep_alive(lease, timeout_s=5) <= 30
@@ -140,15 +142,15 @@ def test_leases(client: ec.EtcdClient, key: bytes) -> None:
         client.put(key, b"x", lease=lease, timeout_s=5)
 
 
-def test_what_is_too_large_is_refused(client: ec.EtcdClient, key: bytes) -> None:
-    with pytest.raises(ec.RequestTooLarge):
+def test_what_is_too_large_is_refused(client: EtcdAdmin, key: bytes) -> None:
+    with pytest.raises(ec.EtcdError, match=r"too large|larger than max"):
         client.put(key, b"x" * 3_000_000, timeout_s=5)
 
 
 # ---------------------------------------------------------------- watches
 
 
-def test_a_watch_tells_transactions_whole(client: ec.EtcdClient, key: bytes) -> None:
+def test_a_watch_tells_transactions_whole(client: EtcdAdmin, key: bytes) -> None:
     start = client.put(key + b"a", b"1", timeout_s=5)
     watching = Watching(client.watch(key, range_end=ec.prefix_end(key), start_revision=start))
     client.txn([], [ec.Delete(key + b"a"), ec.Put(key + b"b", b"2")], timeout_s=5)
@@ -159,7 +161,7 @@ def test_a_watch_tells_transactions_whole(client: ec.EtcdClient, key: bytes) -> 
     watching.end()
 
 
-def test_a_watch_can_leave_out_the_puts(client: ec.EtcdClient, key: bytes) -> None:
+def test_a_watch_can_leave_out_the_puts(client: EtcdAdmin, key: bytes) -> None:
     start = client.put(key, b"1", timeout_s=5)
     watching = Watching(client.watch(key, start_revision=start, puts=False))
     client.delete(key, timeout_s=5)
@@ -169,7 +171,7 @@ def test_a_watch_can_leave_out_the_puts(client: ec.EtcdClient, key: bytes) -> No
 
 
 def test_a_flood_of_events_comes_in_few_messages(
-    client: ec.EtcdClient, key: bytes, monkeypatch: pytest.MonkeyPatch
+    client: EtcdAdmin, key: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream, "FLOOD_REVISIONS", 3)
     monkeypatch.setattr(stream, "FLOOD_S", math.inf)
@@ -191,13 +193,14 @@ def test_a_flood_of_events_comes_in_few_messages(
     assert [event.value for batch in asyncio.run(read()) for event in batch] == values
 
 
-def test_a_watch_of_what_is_compacted_says_so(client: ec.EtcdClient, key: bytes) -> None:
+def test_a_watch_of_what_is_compacted_says_so(client: EtcdAdmin, key: bytes) -> None:
     old = client.put(key, b"1", timeout_s=5)
     new = client.put(key, b"2", timeout_s=5)
     client.call("Compaction", revision=new, timeout_s=5)
     watching = Watching(client.watch(key, start_revision=old))
     wait_until(lambda: watching.error, "an error")
-    assert isinstance(watching.error, ec.EtcdCompacted) and watching.error.revision == new
+    assert isinstance(watching.error, ec.EtcdCompacted)
+    assert f"before revision {new}," in str(watching.error)
     watching.end()
 
 
@@ -223,7 +226,7 @@ def test_a_name_that_does_not_resolve() -> None:
     client.close()
 
 
-def test_close_ends_what_is_in_flight(client: ec.EtcdClient, key: bytes) -> None:
+def test_close_ends_what_is_in_flight(client: EtcdAdmin, key: bytes) -> None:
     watching = Watching(client.watch(key, start_revision=0))
     client.put(key, b"x", timeout_s=5)
     client.close()
@@ -271,7 +274,7 @@ def test_a_watch_that_is_being_made_moves_on_too(
     server: etcd_server.EtcdCluster, key: bytes
 ) -> None:
     """Another call leaves the endpoint just then: the watch must not stay there alone."""
-    client = ec.EtcdClient([server.endpoint, server.endpoint])
+    client = EtcdAdmin([server.endpoint, server.endpoint])
     first, log_in = client.current, client._log_in
     opened: list[int] = []
 
@@ -295,7 +298,7 @@ def test_a_watch_that_cannot_log_in_tries_the_next_endpoint(
     server: etcd_server.EtcdCluster, key: bytes
 ) -> None:
     nobody = f"127.0.0.1:{etcd_server.free_port()}"
-    client = ec.EtcdClient([nobody, server.endpoint], user="root", password="x")
+    client = EtcdAdmin([nobody, server.endpoint], user="root", password="x")
     client._current = 0
     watching = Watching(client.watch(key, start_revision=1))
     wait_until(lambda: watching.watch.endpoint_index == 1, "it has moved on by itself")
@@ -345,7 +348,7 @@ def secure(
 ) -> Iterator[tuple[etcd_server.EtcdCluster, Authority]]:
     """A server that shows a certificate and wants one."""
     cert, key = authority.sign("server")
-    own = ec.Tls(authority.file, *authority.sign("node"))
+    own = TlsFiles(authority.file, *authority.sign("node"))
     files = {"cert-file": cert, "key-file": key, "trusted-ca-file": authority.file}
     files["client-cert-auth"] = ""
     with etcd_server.etcd_cluster(binary=binary, tls=files, client_tls=own) as cluster:
@@ -371,12 +374,12 @@ def test_certificates_that_are_not_accepted(
 ) -> None:
     cluster, authority = secure
     stranger = Authority(tmp_path, "stranger")
-    wrong_server = cluster.client(tls=ec.Tls(stranger.file, *authority.sign("node2")))
+    wrong_server = cluster.client(tls=TlsFiles(stranger.file, *authority.sign("node2")))
     with pytest.raises(ec.Unauthenticated, match=f"{cluster.endpoint}.*certificate"):
         wrong_server.get(b"x", timeout_s=5)
     others = [
-        ec.Tls(authority.file, *stranger.sign("node3")),  # signed by nobody we know
-        ec.Tls(authority.file),  # none at all
+        TlsFiles(authority.file, *stranger.sign("node3")),  # signed by nobody we know
+        TlsFiles(authority.file),  # none at all
         None,  # no TLS
     ]
     for tls in others:
@@ -388,9 +391,8 @@ def test_certificates_that_are_not_accepted(
 
 
 def test_certificate_files_that_cannot_be_read(tmp_path: Path) -> None:
-    for tls in (ec.Tls(str(tmp_path / "none.pem")), ec.Tls("", "cert.pem", "")):
-        with pytest.raises(ConfigError):
-            ec.EtcdClient(["127.0.0.1:1"], tls=tls)
+    with pytest.raises(ConfigError):
+        ec.EtcdClient(["127.0.0.1:1"], tls=TlsFiles(str(tmp_path / "none.pem")))
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,6 @@ from resilient.rendezvous.etcd.options import (
     TlsFiles,
     connect,
     etcd_options,
-    parse_endpoints,
 )
 
 
@@ -27,7 +26,7 @@ from resilient.rendezvous.etcd.options import (
     ],
 )
 def test_endpoints(text, endpoints):
-    assert parse_endpoints(text) == endpoints
+    assert etcd_options(text, {})[0].endpoints == endpoints
 
 
 @pytest.mark.parametrize(
@@ -52,7 +51,7 @@ def test_endpoints(text, endpoints):
 )
 def test_what_is_no_endpoint_is_named(text, what):
     with pytest.raises(ConfigError, match=what) as caught:
-        parse_endpoints(text)
+        etcd_options(text, {})
     assert "\n" not in str(caught.value)
 
 
