@@ -101,10 +101,17 @@ class AnsweringWorkers:
 
     def __init__(self, channels: Sequence[socket.socket]) -> None:
         self.loop = asyncio.new_event_loop()
+        self.loop.set_exception_handler(self.on_error)
         self.pidfd = os.pidfd_open(os.getpid())
         for channel in channels:
             channel.send(zg.encode(zg.ImportsDone()))
             self.loop.add_reader(channel, self.on_request, channel)
+
+    def on_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """End this process. A broken connection only means that the agents have ended."""
+        if not isinstance(context.get("exception"), ConnectionError):
+            loop.default_exception_handler(context)
+        os._exit(1)
 
     def on_request(self, channel: socket.socket) -> None:
         data, fds, _, _ = socket.recv_fds(channel, zg.MAX_DATAGRAM_BYTES, 3)
@@ -213,7 +220,7 @@ def run_agents(job: LargeJob, names: Sequence[str], parent: Connection) -> None:
                 parent.send(step)
 
     for name, (ours, _) in zip(names, pairs, strict=True):
-        logs = replace(options.logs, specs=DefaultLogsSpecs(log_dir=str(job.directory / name)))
+        logs = DefaultLogsSpecs(log_dir=str(job.directory / name))
         agent = ObservedAgent(replace(options, node=name, logs=logs), ZygoteChannel(pid, ours))
         agent.health.look = lambda: asyncio.sleep(0, "")
         agent.settled = settled

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
+
+import pytest
 
 from resilient.control import events as ev
 from resilient.control.cluster import leader
@@ -50,3 +54,11 @@ def start(num_nodes: int, directory: Path) -> tuple[int, int]:
 def test_the_start_of_a_job_writes_its_plan_once(tmp_path: Path) -> None:
     small, large = start(100, tmp_path / "small"), start(1000, tmp_path / "large")
     assert large[0] < 11 * small[0] and large[1] < 12 * small[1]
+
+
+@pytest.mark.slow
+def test_the_benchmark_of_many_nodes_runs() -> None:
+    script = Path(__file__).parents[3] / "bench" / "many_nodes.py"
+    command = [sys.executable, str(script), "--nodes=4", "--timeout=90"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0 and "| 4 | recovery |" in done.stdout, done.stderr
