@@ -204,6 +204,7 @@ def run_agents(job: LargeJob, names: Sequence[str], parent: Connection) -> None:
             "--rdzv-backend=etcd3",
             f"--rdzv-endpoint={job.endpoint}",
             "--rdzv-id=many-nodes",
+            "--local-addr=127.0.0.1",
             f"--rdzv-conf=lease={LEASE_S}",
             "--health-interval=0",
             "--hang-timeout=off",

@@ -209,7 +209,7 @@ class Peers:
         *,
         dead: Callable[[NodeArrived], None],
         silent: Callable[[dict[NodeArrived, float], int], None],
-        ttl_s: float = 0.0,
+        ttl_s: float,
     ) -> None:
         self._me, self._key = me, key
         self._ping_s = max(PING_S, min(ttl_s, FORGET_S) / PINGS_PER_LEASE)

@@ -58,7 +58,7 @@ def num_files() -> int:
 
 
 class Watcher:
-    def __init__(self) -> None:
+    def __init__(self, ttl_s: float = 10.0) -> None:
         self.told: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
         self.silences: list[tuple[dict[NodeArrived, float], int]] = []
         self.peers = Peers(
@@ -66,6 +66,7 @@ class Watcher:
             KEY,
             dead=lambda node: self.told.put_nowait(("dead", node.node)),
             silent=lambda *report: self.silences.append(report),
+            ttl_s=ttl_s,
         )
         self.answered = self.peers._on_answer = Mock(wraps=self.peers._on_answer)
 
@@ -87,6 +88,22 @@ def test_an_agent_that_is_killed_is_dead_at_once(monkeypatch: pytest.MonkeyPatch
             await watcher.connected()
             process.kill()
             assert await watcher.next() == ("dead", "n1")
+            watcher.peers.close()
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize(("ttl_s", "ping_s"), [(2.0, 1.0), (30.0, 3.0), (600.0, 6.0)])
+def test_a_long_lease_makes_the_pings_rarer(ttl_s, ping_s, monkeypatch) -> None:
+    within = Mock(wraps=peers.within)
+    monkeypatch.setattr(peers, "within", within)
+
+    async def test() -> None:
+        with other_agent() as (_, node):
+            watcher = Watcher(ttl_s)
+            watcher.peers.watch([node])
+            await watcher.connected()
+            assert within.call_args.args[0] == ping_s  # it waits for the next ping now
             watcher.peers.close()
 
     asyncio.run(test())

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 from resilient.control.cluster import node
 from resilient.control.cluster.job_store import JobStore
 from resilient.control.cluster.log import Change
+from resilient.control.model import Config
 from resilient.rendezvous import Compacted
 from resilient.rendezvous.local import LocalRendezvous
+from resilient_run.agent.leading import Leading
 from resilient_run.agent.session import Presence, RendezvousSession
 from tests.support.waiting import wait_until_async
 
@@ -57,5 +60,28 @@ def test_a_node_does_not_wait_for_a_leader_whose_end_it_has_missed() -> None:
             rendezvous.store.leave(lease, certain=False)
         await wait_until_async(lambda: events.count(node.Registered) == 2, "it registers again")
         await session.end(certain=True)
+
+    asyncio.run(test())
+
+
+def test_a_leader_that_has_missed_reports_ends_its_term() -> None:
+    class Compacting(LocalRendezvous):
+        async def watch(self, *, reports: bool = True) -> AsyncIterator[Change]:
+            async for change in super().watch(reports=reports):
+                yield change
+                raise Compacted("changes were missed")
+
+    async def test() -> None:
+        rendezvous, ends = Compacting(JobStore(ttl_s=1000.0)), []
+        lease = await rendezvous.register("a", 1)
+        term = await rendezvous.campaign(lease)
+        leading = Leading(
+            rendezvous, lease, term, Config(), None, Mock(), on_decision=Mock(), took_over=Mock(),
+            found_slow=Mock(), stopped=lambda: ends.append("stopped"), fail=ends.append,
+        )  # fmt: skip
+        leading.start()
+        await wait_until_async(lambda: ends, "the term ends")
+        assert ends == ["stopped"]
+        await rendezvous.close()
 
     asyncio.run(test())
