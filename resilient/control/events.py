@@ -206,7 +206,9 @@ class WorkerExited(Message, frozen=True):
 class CheckpointsInMemory(Message, frozen=True):
     """The complete checkpoints in the memory of a node.
 
-    The node reports them before it reports that a worker has left its generation or has ended.
+    The node reports them before it reports that a worker has left its generation or has ended. It
+    does so before a worker is ready, too, because a peer checkpoint may arrive after the last rank
+    of the node has died.
     """
 
     node: str

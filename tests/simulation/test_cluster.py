@@ -113,10 +113,14 @@ def test_a_seed_that_has_failed_once(seed: int, num_nodes: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(18560465, id="all are cut off after a return to an older checkpoint")]
+    ("seed", "num_nodes"),
+    [
+        pytest.param(18560465, 8, id="all are cut off after a return to an older checkpoint"),
+        pytest.param(27120122, 3, id="a peer checkpoint arrives after all ranks have died"),
+    ],
 )
-def test_a_seed_with_a_mesh_that_has_failed_once(seed: int) -> None:
-    assert run(seed, num_nodes=8).violation is None
+def test_a_seed_with_a_mesh_that_has_failed_once(seed: int, num_nodes: int) -> None:
+    assert run(seed, num_nodes=num_nodes).violation is None
 
 
 def test_a_node_that_is_lost_is_survived() -> None:

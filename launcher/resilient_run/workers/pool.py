@@ -572,6 +572,7 @@ class WorkerPool:
             may_send = ready.parallel is not None and self.options.rendezvous.has_peers
             if self.options.checkpoint_every or may_send:
                 self.writer.start()
+        self._report_memory_checkpoints()
         self._see(ready)
         if (self._imports or self._rehearsal) and not self._is_member(process.worker):
             process.send(wire.Import(self._imports, self._rehearsal))

@@ -165,7 +165,7 @@ class SimulatedAgent:
         self._timer_s = None
         if not self.runs or self._wake_s is None:
             return
-        if self.host.clock_s >= self._wake_s - 1e-9:
+        if self.host.clock_s >= self._wake_s:
             self._wake_s = None
             self.feed(ev.TimePassed())
         else:  # The timer was moved to a later time.
@@ -560,7 +560,7 @@ class SimulatedAgent:
         self._leader_timer_s = None
         if not self.runs or self._leader_wake_s is None:
             return
-        if self.host.clock_s >= self._leader_wake_s - 1e-9:
+        if self.host.clock_s >= self._leader_wake_s:
             self._leader_wake_s = None
             self.feed_leader(ev.TimePassed())
         else:

@@ -28,6 +28,7 @@ from tests.simulation.world.state_lineage import StateLineage
 from tests.simulation.world.store import SimulatedStore
 from tests.simulation.world.timeline import Timeline
 
+MAX_AT_ONCE = 100_000
 EXPIRE_EVERY_S = 0.25
 RESTART_S = 15.0
 """After this time, the scheduler restarts an agent that has ended while the job continues."""
@@ -74,7 +75,8 @@ class SimulatedHost:
         self._at(self.cluster.timeline.now_s + delay_s, action)
 
     def at_clock(self, clock_s: float, action: Callable[[], None]) -> None:
-        self._at((clock_s - self._origin_s) / self._rate, action)
+        """Do something when the clock of this host has passed that time, however it is rounded."""
+        self._at((clock_s - self._origin_s) / self._rate + 1e-9, action)
 
     def _at(self, time_s: float, action: Callable[[], None]) -> None:
         timeline = self.cluster.timeline
@@ -169,6 +171,8 @@ class Cluster:
         while not self.is_over():
             if not self.timeline.run_next():
                 self.checks.too_late("the job has not ended, and no further action is planned")
+            if self.timeline.num_at_once > MAX_AT_ONCE:
+                self.checks.too_late("the time stands still, because actions cause each other")
             if self.timeline.now_s > HURT_S + bound_s:
                 self.checks.too_late(f"not ended {bound_s:.0f} s after all faults were repaired")
         self.checks.at_end()

@@ -13,10 +13,15 @@ Action = Callable[[], None]
 
 
 class Timeline:
-    """A heap of (time, sequence number, action)."""
+    """A heap of (time, sequence number, action).
+
+    Attributes:
+        num_at_once: the number of actions since the time has last advanced.
+    """
 
     def __init__(self) -> None:
         self.now_s = 0.0
+        self.num_at_once = 0
         self._heap: list[tuple[float, int, Action]] = []
         self._count = 0
 
@@ -34,6 +39,8 @@ class Timeline:
         """Do the next action. Return False if there is none."""
         if not self._heap:
             return False
-        self.now_s, _, action = heapq.heappop(self._heap)
+        time_s, _, action = heapq.heappop(self._heap)
+        self.num_at_once = self.num_at_once + 1 if time_s == self.now_s else 0
+        self.now_s = time_s
         action()
         return True
