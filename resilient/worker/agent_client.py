@@ -127,10 +127,17 @@ class AgentClient:
         self._install_handlers()
 
     def stop(self) -> None:
-        """Stop the control thread, so that a new program can take over the connection."""
+        """Stop the control thread, so that a new program can take over the connection.
+
+        Every message that the agent has sent before this call is handled.
+        """
         self._is_open = False
         os.write(self._wake_write, b"\0")
         self._thread.join()
+        poll = select.poll()
+        poll.register(self._socket, select.POLLIN)
+        while poll.poll(0):
+            self._receive()
 
     # ------------------------------------------------------------ the training thread
 

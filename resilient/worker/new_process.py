@@ -60,6 +60,9 @@ def start_again(
         path.unlink(missing_ok=True)
         say(f"the state cannot be written for a new process: {error}")
         return False
+    # The agent sends an abort before it reads the page. So either this program finds the abort, or
+    # the agent finds that the worker is starting, and reports in its name.
+    client.page.act(Activity.STARTING)
     client.stop()  # the new program reads the next messages of the agent
     if client.is_aborted(order.generation) or client.has_order():
         path.unlink()
@@ -72,7 +75,6 @@ def start_again(
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):  # listdir() has already closed its own descriptor
             os.set_inheritable(int(name), int(name) in inherited)
-    client.page.act(Activity.STARTING)
     os.environ.update(startup.as_variable(replace(handover, state_file=str(path))))
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):  # the disk may be full

@@ -117,9 +117,10 @@ def test_a_seed_that_has_failed_once(seed: int, num_nodes: int) -> None:
     [
         pytest.param(18560465, 8, id="all are cut off after a return to an older checkpoint"),
         pytest.param(27120122, 3, id="a peer checkpoint arrives after all ranks have died"),
+        pytest.param(27130219, 3, id="an abort arrives just before a worker restarts"),
     ],
 )
-def test_a_seed_with_a_mesh_that_has_failed_once(seed: int, num_nodes: int) -> None:
+def test_a_seed_that_has_failed_once_as_it_is_drawn(seed: int, num_nodes: int) -> None:
     assert run(seed, num_nodes=num_nodes).violation is None
 
 

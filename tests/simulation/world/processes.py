@@ -288,7 +288,7 @@ class Process:
     def abort(self, generation: int) -> None:
         """Let the process leave this generation, as ordered by its agent."""
         rng = self.cluster.rng
-        if self.is_restarting:
+        if self.is_restarting or self._in_new_process:  # it looks for an abort before it restarts
             self._missed = max(self._missed, generation)
 
         def seen() -> None:
