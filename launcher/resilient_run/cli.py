@@ -187,8 +187,9 @@ def _make_options(args: argparse.Namespace, argv: tuple[str, ...]) -> Options:
     # Removed, so that workers do not inherit it: scripts often log their whole environment.
     rendezvous = rendezvous_options.read(args, os.environ.pop("RESILIENT_RDZV_SECRET", None))
     hang_timeout_s = None if args.hang_timeout in ("auto", "off") else args.hang_timeout
-    config = _make_config(args, rendezvous_options.times(args.rdzv_conf or {}), hang_timeout_s)
-    spec = job_spec(args) | rendezvous_options.job_settings(config, rendezvous.ttl_s)
+    times = rendezvous_options.times(args.rdzv_conf or {}) | {"lease_s": float(rendezvous.ttl_s)}
+    config = _make_config(args, times, hang_timeout_s)
+    spec = job_spec(args) | rendezvous_options.job_settings(config)
     launch = _make_launch(args)
     _check_ranks(args, args.nproc_per_node * config.max_nodes)
     for what in args.health_check:

@@ -223,13 +223,13 @@ def times(conf: Mapping[str, str]) -> dict[str, float]:
     return {_TIMES[key]: _seconds(key, value) for key, value in conf.items() if key in _TIMES}
 
 
-def job_settings(config: Config, ttl_s: int) -> dict[str, str]:
+def job_settings(config: Config) -> dict[str, str]:
     """Return the settings that must be the same on all nodes: the times of `Config` and the lease.
 
     The other keys only say how one node connects, and some of them are secret.
     """
     seconds = {key: getattr(config, name) for key, name in _TIMES.items() if key != "timeout"}
-    seconds["lease"] = ttl_s
+    seconds["lease"] = config.lease_s
     return {f"--rdzv-conf {key}": f"{value:.15g}" for key, value in seconds.items()}
 
 

@@ -206,9 +206,9 @@ class WorkerExited(Message, frozen=True):
 class CheckpointsInMemory(Message, frozen=True):
     """The complete checkpoints in the memory of a node.
 
-    The node reports them before it reports that a worker has left its generation or has ended. It
-    does so before a worker is ready, too, because a peer checkpoint may arrive after the last rank
-    of the node has died.
+    The node reports them before it reports that a worker has left its generation or has ended.
+    While its ranks do not train, it reports every change, because a peer checkpoint may still
+    arrive.
     """
 
     node: str

@@ -495,6 +495,7 @@ class Config(Struct, frozen=True):
         orphan_timeout_s: how long a node without a lease may continue to train. If no rank of the
             last generation can be reached, the next generation waits this long, because the old one
             may still train.
+        lease_s: the time that the lease of a node lasts without a renewal.
     """
 
     min_world_size: int | None = 1
@@ -516,6 +517,7 @@ class Config(Struct, frozen=True):
     min_nodes_timeout_s: float = 600.0
     grow_delay_s: float = 30.0
     orphan_timeout_s: float = 300.0
+    lease_s: float = 10.0
 
     def check(self) -> None:
         """Raise ConfigError if a value is out of range, or if the timeouts are not in order."""

@@ -237,7 +237,7 @@ def enters_without_a_lease(right: _OfNode, state: node.NodeState, now_s: float) 
     return replace(after, fenced=state.fenced, **lease), effects, reason
 
 
-@mistake((node._HANDLERS, node.Registered), seed=77, slow=True)
+@mistake((node._HANDLERS, node.Registered), seed=42, slow=True)
 def comes_back_without_a_fence(
     right: _OfNode, state: node.NodeState, event: node.Registered, now_s: float
 ) -> _NodeResult:
@@ -255,7 +255,7 @@ def never_comes_back(
     return replace(after, attempts=state.attempts), effects, reason
 
 
-@mistake((node._HANDLERS, node.Renewed), seed=205, slow=True)
+@mistake((node._HANDLERS, node.Renewed), seed=213, slow=True)
 def renewed_and_stays_out(
     right: _OfNode, state: node.NodeState, event: node.Renewed, now_s: float
 ) -> _NodeResult:
@@ -317,7 +317,7 @@ def takes_all_for_stored(
 # ---------------------------------------------------------------- leaders
 
 
-@mistake((leader, "_take_over_if_due"), seed=155, slow=True)
+@mistake((leader, "_take_over_if_due"), seed=148, slow=True)
 def does_not_wait_for_inventories(right: Callable[..., None], turn: Any) -> None:
     """A new leader decides after the first node has reported. It takes all other nodes for lost."""
     known = turn.state.nodes
@@ -326,7 +326,7 @@ def does_not_wait_for_inventories(right: Callable[..., None], turn: Any) -> None
     turn.set(nodes=known)
 
 
-@mistake((leader._HANDLERS, leader.WriteFailed), seed=254, slow=True)
+@mistake((leader._HANDLERS, leader.WriteFailed), seed=71, slow=True)
 def writes_a_record_once(right: Callable[..., None], turn: Any, event: Any) -> None:
     """A leader does not repeat a write that was not answered."""
     turn.set(in_flight=False, queue=turn.state.queue[1:])
@@ -349,7 +349,7 @@ def _forgets(**fields: Any) -> Callable[..., failover.Resumed]:
     return resume
 
 
-@mistake((failover, "resume"), seed=290, slow=True)
+@mistake((failover, "resume"), seed=44, slow=True)
 def new_leader_forgets_exclusions(*arguments: Any, **keywords: Any) -> failover.Resumed:
     """A new leader does not know which slots are excluded."""
     return _forgets(excluded=frozenset())(*arguments, **keywords)
@@ -530,7 +530,7 @@ def takes_everybody_for_a_source(
     return replace(resume_point, sources=spans(from_ranks(ranks)))
 
 
-@mistake((JobState, "is_continued"), seed=108, slow=True)
+@mistake((JobState, "is_continued"), seed=77, slow=True)
 def counts_an_abandoned_branch(
     right: Callable[..., bool], state: JobState, held: StateCopy
 ) -> bool:
@@ -551,7 +551,7 @@ def does_not_wait_for_orphans(right: Callable[..., Wait | None], *_: Any) -> Non
 # ---------------------------------------------------------------- verdicts, bounds, the end
 
 
-@mistake((coordinator.TABLE[ev.NodeLeft], Phase.RESTORING), seed=205, slow=True)
+@mistake((coordinator.TABLE[ev.NodeLeft], Phase.RESTORING), seed=42, slow=True)
 def loses_nodes_in_silence(
     right: Callable[..., None], draft: DecisionDraft, event: ev.NodeLeft
 ) -> None:
@@ -559,7 +559,7 @@ def loses_nodes_in_silence(
     draft.set(nodes={node: num for node, num in draft.state.nodes.items() if node != event.node})
 
 
-@mistake((JobState, "is_current"), seed=406, nodes=SEVERAL, slow=True)
+@mistake((JobState, "is_current"), seed=15, nodes=SEVERAL, slow=True)
 def hears_any_generation(right: Callable[..., bool], state: JobState, generation: int) -> bool:
     """A report about an older generation counts for the current one."""
     return True
@@ -579,7 +579,7 @@ def never_kills_who_stays(right: Callable[..., None], draft: DecisionDraft, insi
     draft.wait(WaitKind.LEAVE, "", draft.state.config.kill_timeout_s)
 
 
-@mistake((transitions, "_enforce"), seed=491, nodes=SEVERAL, slow=True)
+@mistake((transitions, "_enforce"), seed=416, nodes=SEVERAL, slow=True)
 def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
     """After the timeout, the job kills all ranks, and not only those that did not leave."""
     roster = draft.state.roster
@@ -596,7 +596,7 @@ def counts_an_error_twice(right: Callable[..., FaultVerdict], state: JobState) -
     return right(state)
 
 
-@mistake((coordinator, "_count_step"), seed=5)
+@mistake((DecisionDraft, "count_step"), seed=5)
 def forgets_that_a_step_was_made(
     right: Callable[..., None], draft: DecisionDraft, step: int
 ) -> None:
@@ -635,7 +635,7 @@ def reads_the_memory_of_another_node(right: _InMemory, state: JobState, chosen: 
     return [(1, held) for _, held in right(state, chosen)]
 
 
-@mistake((recovery, "memory_checkpoints_for"), seed=222, memory_steps=4, slow=True)
+@mistake((recovery, "memory_checkpoints_for"), seed=123, memory_steps=4, slow=True)
 def uses_an_abandoned_memory_checkpoint(
     right: _InMemory, state: JobState, chosen: Membership
 ) -> Any:

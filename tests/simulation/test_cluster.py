@@ -118,6 +118,10 @@ def test_a_seed_that_has_failed_once(seed: int, num_nodes: int) -> None:
         pytest.param(18560465, 8, id="all are cut off after a return to an older checkpoint"),
         pytest.param(27120122, 3, id="a peer checkpoint arrives after all ranks have died"),
         pytest.param(27130219, 3, id="an abort arrives just before a worker restarts"),
+        pytest.param(27132066, 8, id="a new leader inherits deaths from before the last step"),
+        pytest.param(27132430, 8, id="a peer checkpoint arrives on a node that is cut off"),
+        pytest.param(27133186, 4, id="a node that trains alone is expelled"),
+        pytest.param(27134756, 1, id="a rank that cannot be killed has changed the memory"),
     ],
 )
 def test_a_seed_that_has_failed_once_as_it_is_drawn(seed: int, num_nodes: int) -> None:

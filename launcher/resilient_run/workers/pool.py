@@ -572,7 +572,6 @@ class WorkerPool:
             may_send = ready.parallel is not None and self.options.rendezvous.has_peers
             if self.options.checkpoint_every or may_send:
                 self.writer.start()
-        self._report_memory_checkpoints()
         self._see(ready)
         if (self._imports or self._rehearsal) and not self._is_member(process.worker):
             process.send(wire.Import(self._imports, self._rehearsal))
@@ -666,6 +665,13 @@ class WorkerPool:
             self._see(probe.with_stopped(findings.hung, self.processes))
         self._measure_work()
         self.writer.poll()
+        if self.plan is not None and not self._trains(self.plan):
+            self._report_memory_checkpoints()
+
+    def _trains(self, plan: Plan) -> bool:
+        """Return whether ranks of this node are left in this generation, and may continue."""
+        is_left = any(member.worker in self.processes for member in self._local_members(plan))
+        return is_left and plan.generation > self._aborted_generation
 
     def _measure_work(self) -> None:
         """Read how long the ranks have worked in their newest steps."""

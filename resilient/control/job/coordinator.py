@@ -214,7 +214,7 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
             if known.status in INSIDE:
                 inside |= _rank_bit(draft, report.worker)
             if _is_beyond_resume_point(draft, report.step):
-                _count_step(draft, report.step)
+                draft.count_step(report.step)
     draft.know_progress(event)
     draft.set(managed=draft.state.managed or event.managed)
     _ask_for_mesh(draft, event.parallel)
@@ -488,16 +488,7 @@ def _restored(draft: DecisionDraft, event: ev.WorkerRestored, ranks: Ranks) -> N
 def _stepped(draft: DecisionDraft, event: ev.WorkerStepped, ranks: Ranks) -> None:
     """Note the first step that the generation has committed."""
     draft.know(event.step)
-    _count_step(draft, event.step)
-
-
-def _count_step(draft: DecisionDraft, step: int) -> None:
-    """Reset what is counted until the current generation commits a step."""
-    if not draft.state.generation.stepped:
-        newer = frozenset(key for key in draft.state.errors_seen if key[0] >= step)
-        draft.set_generation(stepped=True)
-        draft.set(deaths={}, errors_seen=newer, mismatch=None)
-        draft.why(f"step {step - 1} is committed in this generation")
+    draft.count_step(event.step)
 
 
 def _is_beyond_resume_point(draft: DecisionDraft, step: int) -> bool:
@@ -519,7 +510,7 @@ def _leave(draft: DecisionDraft, event: Leaving, ranks: Ranks, status: Status) -
     if ranks:
         draft.know(event.step, event.persisted_step)
         if ranks & roster.restored and _is_beyond_resume_point(draft, event.step):
-            _count_step(draft, event.step)
+            draft.count_step(event.step)
         draft.put(ranks, status, draft.usable(event.state_copies, event.generation))
     return ranks
 
@@ -590,7 +581,7 @@ def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
         _lose_unranked(draft, event, known)
         return
     if known.status is Status.RESTORED and _is_beyond_resume_point(draft, event.step):
-        _count_step(draft, event.step)
+        draft.count_step(event.step)
     # If the coordinator has killed the process, its end is the consequence of a fault, and no new
     # fault.
     if not known.killed:
@@ -735,7 +726,7 @@ def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     roster = draft.state.roster
     draft.know(event.step)
     if _is_beyond_resume_point(draft, event.step):
-        _count_step(draft, event.step)
+        draft.count_step(event.step)
     began_s = draft.time_ago(event.age_s)
     draft.fault(FaultKind.HUNG, event.workers[0], event.step, began_s=began_s, note=event.note)
     draft.do(ev.DumpStacks(tuple(draft.state.workers_of(roster.alive & ~roster.killed))))

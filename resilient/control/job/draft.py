@@ -232,6 +232,14 @@ class DecisionDraft:
         newest = max(self.state.committed_step, committed_step, self.state.persisted_step or 0)
         self.set(committed_step=newest)
 
+    def count_step(self, step: int) -> None:
+        """Reset what is counted until the current generation commits a step."""
+        if not self.state.generation.stepped:
+            newer = frozenset(key for key in self.state.errors_seen if key[0] >= step)
+            self.set_generation(stepped=True)
+            self.set(deaths={}, errors_seen=newer, mismatch=None)
+            self.why(f"step {step - 1} is committed in this generation")
+
     def know_progress(self, joined: ev.NodeJoined) -> None:
         """Note the newest step that a node knows of. If no other node has reported this step, it
         counts as progress of the job."""

@@ -182,7 +182,8 @@ def _see_workers(
         for worker, known in _unranked(plan, reports).items()
     }
     draft.set(roster=roster, unranked=unranked)
-    draft.set_generation(stepped=any(_has_stepped(plan, report) for report in reports.values()))
+    if any(_has_stepped(plan, report) for report in reports.values()):
+        draft.count_step(plan.resume_point.step + 1)
     draft.enter(Phase.RESTORING if roster.entered | roster.joined else Phase.RUNNING)
 
 

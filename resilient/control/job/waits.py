@@ -63,9 +63,15 @@ def for_newer_step(state: JobState, now_s: float, step: int, until_s: float) -> 
 
 def for_orphans(state: JobState, now_s: float) -> Wait | None:
     """Return the wait until the last generation cannot train any more on nodes that are cut off
-    together. Return None if it cannot do so now."""
+    together. Return None if it cannot do so now.
+
+    A node that trains alone stops before its lease would end. But the leader may have ended this
+    lease early, and the node may not know it.
+    """
     config = state.config
-    until_s = state.cut_off_s + config.orphan_timeout_s + config.kill_timeout_s
+    is_alone = state.plan is not None and state.plan.num_nodes == 1
+    timeout_s = config.lease_s if is_alone else config.orphan_timeout_s + config.kill_timeout_s
+    until_s = state.cut_off_s + timeout_s
     if now_s >= until_s or not is_out_of_reach(state):
         return None
     text = f"{_absent(state)}, on which the last generation may still train"
@@ -76,10 +82,10 @@ def is_out_of_reach(state: JobState) -> bool:
     """Return whether every rank of the last generation may still be in it, on unreachable nodes.
 
     The generation cannot train if one of its ranks is known to have left it, because no step is
-    complete without this rank. On a single node, it has stopped by itself before the lease ended.
+    complete without this rank.
     """
     plan = state.plan
-    if plan is None or plan.num_nodes == 1:
+    if plan is None:
         return False
     return not full(plan.world_size) & ~state.generation.ranks_possibly_training
 

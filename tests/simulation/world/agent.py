@@ -31,6 +31,8 @@ LAG = 4.0
 """A slow rank needs this many times as long for its work as the other ranks."""
 CAMPAIGN_AGAIN_S = 5.0
 
+POLL_S = 0.1  # an agent reads its memory at this interval
+
 
 class SimulatedAgent:
     """One run of an agent. If the agent of a host restarts, the new one is another object."""
@@ -293,6 +295,7 @@ class SimulatedAgent:
 
     def _abort(self, generation: int, workers: Sequence[Worker]) -> None:
         self._watched_hang = -1
+        self.host.later(POLL_S, self.report_memory)
         for worker in workers:
             process = self.processes.get(worker)
             if process is not None and process.stage != "gone":

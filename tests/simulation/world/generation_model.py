@@ -370,6 +370,8 @@ class GenerationModel:
             elif copy in agent.memory:
                 peer.memory.insert(0, copy)
                 self._unsent.discard(copy.shard)
+                if not any(process.stage == "training" for process in peer.processes.values()):
+                    peer.report_memory()
 
         agent.host.later(cluster.rng.uniform(0.0, 2 * cluster.settings.step_s), arrive)
 

@@ -131,7 +131,7 @@ class Process:
         reported = getattr(event, "persisted_step", None)
         if reported is not None and self.agent.runs:
             self.reported_persisted = reported
-        if isinstance(event, (*_LEAVING, ev.WorkerReady)):
+        if isinstance(event, _LEAVING):
             self.agent.report_memory()
         self.agent.see(event)
 
