@@ -419,7 +419,7 @@ ENDS_WAIT: dict[WaitKind, type[Event]] = {
     WaitKind.EXIT: WorkerExited,
     WaitKind.KILL: WorkerExited,
 }
-"""The event for which each wait hopes. A fault or the time limit may end the wait instead."""
+"""The event that normally ends each wait. A fault or the time limit may end the wait instead."""
 
 # ---------------------------------------------------------------- effects
 

@@ -70,7 +70,7 @@ SIGKILL_STATUS = -9
 
 
 class Status(Enum):
-    """What a living worker is doing."""
+    """The current activity of a living worker."""
 
     STARTING = "starting"  # runs, but has not reached the train function
     READY = "ready"  # waits: it has never been in a generation, or has left the last one
@@ -85,7 +85,7 @@ INSIDE = (Status.ENTERED, Status.JOINED, Status.RESTORED)
 
 
 class FaultKind(Enum):
-    """What went wrong. The values are texts for people."""
+    """The kind of a fault. The values are texts for people."""
 
     DIED = "died"  # the process ended, with an exit code or by a signal
     RAISED = "raised"  # the train function raised
@@ -98,7 +98,7 @@ class FaultKind(Enum):
 
 
 class Harm(Enum):
-    """What an error has damaged, beyond ending the call of the train function."""
+    """The damage that an error has done, beyond ending the call of the train function."""
 
     NONE = ""
     MEMORY = "out of memory"
@@ -133,7 +133,7 @@ class Mismatch(Struct, frozen=True):
 
 
 class ErrorInfo(Struct, frozen=True):
-    """One exception. The coordinator compares errors to recognize one that repeats.
+    """The description of an exception. The coordinator compares errors to recognize repetitions.
 
     Attributes:
         type_name: the full name of the class, with its module.
@@ -168,7 +168,7 @@ class ErrorInfo(Struct, frozen=True):
 
 
 class Fault(Struct, frozen=True):
-    """One fault, as an agent observed it.
+    """A fault, as an agent observed it.
 
     Attributes:
         worker, rank, generation, step: where the fault was. The step counts committed steps.
@@ -199,7 +199,7 @@ class Fault(Struct, frozen=True):
 
 
 class RankStack(Struct, frozen=True):
-    """Where a rank was when its stack was read.
+    """The place in the code at which a rank was when its stack was read.
 
     Attributes:
         function: the innermost function of the user's code, or the collective that it has called.
@@ -218,7 +218,7 @@ class RankStack(Struct, frozen=True):
 
 
 class ResumeKind(Enum):
-    """Where the state of a resume point comes from."""
+    """The source of the state of a resume point."""
 
     INITIAL = "initial"  # no step was ever committed, so the job begins at step 0
     MEMORY = "memory"  # living ranks have a copy of the state
@@ -265,7 +265,7 @@ class ResumePoint(Struct, frozen=True):
 
 
 class Member(Struct, frozen=True):
-    """One rank of a plan, with its slot and its process."""
+    """A rank of a plan, with its slot and its process."""
 
     rank: int
     slot: Slot
@@ -399,7 +399,7 @@ memory checkpoint is complete, and it is used only if there is no other copy."""
 
 
 class StateCopy(Struct, frozen=True):
-    """One copy of the state that a worker can give.
+    """A copy of the state that a worker can give.
 
     Attributes:
         step: number of committed steps in the copy.

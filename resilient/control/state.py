@@ -39,7 +39,7 @@ from resilient.control.ranks import Ranks, has, iterate, show
 
 
 class WorkerState(Struct, frozen=True):
-    """What the coordinator knows of one living worker.
+    """The coordinator's knowledge of a living worker.
 
     Attributes:
         slot: None for a spare.
@@ -65,7 +65,7 @@ def unranked_state_of(report: WorkerReport, taken: Container[Slot | None] = ()) 
 
 
 class Roster(Struct, frozen=True):
-    """What the members of the current plan are doing, as sets of ranks.
+    """The activities of the members of the current plan, as sets of ranks.
 
     Each living rank is in exactly one of the sets that are named like the values of `Status`. A
     rank in none of these sets has no process any more. Sets keep a decision about many ranks as

@@ -669,9 +669,9 @@ class WorkerPool:
             self._report_memory_checkpoints()
 
     def _trains(self, plan: Plan) -> bool:
-        """Return whether ranks of this node are left in this generation, and may continue."""
-        is_left = any(member.worker in self.processes for member in self._local_members(plan))
-        return is_left and plan.generation > self._aborted_generation
+        """Return whether this node has a living rank in this generation, which is not aborted."""
+        has_rank = any(member.worker in self.processes for member in self._local_members(plan))
+        return has_rank and plan.generation > self._aborted_generation
 
     def _measure_work(self) -> None:
         """Read how long the ranks have worked in their newest steps."""

@@ -460,7 +460,7 @@ class NodeConfig(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True):
-    """One event for the coordinator, in the outbox.
+    """An event for the coordinator that waits in the outbox.
 
     Attributes:
         number: increases with each report. A leader takes each number of an incarnation once, and

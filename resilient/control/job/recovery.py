@@ -1,6 +1,6 @@
 """The way to the next plan, after every rank has left the last generation or is dead.
 
-`next_actions` is the question what the job needs now, and changes nothing. It checks these
+`next_actions` finds out what the job needs now, and changes nothing. It checks these
 conditions in their order, and the first one that does not hold is the wait of the job:
 
 1. There are enough nodes and ranks.
@@ -9,7 +9,7 @@ conditions in their order, and the first one that does not hold is the wait of t
 4. The last generation cannot be training elsewhere.
 5. The store of the next generation is open.
 
-`advance` asks this question after every event, and carries out the answer. The first generation
+`advance` calls it after every event, and carries out the actions. The first generation
 begins in the same way.
 
 The waits for workers share one time limit, after which the job continues without the late ones. A
@@ -87,7 +87,7 @@ FOR_WORKERS = (WaitKind.WORKERS, WaitKind.RETURNED, WaitKind.SCAN, WaitKind.STOR
 
 
 class StartWorkers(NamedTuple):
-    """Start a worker in each of these slots. standby: also in those of all standby nodes."""
+    """Start a worker in each of these slots. standby: also start them on all standby nodes."""
 
     slots: tuple[Slot, ...]
     standby: bool = False
@@ -121,7 +121,7 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
     match action:
         case StartWorkers(slots, standby):
             for slot in slots:
-                if slot not in draft.state.excluded:  # as KillLate may have decided just now
+                if slot not in draft.state.excluded:  # KillLate may just have excluded it
                     draft.launch(slot, slot.node)
             if slots:
                 draft.why(f"starting workers for {len(slots)} slots")

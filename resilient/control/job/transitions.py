@@ -66,7 +66,7 @@ def _advance_forming(draft: DecisionDraft) -> None:
         script.advance_script(draft)
         return
     if draft.expired and state.waits_for(*recovery.FOR_WORKERS):
-        # One worker that never reaches the train function would block the job for ever.
+        # A single worker that never reaches the train function would block the job for ever.
         starting = draft.living(Status.STARTING)
         kill_late(draft, [w for w in starting if w not in state.unranked or state.unranked[w].slot])
         draft.set(wait=None)  # their replacements get the whole time
