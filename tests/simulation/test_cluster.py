@@ -122,6 +122,9 @@ def test_a_seed_that_has_failed_once(seed: int, num_nodes: int) -> None:
         pytest.param(27132430, 8, id="a peer checkpoint arrives on a node that is cut off"),
         pytest.param(27133186, 4, id="a node that trains alone is expelled"),
         pytest.param(27134756, 1, id="a rank that cannot be killed has changed the memory"),
+        pytest.param(27134291, 2, id="a lease is renewed after the inventory was sent"),
+        pytest.param(27144689, 8, id="the plan was meant for the last incarnation"),
+        pytest.param(27140216, 3, id="a report of the last incarnation is in the backlog"),
     ],
 )
 def test_a_seed_that_has_failed_once_as_it_is_drawn(seed: int, num_nodes: int) -> None:

@@ -67,7 +67,8 @@ class LeaderState(Struct, frozen=True):
             last plan.
         managed: an older leader knows that the script has a train function.
         ended: the outcome that an older leader has told the workers, and the reason.
-        backlog: reports that came before every node had reported its workers.
+        backlog: reports that came before every node had reported its workers. They end with the
+            incarnation of their node.
         job: the state of the coordinator. None while the leader is still waiting for the nodes.
         queue: the records that must be written. If `in_flight` is True, the first one is being
             written.
@@ -230,6 +231,10 @@ class _Turn:
             self.set(nodes=self._nodes)
         return self._nodes
 
+    def forget_backlog(self, node: str) -> None:
+        """Remove the waiting reports of a node."""
+        self.set(backlog=tuple(report for report in self.state.backlog if report.node != node))
+
     def tell(self, event: ev.Event, report: ch.Reported | None = None) -> None:
         """Give an event to the coordinator. Events of ranks wait until they can be merged with
         equal ones."""
@@ -366,6 +371,7 @@ def _node_arrived(turn: _Turn, change: ch.NodeArrived) -> None:
     if known is not None and known.incarnation == change.incarnation:
         return
     turn.own_nodes()[change.node] = Known(change.incarnation, change.num_slots)
+    turn.forget_backlog(change.node)
 
 
 def _node_gone(turn: _Turn, change: ch.NodeGone) -> None:
@@ -375,6 +381,7 @@ def _node_gone(turn: _Turn, change: ch.NodeGone) -> None:
     if known is None or known.incarnation != change.incarnation:
         return
     del turn.own_nodes()[change.node]
+    turn.forget_backlog(change.node)
     if turn.state.job is not None and (known.joined is not None or change.certain):
         turn.tell(_left(change.node, change.incarnation, change.certain))
 
@@ -455,7 +462,7 @@ def _reported(turn: _Turn, change: ch.Reported) -> None:
                     if report.node == change.node:
                         turn.tell(report.event)
                 turn.read[change.node] = change.number
-                turn.set(backlog=tuple(r for r in turn.state.backlog if r.node != change.node))
+                turn.forget_backlog(change.node)
     elif isinstance(change.event, ev.WorkMeasured):
         _compare_ranks(turn, change.event)
     elif turn.state.job is None or known.joined is None:
@@ -513,13 +520,8 @@ def _take_over_if_due(turn: _Turn) -> None:
 def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
     """Make the first state of the coordinator, and let it handle the reports that have waited."""
     state = turn.state
-    backlog = [
-        report.event
-        for report in state.backlog
-        if report.node in state.nodes
-        and report.incarnation == state.nodes[report.node].incarnation
-        and state.nodes[report.node].joined is not None
-    ]
+    unheard = {node for node, known in state.nodes.items() if known.joined is None}
+    backlog = [report.event for report in state.backlog if report.node not in unheard]
     inputs = failover.FailoverInputs(
         state.published,
         tuple(inventories),
@@ -531,7 +533,6 @@ def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
     )
     resumed = inputs.resume(state.config, turn.now_s)
     turn.took_over = (resumed.state, inputs)
-    unheard = {node for node, known in state.nodes.items() if known.joined is None}
     later = tuple(report for report in state.backlog if report.node in unheard)
     turn.set(job=resumed.state, backlog=later, listen_until_s=None)
     turn.enqueue(resumed.effects)

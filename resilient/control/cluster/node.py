@@ -911,10 +911,16 @@ def _published(state: NodeState, change: ch.Published, now_s: float) -> _Result:
     return state, effects + more, reason
 
 
+def _plan_to_enter(state: NodeState) -> Plan | None:
+    """Return the newest plan, unless it was entered or aborted already."""
+    is_new = state.plan is not None and state.plan.generation > max(state.entered, state.aborted)
+    return state.plan if is_new else None
+
+
 def _enter_if_due(state: NodeState, now_s: float) -> _Result:
-    """Enter the newest plan, unless it was entered or aborted already, or there is no lease."""
-    plan = state.plan
-    if plan is None or plan.generation <= max(state.entered, state.aborted):
+    """Enter the newest plan, if this node has a lease."""
+    plan = _plan_to_enter(state)
+    if plan is None:
         return state, [], ""
     if not (_members(state) or _donors(state)) or not state.is_meant:
         return state, [], "stands by"
@@ -950,7 +956,7 @@ def _ordered(state: NodeState, change: ch.Ordered, now_s: float) -> _Result:
     effects: list[NodeEffect] = []
     for effect in change.effects:
         if isinstance(effect, ev.AbortGeneration):
-            state = _aborted(state, effect.generation, now_s)
+            state = _aborted(state, effect.generation)
         mine = _own_part(state, effect)
         if isinstance(mine, ev.Release):
             state, more, reason = _end(state, End(mine.reason, Outcome.DRAINED))
@@ -1002,7 +1008,7 @@ def _own_part(state: NodeState, effect: ev.Effect) -> ev.Effect | None:
     return None
 
 
-def _aborted(state: NodeState, generation: int, now_s: float) -> NodeState:
+def _aborted(state: NodeState, generation: int) -> NodeState:
     """Note that a generation was aborted. If this node has not entered it, its members are outside
     already, and the node reports this for them."""
     plan = state.plan
@@ -1489,6 +1495,10 @@ def _report_inventory(state: NodeState, event: NodeEvent, now_s: float) -> _Resu
     state = _enqueue(replace(state, outbox=kept, inventory_reported=now), inventory)
     for slot, note in sorted(state.unfit.items()):
         state = _enqueue(state, ev.HealthCheckFailed(slot, note))
+    if (waiting := _plan_to_enter(state)) is not None and _members(state):
+        # The leader may give other ranks to the workers that the inventory shows as free. So they
+        # must not enter a plan that has been waiting for the lease.
+        state = _aborted(state, waiting.generation)
     return state, [], "reports its workers"
 
 

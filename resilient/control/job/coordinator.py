@@ -599,7 +599,7 @@ def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     phase = draft.state.phase
     if phase in (Phase.RUNNING, Phase.RESTORING):
         abort(draft, f"rank {member.rank} {describe_status(event.status)}")
-    elif phase is Phase.COLLECTING and not known.killed:
+    elif phase is Phase.COLLECTING and not known.killed and draft.state.outcome is not Outcome.DONE:
         # judge() has already run in this recovery, so this death must be counted here.
         count(draft, draft.state.recovery.faults[-1:])
         draft.set(root_cause=draft.state.root_cause or root_cause(draft.state.recovery.faults))

@@ -137,7 +137,9 @@ def resume(
         _see_workers(draft, plan, reports, backlog, has_ended=ended is not None)
         lost += _unreported_ends(plan, same, reports, backlog)
         if not same & plan.nodes:
-            # No remaining rank knows whether the last generation has committed a step.
+            # No remaining rank knows whether the last generation has committed a step. If it has,
+            # the earlier faults must not count any more.
+            draft.set(deaths={}, errors_seen=frozenset())
             draft.set_generation(stepped=True, commit_status_unknown=True)
     draft.set(unreachable_nodes=_unreachable(state, here, dead))
     if draft.state.unreachable_nodes:  # they may have the newest state, so wait for them anew

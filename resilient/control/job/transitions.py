@@ -252,6 +252,9 @@ def _advance_collecting(draft: DecisionDraft) -> None:
         # A rank was lost while the last step was being written. Replace it, as at any other time,
         # so that the code after main() runs on every rank.
         draft.set(ending=None)
+        _decide(draft)
+    if draft.state.phase is not Phase.COLLECTING:
+        return
     if draft.state.ending is not None:
         ending.advance_last_write(draft, draft.state.ending)
     elif draft.state.drain is not None:

@@ -25,14 +25,15 @@ class OutcomeChecks:
     """The checks of the outcome of one job.
 
     Attributes:
-        raised: (step, frame) of every error that a train function has raised by itself, and (step,
-            exit status) of every crash.
+        raised: (step, frame) of every error that a train function has raised by itself.
+        crashes: (step, exit status) of each worker that has crashed.
     """
 
     def __init__(self, cluster: Cluster, checks: Checks) -> None:
         self.cluster = cluster
         self.checks = checks
         self.raised: list[tuple[int, str]] = []
+        self.crashes: dict[Worker, tuple[int, str]] = {}
         self._lack_since_s: float | None = 0.0
         self._published_s = 0.0
         self._gone_s: dict[str, float] = {}
@@ -63,9 +64,9 @@ class OutcomeChecks:
             terminates = any(isinstance(one, ev.TerminateWorker) for one in change.effects)
             self._ended_as_script |= terminates and not self._is_managed
 
-    def on_exit(self, step: int, status: int) -> None:
+    def on_exit(self, worker: Worker, step: int, status: int) -> None:
         if status != SIGKILL_STATUS:
-            self.raised.append((step, str(status)))
+            self.crashes[worker] = step, str(status)
 
     def on_step(self, model: GenerationModel) -> None:
         if self._stepped:
@@ -148,7 +149,10 @@ class OutcomeChecks:
         """Return whether an error or a crash has come twice at the same step, or whether ranks
         have still died without progress after an exclusion."""
         has_moved = bool(self.cluster.excluded) and self._stepped[-1:] == [None]
-        return has_moved or max(Counter(self.raised).values(), default=0) >= 2
+        # A worker has its rank when the plan is made, which is before it hears of the plan.
+        ranks = {member.worker for plan in self.checks.plans.values() for member in plan.members}
+        crashes = [crash for worker, crash in self.crashes.items() if worker in ranks]
+        return has_moved or max(Counter([*self.raised, *crashes]).values(), default=0) >= 2
 
     def _is_unrecoverable(self) -> bool:
         cluster, config = self.cluster, self.cluster.settings.config

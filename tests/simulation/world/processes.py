@@ -148,8 +148,8 @@ class Process:
         if self.stage == "gone":
             return
         self.stage = "gone"
+        self.cluster.checks.outcome_checks.on_exit(self.worker, self.step, status)
         if self.model is not None:
-            self.cluster.checks.outcome_checks.on_exit(self.step, status)
             self.model.lose(self, silent=False)
         self.say(ev.WorkerExited(self.worker, status, self.step, self.persisted))
 

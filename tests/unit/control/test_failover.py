@@ -92,6 +92,20 @@ def test_a_generation_of_which_no_rank_is_left_may_have_made_new_steps() -> None
     assert job.core.phase is Phase.COLLECTING and job.core.num_without_progress == 0
 
 
+def test_a_generation_of_which_no_rank_is_left_may_have_outlived_earlier_faults() -> None:
+    job = training()
+    assert job.published is not None and job.published.archive is not None
+    faults = {"deaths": {Slot("n0", 0): 2}, "errors_seen": frozenset({(0, "1", "")})}
+    archive = replace(job.published.archive, **faults)
+    job.published, job.state = replace(job.published, archive=archive), None
+    job.gone("n0")
+    job.gone("n1")
+    job.arrive("n2")
+    job.elect("n2")
+    job.joined("n2")
+    assert not job.core.deaths and not job.core.errors_seen
+
+
 def test_while_everybody_trains_nobody_notices() -> None:
     job = training()
     assert job.elect("n1") == []
