@@ -29,12 +29,7 @@ from resilient.errors import ConfigError
 from resilient.health import doctor
 from resilient.report import cli as report_cli
 from resilient.report import replay
-from resilient.state.checkpoint_files import (
-    UNFINISHED,
-    CheckpointSummary,
-    check_files,
-    summaries,
-)
+from resilient.state.checkpoint_files import UNFINISHED, CheckpointSummary, check_files, summaries
 from resilient.stderr import printable, say
 
 INTERRUPTED = 130  # the exit code of shells after Ctrl-C

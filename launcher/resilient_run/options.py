@@ -388,9 +388,10 @@ TABLE = {
     Option("--kill-timeout SECONDS", JOB, "The time for a process to end after SIGKILL. Then its "
            "local rank is not used any more.", default=10),
     Option("--rendezvous-timeout SECONDS", JOB, "The time to wait for replacements. Then the job "
-           "continues without them, if it may train on fewer ranks.", default=60),
+           "continues without them, if it may train on fewer ranks.", default=60, read=_positive),
     Option("--shutdown-timeout SECONDS", JOB, "The time to stop after SIGTERM. Then all workers "
-           "are killed. The default is TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or else 30."),
+           "are killed. The default is TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or else 30.",
+           read=lambda seconds: seconds and _positive(seconds)),
   ),
   "Logs and monitoring": (
     Option("--log-dir DIR", NODE, "Write the logs and the journal to this directory.",

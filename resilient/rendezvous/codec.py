@@ -10,7 +10,7 @@ The first byte is the format: b"1" for MessagePack, b"2" for MessagePack compres
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -39,7 +39,7 @@ _reports = msgspec.msgpack.Decoder(Reports)
 
 def encode(value: Change | Sequence[object]) -> bytes:
     """Return a change, reports with their numbers, or the arguments of a request as bytes."""
-    data = _serialize(value)
+    data = serialize(value)
     if len(data) < COMPRESS_FROM_BYTES:
         return _PLAIN + data
     return _COMPRESSED + zlib.compress(data, 6)
@@ -52,7 +52,7 @@ def in_groups(
     groups: list[list[tuple[int, Event]]] = []
     room = -1
     for report in reports:
-        if (size := len(_serialize(report))) > room:
+        if (size := len(serialize(report))) > room:
             groups.append([])
             room = max_bytes
         groups[-1].append(report)
@@ -60,12 +60,13 @@ def in_groups(
     return groups
 
 
-def _serialize(value: object) -> bytes:
+def serialize(value: object, dump: Callable[[Any], bytes] = _encoder.encode) -> bytes:
+    """Return `dump(value)`, with the characters escaped that UTF-8 does not have."""
     try:
-        return _encoder.encode(value)
+        return dump(value)
     except UnicodeEncodeError:
         # The name of a file or the output of a process may contain bytes that are not text.
-        return _encoder.encode(_printable(value))
+        return dump(_printable(value))
 
 
 def decode(data: bytes) -> Record:

@@ -20,7 +20,7 @@ from enum import Enum
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from resilient.control.job import coordinator
+from resilient.control.job import coordinator, failover
 from resilient.control.model import Plan
 from resilient.errors import ConfigError
 from resilient.report.journal import (
@@ -109,7 +109,7 @@ def replay(journal: Journal) -> dict[int, str]:
     for number, record in zip(numbers, journal.records, strict=False):
         event = record.event
         if isinstance(event, TookOver):
-            state = event.inputs.resume(config, record.now_s).state
+            state = failover.resume(config, event.inputs, record.now_s).state
         if isinstance(event, TookOver | InBucket | GaveUp):
             continue
         try:

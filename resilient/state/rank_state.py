@@ -38,12 +38,7 @@ from torch import Tensor, nn
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ipc.page import Page
 from resilient.state.buffers import PREFIX, ModuleBuffers
-from resilient.state.encoding import (
-    Node,
-    encode,
-    pack,
-    unpack,
-)
+from resilient.state.encoding import Node, encode, pack, unpack
 from resilient.state.fingerprint import checksum
 from resilient.state.gather import gather
 from resilient.state.objects import (

@@ -26,7 +26,6 @@ from msgspec.structs import replace
 from resilient.control import events as ev
 from resilient.control.cluster import leader, node
 from resilient.control.cluster import log as ch
-from resilient.control.events import Event
 from resilient.control.job import (
     coordinator,
     ending,
@@ -336,15 +335,12 @@ def _forgets(**fields: Any) -> Callable[..., failover.Resumed]:
     """As `failover.resume`, of an archive that lacks these."""
 
     def resume(
-        right: Callable[..., failover.Resumed],
-        config: Any,
-        published: ch.Published | None,
-        *rest: Any,
-        **more: Any,
+        right: Callable[..., failover.Resumed], config: Any, inputs: Any, now_s: float
     ) -> failover.Resumed:
+        published = inputs.published
         if published is not None and published.archive is not None:
             published = replace(published, archive=replace(published.archive, **fields))
-        return right(config, published, *rest, **more)
+        return right(config, replace(inputs, published=published), now_s)
 
     return resume
 
@@ -372,26 +368,20 @@ def new_leader_counts_from_0(
 
 @mistake((failover, "resume"), seed=8)
 def new_leader_reads_no_orders(
-    right: Callable[..., failover.Resumed], *arguments: Any, **keywords: Any
+    right: Callable[..., failover.Resumed], config: Any, inputs: Any, now_s: float
 ) -> failover.Resumed:
     """A new leader gives numbers to workers that the old leader has already used since the last
     plan.
     """
-    return right(*arguments, **{**keywords, "newest_worker": -1})
+    return right(config, replace(inputs, newest_worker=-1), now_s)
 
 
 @mistake((failover, "resume"), seed=44)
 def new_leader_reads_no_reports(
-    right: Callable[..., failover.Resumed],
-    config: Any,
-    published: Any,
-    inventories: Any,
-    backlog: Sequence[Event],
-    *rest: Any,
-    **more: Any,
+    right: Callable[..., failover.Resumed], config: Any, inputs: Any, now_s: float
 ) -> failover.Resumed:
     """A new leader ignores reports that were sent to the old leader since the last plan."""
-    return right(config, published, inventories, (), *rest, **more)
+    return right(config, replace(inputs, backlog=()), now_s)
 
 
 @mistake((failover, "resume"), seed=8)

@@ -29,14 +29,7 @@ from resilient.errors import (
     RendezvousTimeout,
     StaleGeneration,
 )
-from resilient.rendezvous import (
-    Compacted,
-    Lease,
-    LeaseLost,
-    NotLeader,
-    Rendezvous,
-    StoreLost,
-)
+from resilient.rendezvous import Lease, LeaseLost, NotLeader, Rendezvous, StoreLost
 from resilient_run.agent.stores import Stores
 
 OnDecision = Callable[[JobState, ev.Event, ev.Decision, float], None]
@@ -115,21 +108,18 @@ class Leading:
             self._fail(error if isinstance(error, Exception) else RuntimeError(str(error)))
 
     async def _follow(self) -> None:
-        while True:
-            try:
-                async for change in self.rendezvous.watch():
-                    if not self._new_changes:
-                        self._loop.call_soon(self._handle_changes)
-                    self._new_changes.append(change)
-                return
-            except Compacted as error:
-                # Reports were missed, so this term must end. The next one reads everything again.
-                self.feed(leader.WriteRefused(str(error)))
-                return
-            except (RendezvousClosed, StoreLost):
-                return  # the session of this node reports this error, too
-            except RendezvousError:
-                await asyncio.sleep(leader.REPEAT_S)
+        try:
+            async for change in self.rendezvous.watch():
+                if not self._new_changes:
+                    self._loop.call_soon(self._handle_changes)
+                self._new_changes.append(change)
+        except (RendezvousClosed, StoreLost):
+            pass  # the session of this node reports this error, too
+        except RendezvousError as error:
+            # Another watch would not say what has gone in the meantime, so this term must end. The
+            # next one reads everything again. The pause limits how often this repeats.
+            await asyncio.sleep(leader.REPEAT_S)
+            self.feed(leader.WriteRefused(str(error)))
 
     def _handle_changes(self) -> None:
         changes, self._new_changes = self._new_changes, []

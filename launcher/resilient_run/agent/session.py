@@ -31,11 +31,7 @@ from resilient.control.cluster.log import (
     Published,
 )
 from resilient.control.model import Plan
-from resilient.errors import (
-    ConfigError,
-    RendezvousClosed,
-    RendezvousError,
-)
+from resilient.errors import ConfigError, RendezvousClosed, RendezvousError
 from resilient.rendezvous import (
     DEFAULT_TIMEOUT_S,
     Compacted,

@@ -22,6 +22,7 @@ from resilient.control.events import Decision, Event
 from resilient.control.job.failover import FailoverInputs
 from resilient.control.model import Config
 from resilient.control.state import JobState
+from resilient.rendezvous.codec import serialize
 from resilient.report.journal import FILE_NAME, VERSION, GaveUp, Header, InBucket, Record, TookOver
 
 MAX_UNWRITTEN_BYTES = 16 << 20
@@ -68,7 +69,7 @@ class JournalWriter:
         self._write(Record(now_s, GaveUp(), None, (), reason))
 
     def _write(self, line: Header | Record) -> None:
-        data = msgspec.json.encode(line) + b"\n"
+        data = serialize(line, msgspec.json.encode) + b"\n"
         if len(self.unwritten) <= MAX_UNWRITTEN_BYTES:  # only a full disk loses lines
             self.unwritten += data
         try:

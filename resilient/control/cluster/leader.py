@@ -531,7 +531,7 @@ def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
         state.ended,
         tuple(sorted(state.dead.items())),
     )
-    resumed = inputs.resume(state.config, turn.now_s)
+    resumed = failover.resume(state.config, inputs, turn.now_s)
     turn.took_over = (resumed.state, inputs)
     later = tuple(report for report in state.backlog if report.node in unheard)
     turn.set(job=resumed.state, backlog=later, listen_until_s=None)

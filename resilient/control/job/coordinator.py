@@ -359,6 +359,7 @@ def _delayed(draft: DecisionDraft, event: ev.OrdersDelayed) -> None:
     wait = draft.state.wait
     if wait is not None and wait.until_s is not None:
         draft.set(wait=replace(wait, until_s=wait.until_s + event.delay_s))
+        draft.limit_wait()
         draft.why(f"the rendezvous took {event.delay_s:.1f} s to store the orders")
 
 
@@ -617,15 +618,13 @@ def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerSt
         draft.set(can_have_spares=False)
     elif known.slot is None:
         draft.set_generation(num_spare_deaths=draft.state.generation.num_spare_deaths + 1)
-        if draft.state.phase is Phase.RUNNING:
-            staff(draft, event.worker.node)
     else:
         deaths = {**draft.state.deaths, known.slot: draft.state.deaths.get(known.slot, 0) + 1}
         draft.set(deaths=deaths)
         if deaths[known.slot] >= draft.state.config.max_deaths_per_slot:
             exclude(draft, [known.slot])
-        if draft.state.phase is Phase.RUNNING:
-            staff(draft, event.worker.node)
+    if draft.state.phase is Phase.RUNNING:
+        staff(draft, event.worker.node)
 
 
 def _abort_without_donors(draft: DecisionDraft, gone: Iterable[Worker]) -> None:

@@ -71,11 +71,14 @@ class DecisionDraft:
 
     def wait(self, kind: WaitKind, text: str, timeout_s: float | None) -> None:
         """Begin a wait, which may take this long. For the arguments, see `Wait`."""
-        until_s = None if timeout_s is None else self.now_s + timeout_s
-        drain = self.state.drain
-        if until_s is not None and drain is not None and self.now_s < drain.by_s:
-            until_s = min(until_s, drain.by_s)  # a drain must end in time, whatever the phase
-        self.set(wait=Wait(kind, text, until_s))
+        self.set(wait=Wait(kind, text, None if timeout_s is None else self.now_s + timeout_s))
+        self.limit_wait()
+
+    def limit_wait(self) -> None:
+        """Let the wait end with the grace period of a drain at the latest, whatever the phase."""
+        wait, drain = self.state.wait, self.state.drain
+        if wait and wait.until_s is not None and drain and self.now_s < drain.by_s:
+            self.set(wait=replace(wait, until_s=min(wait.until_s, drain.by_s)))
 
     @property
     def expired(self) -> bool:

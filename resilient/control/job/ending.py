@@ -13,24 +13,10 @@ from msgspec.structs import replace
 from resilient.control import events as ev
 from resilient.control.job import waits
 from resilient.control.job.draft import DecisionDraft
-from resilient.control.job.placement import (
-    in_memory_of,
-    needs_mesh,
-)
-from resilient.control.job.resume_point import (
-    Whole,
-    is_newer_with,
-    newest_whole,
-)
+from resilient.control.job.placement import in_memory_of, needs_mesh
+from resilient.control.job.resume_point import Whole, is_newer_with, newest_whole
 from resilient.control.job.workers import kill_if_late, wait_for_killed
-from resilient.control.model import (
-    INSIDE,
-    Outcome,
-    Phase,
-    Status,
-    WaitKind,
-    Worker,
-)
+from resilient.control.model import INSIDE, Outcome, Phase, Status, WaitKind, Worker
 from resilient.control.ranks import Ranks, bit, full, iterate
 from resilient.control.ranks import count as count_ranks
 from resilient.control.state import Drain, Ending, JobState

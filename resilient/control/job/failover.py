@@ -61,7 +61,18 @@ class Resumed(NamedTuple):
 
 
 class FailoverInputs(Struct, frozen=True):
-    """Everything that a new leader has read. The attributes are the arguments of `resume`."""
+    """Everything that a new leader has read.
+
+    Attributes:
+        published: the last plan; None if there is none yet.
+        inventories: the reports of all nodes that have a lease, made for this leader.
+        backlog: what the nodes have reported since that plan, in order.
+        newest_worker: the highest number of a worker that was started since that plan.
+        managed: an older leader knows that the script has a train function.
+        ended: the outcome that an older leader has told the workers, and the reason. It remains
+            valid.
+        dead: nodes whose processes are known to be gone, each with its incarnation.
+    """
 
     published: Published | None
     inventories: tuple[ev.NodeJoined, ...]
@@ -70,20 +81,6 @@ class FailoverInputs(Struct, frozen=True):
     managed: bool = False
     ended: tuple[Outcome, str] | None = None
     dead: tuple[tuple[str, int], ...] = ()
-
-    def resume(self, config: Config, now_s: float) -> Resumed:
-        """Call the function `resume` with these values."""
-        return resume(
-            config,
-            self.published,
-            self.inventories,
-            self.backlog,
-            now_s,
-            newest_worker=self.newest_worker,
-            managed=self.managed,
-            ended=self.ended,
-            dead=self.dead,
-        )
 
     @property
     def is_beginning(self) -> bool:
@@ -98,31 +95,11 @@ def archive(state: JobState) -> Durable:
     return Durable(**{name: getattr(state, name) for name in Durable.__struct_fields__})
 
 
-def resume(
-    config: Config,
-    published: Published | None,
-    inventories: Sequence[ev.NodeJoined],
-    backlog: Sequence[ev.Event],
-    now_s: float,
-    *,
-    newest_worker: int = -1,
-    managed: bool = False,
-    ended: tuple[Outcome, str] | None = None,
-    dead: Sequence[tuple[str, int]] = (),
-) -> Resumed:
-    """Return the state with which a new leader begins.
-
-    Args:
-        published: the last plan; None if there is none yet.
-        inventories: the reports of all nodes that have a lease, made for this leader.
-        backlog: what the nodes have reported since that plan, in order.
-        newest_worker: the highest number of a worker that was started since that plan.
-        managed: an older leader knows that the script has a train function.
-        ended: the outcome that an older leader has told the workers, and the reason. It remains
-            valid.
-        dead: nodes whose processes are known to be gone, each with its incarnation.
-    """
-    state = _inherited(config, published, now_s, managed)
+def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
+    """Return the state with which a new leader begins."""
+    inventories, backlog = inputs.inventories, inputs.backlog
+    ended, dead = inputs.ended, inputs.dead
+    state = _inherited(config, inputs.published, now_s, inputs.managed)
     plan = state.plan
     here = {joined.node: joined for joined in inventories}
     # A node that the last leader believed to be cut off may have kept its lease. It is not among
@@ -131,7 +108,7 @@ def resume(
     reports = {report.worker: report for node in same for report in here[node].workers}
     numbers = [report.worker.number for joined in inventories for report in joined.workers]
     draft = DecisionDraft(state, now_s)
-    draft.set(next_number=max([*numbers, state.next_number - 1, newest_worker]) + 1)
+    draft.set(next_number=max([*numbers, state.next_number - 1, inputs.newest_worker]) + 1)
     lost: list[ev.Event] = []
     if plan is not None:
         _see_workers(draft, plan, reports, backlog, has_ended=ended is not None)

@@ -11,13 +11,7 @@ from resilient.control.job.draft import DecisionDraft
 from resilient.control.job.ending import close
 from resilient.control.job.scale_up import script_scale_up_due_s
 from resilient.control.job.workers import SIGTERM, kill_if_late, terminate_all
-from resilient.control.model import (
-    Fault,
-    Outcome,
-    Phase,
-    Wait,
-    WaitKind,
-)
+from resilient.control.model import Fault, Outcome, Phase, Wait, WaitKind
 from resilient.control.state import JobState, RecoveryState, Roster
 
 

@@ -11,10 +11,7 @@ from resilient.control.job.draft import DecisionDraft
 from resilient.control.job.ending import end
 from resilient.control.job.script import stop_script
 from resilient.control.job.workers import SIGTERM, abort, terminate_all, wait_for_killed
-from resilient.control.model import (
-    Outcome,
-    Phase,
-)
+from resilient.control.model import Outcome, Phase
 from resilient.control.state import Drain, Ending, JobState
 
 
@@ -40,6 +37,7 @@ def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
 def _stop_job(draft: DecisionDraft, signum: int) -> None:
     """Begin to stop the whole job. In a recovery, this takes effect when all ranks have left."""
     draft.set(drain=Drain(signum, draft.now_s + draft.state.config.grace_s))
+    draft.limit_wait()
     state, reason = draft.state, f"asked to stop by signal {signum}"
     if state.phase is Phase.FORMING and state.managed:
         end(draft, Outcome.DRAINED, reason)

@@ -5,11 +5,7 @@ These are questions about the state. Each returns the wait that is due, and chan
 
 from __future__ import annotations
 
-from resilient.control.model import (
-    Outcome,
-    Wait,
-    WaitKind,
-)
+from resilient.control.model import Outcome, Wait, WaitKind
 from resilient.control.ranks import full
 from resilient.control.state import Ending, JobState
 

@@ -9,15 +9,7 @@ from resilient.control import events as ev
 from resilient.control.job.draft import DecisionDraft
 from resilient.control.job.policy import count_deaths
 from resilient.control.job.standby import slots_of
-from resilient.control.model import (
-    SIGKILL_STATUS,
-    Fault,
-    FaultKind,
-    Phase,
-    Slot,
-    WaitKind,
-    Worker,
-)
+from resilient.control.model import SIGKILL_STATUS, Fault, FaultKind, Phase, Slot, WaitKind, Worker
 from resilient.control.ranks import Ranks
 from resilient.control.state import JobState
 

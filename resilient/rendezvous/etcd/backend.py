@@ -23,9 +23,7 @@ from typing import Any, TypeVar
 
 from resilient.control.cluster.leader import Record
 from resilient.control.events import Event
-from resilient.errors import (
-    RendezvousTimeout,
-)
+from resilient.errors import RendezvousTimeout
 from resilient.rendezvous import (
     DEFAULT_TIMEOUT_S,
     Change,
@@ -39,11 +37,7 @@ from resilient.rendezvous import (
 )
 from resilient.rendezvous.etcd import client as etcd
 from resilient.rendezvous.etcd.job import EtcdJob, JobWatch, deadline, left_s
-from resilient.rendezvous.etcd.keys import (
-    Keys,
-    NodeValue,
-    check_name,
-)
+from resilient.rendezvous.etcd.keys import Keys, NodeValue, check_name
 from resilient.rendezvous.etcd.stream import CLOSED, ChangeStream, events_in_bulk, events_of
 from resilient.rendezvous.etcd.transactions import RETRY_S, Transactions, lost
 from resilient.rendezvous.tcp.protocol import within

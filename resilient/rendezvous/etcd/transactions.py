@@ -16,12 +16,7 @@ from collections.abc import Sequence
 
 from resilient.control.cluster.leader import Record
 from resilient.control.events import Event
-from resilient.errors import (
-    RendezvousClosed,
-    RendezvousError,
-    RendezvousTimeout,
-    StaleGeneration,
-)
+from resilient.errors import RendezvousClosed, RendezvousError, RendezvousTimeout, StaleGeneration
 from resilient.ipc.wire import WireError
 from resilient.rendezvous import (
     Closed,

@@ -21,18 +21,9 @@ from msgspec import Meta
 
 from resilient.control.cluster.leader import Record
 from resilient.control.events import Event
-from resilient.errors import (
-    RendezvousClosed,
-    RendezvousError,
-    StaleGeneration,
-)
+from resilient.errors import RendezvousClosed, RendezvousError, StaleGeneration
 from resilient.ipc.wire import WireError
-from resilient.rendezvous import (
-    LeaseLost,
-    NameTaken,
-    NotLeader,
-    codec,
-)
+from resilient.rendezvous import LeaseLost, NameTaken, NotLeader, codec
 
 GREETING = b"RESILIENT-RENDEZVOUS\r\n\r\n"
 """The empty line makes an HTTP server answer at once that this is not a valid request."""

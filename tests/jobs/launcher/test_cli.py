@@ -57,7 +57,8 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("--spares some script.py", "invalid int value: 'some'"),
         ("--replace perhaps script.py", "invalid choice: 'perhaps'"),
         ("--interrupt-timeout 20 script.py", "interrupt < kill < rendezvous"),
-        ("--shutdown-timeout -1 script.py", "greater than 0"),
+        ("--shutdown-timeout -1 script.py", "must be a positive number"),
+        ("--rendezvous-timeout inf script.py", "must be a positive number"),
         (
             "--hang-timeout soon script.py",
             "must be a positive number, auto or off",

@@ -6,10 +6,13 @@ import asyncio
 from collections.abc import AsyncIterator
 from unittest.mock import Mock
 
+import pytest
+
 from resilient.control.cluster import node
 from resilient.control.cluster.job_store import JobStore
 from resilient.control.cluster.log import Change
 from resilient.control.model import Config
+from resilient.errors import RendezvousError
 from resilient.rendezvous import Compacted
 from resilient.rendezvous.local import LocalRendezvous
 from resilient_run.agent.leading import Leading
@@ -64,12 +67,13 @@ def test_a_node_does_not_wait_for_a_leader_whose_end_it_has_missed() -> None:
     asyncio.run(test())
 
 
-def test_a_leader_that_has_missed_reports_ends_its_term() -> None:
+@pytest.mark.parametrize("error", [Compacted("changes were missed"), RendezvousError("refused")])
+def test_a_leader_that_has_missed_reports_ends_its_term(error: Exception) -> None:
     class Compacting(LocalRendezvous):
         async def watch(self, *, reports: bool = True) -> AsyncIterator[Change]:
             async for change in super().watch(reports=reports):
                 yield change
-                raise Compacted("changes were missed")
+                raise error
 
     async def test() -> None:
         rendezvous, ends = Compacting(JobStore(ttl_s=1000.0)), []

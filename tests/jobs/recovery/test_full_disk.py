@@ -108,6 +108,13 @@ def test_a_restart_on_a_full_disk(launcher: Launcher, disk: Path) -> None:
     assert run.wait() == 0, run.stderr
 
 
+def test_the_journal_escapes_bytes_that_are_no_text(tmp_path: Path) -> None:
+    journal = JournalWriter(str(tmp_path), print)
+    journal.begin(Config(), [os.fsdecode(b"caf\xe9")], 0.0, 0.0)
+    journal.close()
+    assert read_journal(journal.path).header.argv == ("caf\\udce9",)
+
+
 def test_the_journal_is_complete_when_there_is_space_again(disk: Path) -> None:
     said: list[str] = []
     journal = JournalWriter(str(disk), said.append)

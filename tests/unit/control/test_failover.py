@@ -204,7 +204,8 @@ def test_a_node_that_only_the_last_leader_took_for_lost_comes_in_again() -> None
     archive = Durable(nodes={"n0": 1}, incarnations={"n0": 2, "n1": 1}, managed=True)
     plan = Plan(2, (RankRun("n0", 0, 0, 1),), ("h", 1), ResumePoint(ResumeKind.DISK, 45))
     back = ev.NodeJoined("n1", 1, 1, (parse_report("w1@n1/0:ready:g0:s41:live41"),))
-    resumed = failover.resume(CONFIG, ch.Published(plan, archive=archive), [back], [], 0.0)
+    inputs = failover.FailoverInputs(ch.Published(plan, archive=archive), (back,))
+    resumed = failover.resume(CONFIG, inputs, 0.0)
     assert resumed.events[0] == back
     assert isinstance(resumed.events[1], ev.NodeLeft) and resumed.events[1].node == "n0"
 
@@ -220,7 +221,8 @@ def test_who_holds_the_state_is_known_before_ranks_are_lost() -> None:
     standing_by = ev.NodeJoined("n1", 1, 1, (parse_report("w1@n1/0:ready:g2:s40:live40"),))
     newest = ev.NodeJoined("n2", 1, 6, (parse_report("w2@n2/0:ready:g2:s50:live50"),))
     told = [empty, standing_by, newest]
-    resumed = failover.resume(CONFIG, ch.Published(plan, archive=archive), told, [], 0.0)
+    inputs = failover.FailoverInputs(ch.Published(plan, archive=archive), tuple(told))
+    resumed = failover.resume(CONFIG, inputs, 0.0)
     assert resumed.events == (standing_by, newest, empty)
 
 
@@ -242,7 +244,7 @@ def test_a_node_that_was_away_may_still_come_with_the_state(is_dead: bool) -> No
     back = ev.NodeJoined("n0", 1, 3)
     dead = [("n1", 1)] if is_dead else []
     published = ch.Published(plan, archive=archive)
-    resumed = failover.resume(CONFIG, published, [back], [], 0.0, dead=dead)
+    resumed = failover.resume(CONFIG, failover.FailoverInputs(published, (back,), dead=dead), 0.0)
     assert resumed.state.unreachable_nodes == (frozenset() if is_dead else {"n1"})
     state = coordinator.step(replace(resumed.state, committed_step=46), back, 0.0).state
     assert (state.outcome is Outcome.UNRECOVERABLE) is is_dead
@@ -405,7 +407,8 @@ def test_nor_is_one_on_a_node_that_the_last_plan_knew_already() -> None:
         ev.NodeJoined("n0", 1, 3, (parse_report("w0/0:ready:g0:s41:live41:copy40"),)),
         ev.NodeJoined("n1", 1, 2, (parse_report("w1@n1/0:restored:g2:s50"),)),
     ]
-    resumed = failover.resume(CONFIG, ch.Published(plan, archive=archive), inventories, [], 0.0)
+    inputs = failover.FailoverInputs(ch.Published(plan, archive=archive), tuple(inventories))
+    resumed = failover.resume(CONFIG, inputs, 0.0)
     assert resumed.state.unranked[standing].state_copies == (StateCopy(40, "copy", 0),)
     assert resumed.events == ()
 

@@ -573,7 +573,8 @@ def test_a_new_leader_knows_the_mesh() -> None:
     read = codec.decode(codec.encode(known))
     assert isinstance(read, Published) and read.plan == world.plan
     for published in (known, read):
-        resumed = failover.resume(world.config, published, inventories(world), (), 0.0)
+        inputs = failover.FailoverInputs(published, tuple(inventories(world)))
+        resumed = failover.resume(world.config, inputs, 0.0)
         assert resumed.state.parallel == world.parallel
         assert resumed.state.plan == world.plan and not resumed.events
         assert resumed.state.unranked.keys() == world.state.unranked.keys()

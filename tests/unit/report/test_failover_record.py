@@ -67,7 +67,7 @@ def test_every_failover_of_a_simulated_cluster_is_resumed_the_same(
     for config, now_s, state, given in seen:
         back = read_back(given, {})
         assert back == given
-        assert back.resume(config, now_s).state == state
+        assert failover.resume(config, back, now_s).state == state
 
 
 @pytest.mark.parametrize(
@@ -90,4 +90,4 @@ def test_who_begins_a_job_takes_nothing_over() -> None:
     beginning = failover.FailoverInputs(None, (joined,))
     assert beginning.is_beginning
     assert not told().is_beginning
-    assert beginning.resume(Config(), 0.0).state == failover.JobState(Config())
+    assert failover.resume(Config(), beginning, 0.0).state == failover.JobState(Config())
