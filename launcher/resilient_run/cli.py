@@ -46,6 +46,9 @@ DEFAULT_GRACE_S = 30.0
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Return the exit code. In a worker, this is the exit code of the user's script."""
+    if os.getpid() == 1:
+        # The kernel drops a signal to process 1 that has no handler, and the imports take seconds.
+        signal.signal(signal.SIGTERM, lambda signum, frame: os._exit(128 + signum))
     _open_missing_streams()
     arguments = list(sys.argv[1:] if argv is None else argv)
     # Torch reads this when it is imported. Otherwise it prints pages of C++ stacks at each abort.

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import (
+    INSIDE,
     Config,
     Fault,
     Group,
@@ -54,6 +55,11 @@ class WorkerState(Struct, frozen=True):
     generation: int = -1
     state_copies: tuple[StateCopy, ...] = ()
     killed: bool = False
+
+    @property
+    def may_hold(self) -> bool:
+        """Whether the worker has a copy of the state, or may still report one."""
+        return bool(self.state_copies) or self.status in INSIDE
 
 
 def unranked_state_of(report: WorkerReport, taken: Container[Slot | None] = ()) -> WorkerState:
@@ -161,7 +167,9 @@ class Durable(Struct, frozen=True, kw_only=True):
             newer state.
         drain_requested_nodes: nodes that were asked to leave the job. The others are enough to
             continue.
-        released_nodes: nodes that were asked to leave, and may end now.
+        leaving_nodes: those of them that get no rank any more. Their workers only hand over their
+            state.
+        released_nodes: those of the leaving nodes that may end now.
         excluded: slots that must not get a rank.
         unhealthy: excluded slots that a health check has excluded.
         num_asked_ranks: the number of slots of the `config.min_nodes` smallest nodes with which the
@@ -192,6 +200,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     losses: Mapping[str, int] = {}
     unreachable_nodes: frozenset[str] = frozenset()
     drain_requested_nodes: frozenset[str] = frozenset()
+    leaving_nodes: frozenset[str] = frozenset()
     released_nodes: frozenset[str] = frozenset()
     excluded: frozenset[Slot] = frozenset()
     unhealthy: frozenset[Slot] = frozenset()
@@ -256,6 +265,10 @@ class Drain(Struct, frozen=True):
 
     signum: int
     by_s: float
+
+    @property
+    def reason(self) -> str:
+        return f"asked to stop by signal {self.signum}"
 
 
 class Ending(Struct, frozen=True):
@@ -361,6 +374,11 @@ class JobState(Durable, frozen=True):
         roster = self.roster
         waiting = roster.waiting & ~roster.killed
         return [(ranks & waiting, what) for ranks, what in roster.state_copies if ranks & waiting]
+
+    @property
+    def giving_nodes(self) -> frozenset[str]:
+        """The leaving nodes that are not released yet, because the job may need their state."""
+        return self.leaving_nodes - self.released_nodes
 
     @property
     def may_grow(self) -> bool:

@@ -205,7 +205,8 @@ def _head(summary: Summary) -> str:
         state = _STATES.get(summary.phase, f"running ({summary.phase})")
     else:
         state = _ENDS.get(summary.outcome, "failed")
-    if summary.drained_by is not None:
+    # If the job has another outcome, the signal was only for a node that has left it.
+    if summary.drained_by is not None and summary.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
         state += f" ({_signal_name(summary.drained_by)})"
     parts = []
     if summary.training_s is not None:

@@ -7,6 +7,7 @@ The faults are given, so the tests do not depend on what a seed draws.
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,6 +17,7 @@ from msgspec.structs import replace
 from resilient.control.cluster import node
 from resilient.control.cluster.liveness import Liveness
 from resilient.control.job import slow_ranks
+from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import Config, Outcome
 from tests.simulation.faults.kinds import InjectedFault, Settings
 from tests.simulation.run import Result, run
@@ -132,6 +134,39 @@ def test_a_node_stops_although_no_leader_answers(monkeypatch: pytest.MonkeyPatch
     assert "n1 ends: drained: asked to stop by signal 15, and no leader has" in case.trace()
     monkeypatch.setattr(node, "_stop_if_asked", lambda state, event, now_s: None)
     assert broken(case.run()) == "end of a node"
+
+
+def sharded(faults: list[InjectedFault]) -> Result:
+    """Run a job with one shard on each of four nodes, of which it needs two."""
+    config = replace(CONFIG, min_nodes=2, max_nodes=4, persists=True)
+    chosen = dataclasses.replace(
+        SETTINGS, config=config, slots=(1,) * 4, parallel=Parallel(shard_data=True), memory_steps=4
+    )
+    result = run(0, num_nodes=4, faults=faults, chosen=chosen)
+    assert result.violation is None, describe(result, 4)
+    return result
+
+
+def newest_reported(result: Result) -> int:
+    """Return the newest step with which a rank has left a generation."""
+    return max(map(int, re.findall(r"WorkerInterrupted\(.*?step=(\d+)", "\n".join(result.trace))))
+
+
+@pytest.mark.parametrize("gap_s", [0.0, 0.01, 0.04, 0.1, 0.2, 0.5, 3.0])
+def test_signals_in_turn_write_the_newest_step_of_a_sharded_job(gap_s: float) -> None:
+    """Two neighbours are asked first. Together they have a shard and its peer checkpoint."""
+    result = sharded([InjectedFault("signal", 23.0 + i * gap_s, node=3 - i) for i in range(4)])
+    assert result.outcome is Outcome.DRAINED
+    assert f"writing step {newest_reported(result)} to disk" in "\n".join(result.trace)
+    assert not any(" is lost" in line for line in result.trace)
+
+
+def test_two_nodes_that_leave_together_hand_over_their_shards() -> None:
+    result = sharded([InjectedFault("signal", 23.0, node=node) for node in (2, 3)])
+    assert result.outcome is Outcome.DONE
+    plans = [line for line in result.trace if " store Published " in line]
+    assert f"memory {newest_reported(result)} " in plans[-1]
+    assert not any(" is lost" in line for line in result.trace)
 
 
 def test_an_unfit_node_leaves_and_waits_until_it_is_healthy() -> None:

@@ -245,6 +245,8 @@ def start(launch: Launch) -> tuple[int, socket.socket] | Handover:
     code = 1
     try:
         die_with_parent(agent_pid)
+        if agent_pid == 1:  # the workers must not inherit the handler that `cli.main` has set
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
         zygote = _Zygote(theirs, launch, agent_pid)
         child = zygote.serve() if zygote.warm_up() else None
         if child is not None:

@@ -274,20 +274,18 @@ def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
         nodes={n: slots for n, slots in state.nodes.items() if n != node},
         in_memory={n: held for n, held in state.in_memory.items() if n != node},
         drain_requested_nodes=state.drain_requested_nodes - {node},
+        leaving_nodes=state.leaving_nodes - {node},
         released_nodes=state.released_nodes - {node},
     )
-    note = event.note
-    if node in state.released_nodes:
-        note = "it was asked to leave"
-    else:
+    if node not in state.released_nodes:
         draft.set(losses={**state.losses, node: state.losses.get(node, 0) + 1})
     ranks = _ranks_on(draft, node)
     roster = draft.state.roster
     lost = draft.state.workers_of(ranks & roster.alive)
     if draft.state.phase is not Phase.CLOSED:
-        draft.faults(FaultKind.NODE_LOST, lost, draft.state.committed_step, note=note)
+        draft.faults(FaultKind.NODE_LOST, lost, draft.state.committed_step, note=event.note)
     unranked = [w for w in draft.state.unranked if w.node == node]
-    has_copies = state.memory_of(node) or any(_may_hold(state.unranked[w]) for w in unranked)
+    has_copies = state.memory_of(node) or any(state.unranked[w].may_hold for w in unranked)
     if not event.certain and (lost or has_copies):
         # Only the lease has ended. The ranks of this node may still train and commit steps, so
         # their state may become newer than all other copies.
@@ -297,21 +295,18 @@ def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
     draft.set(roster=replace(roster, lost=roster.lost | ranks))
     draft.drop([*lost, *unranked])
     if lost:
-        _lose_ranks(draft, node, was_released=node in state.released_nodes)
+        _lose_ranks(draft, node)
     else:
         _abort_without_donors(draft, unranked)
 
 
-def _lose_ranks(draft: DecisionDraft, node: str, *, was_released: bool) -> None:
+def _lose_ranks(draft: DecisionDraft, node: str) -> None:
     """End the generation, because ranks have gone with this node."""
     state = draft.state
     # The lost ranks may have written a checkpoint that no remaining rank knows of.
     draft.set_recovery(scan_needed=True)
     if state.phase in (Phase.RUNNING, Phase.RESTORING):
-        if was_released and not state.generation.stepped:
-            # The node leaves on request, so this generation must not count as one without progress.
-            draft.set(num_without_progress=state.num_without_progress - 1)
-        abort(draft, f"node {node} leaves" if was_released else f"node {node} is lost")
+        abort(draft, f"node {node} is lost")
     elif state.phase is Phase.FORMING and not state.managed:
         # An unmodified script cannot continue without some of its ranks. End all of them, so that
         # the script can start again.
@@ -327,11 +322,6 @@ def _is_dead(draft: DecisionDraft, node: str) -> None:
         draft.set(unreachable_nodes=state.unreachable_nodes - {node})
         draft.cannot_train(_ranks_on(draft, node))
         draft.why(f"all processes of node {node} are known to be gone")
-
-
-def _may_hold(known: WorkerState) -> bool:
-    """Return whether a worker without a rank has a copy of the state, or may still report one."""
-    return bool(known.state_copies) or known.status in INSIDE
 
 
 def _rank_bit(draft: DecisionDraft, worker: Worker) -> Ranks:

@@ -69,7 +69,7 @@ def end_drain(draft: DecisionDraft, drain: Drain) -> None:
             wait = waits.for_newer_step(state, draft.now_s, step, until_s)
     draft.set(wait=wait)
     if wait is None:
-        end(draft, Outcome.DRAINED, f"asked to stop by signal {drain.signum}")
+        end(draft, Outcome.DRAINED, drain.reason)
 
 
 # ---------------------------------------------------------------- the last step

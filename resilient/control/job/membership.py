@@ -82,6 +82,7 @@ class _Draft:
         plan, roster = state.plan, state.roster
         self.state, self.last = state, plan
         self.barred = excluded_ranks(state.excluded, plan) & ~roster.lost
+        self.barred |= leaving_ranks(state)
         self.dropped = roster.lost | self.barred | without
         well = roster.alive & ~roster.killed & ~self.dropped
         self.filled = well & roster.waiting
@@ -192,8 +193,8 @@ class _Draft:
         return max((state_copy.step for what in held for state_copy in what), default=-1)
 
     def keep_last_source(self, nodes: Sequence[Standby]) -> None:
-        """Let an excluded slot keep its rank if only its worker has a copy of the state. It is left
-        out later, when the other ranks have received the state.
+        """Let an excluded or leaving slot keep its rank if only its worker has a copy of the state.
+        It is left out later, when the other ranks have received the state.
 
         Args:
             nodes: standby nodes that join.
@@ -398,6 +399,13 @@ def excluded_ranks(excluded: frozenset[Slot], plan: Plan) -> Ranks:
     nodes = {slot.node for slot in excluded}
     ranks = [rank for node in nodes for rank in plan.ranks_on(node)]
     return from_ranks([rank for rank in ranks if plan.members[rank].slot in excluded])
+
+
+def leaving_ranks(state: JobState) -> Ranks:
+    """Return the ranks of the plan on the leaving nodes."""
+    plan = state.plan
+    assert plan is not None
+    return from_ranks([rank for node in state.leaving_nodes for rank in plan.ranks_on(node)])
 
 
 def _unranked_on(state: JobState, nodes: set[str]) -> dict[Worker, WorkerState]:

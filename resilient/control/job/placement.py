@@ -3,7 +3,8 @@
 control/job/membership.py says which workers are there, and control/mesh/layout.py chooses the mesh
 and the place of each slot. A worker that gets no place may have a part of the state that no rank
 has. Such a worker is a *donor*: it gives this part to a rank before the ranks begin. So the mesh
-can be chosen for its speed alone, whatever state the workers have.
+can be chosen for its speed alone, whatever state the workers have. A node that was asked to leave
+hands over its shards in the same way.
 
 A train function asks for a mesh with `parallel=`. A function that only calls `fully_shard` asks for
 none, so its first plan has no mesh. But its copies of the state have a `sharding_id`. When the
@@ -22,7 +23,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from resilient.control.job.membership import Membership
+from resilient.control.job.membership import Membership, leaving_ranks
 from resilient.control.job.resume_point import is_newer_with, newest_resume_point, newest_whole
 from resilient.control.mesh.layout import Mesh, MeshLayout, Refusal, choose, fastest
 from resilient.control.mesh.parallel import Parallel
@@ -34,6 +35,7 @@ from resilient.control.model import (
     ResumePoint,
     Slot,
     StateCopy,
+    Status,
     Worker,
 )
 from resilient.control.ranks import bit, from_ranks, from_spans, full, iterate, spans
@@ -139,7 +141,10 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
         return layout
     members = [Member(rank, slot, workers[slot]) for rank, slot in enumerate(layout.slots)]
     held, others = _held_by(state, chosen, workers, layout)
-    in_memory = {node: in_memory_of(state, node) for node in _counts(workers)}
+    givers = _givers(state)
+    others += [(worker, state_copies) for worker, state_copies in givers if state_copies]
+    readers = {worker.node: worker for worker in sorted([*workers.values(), *dict(givers)])}
+    in_memory = {node: in_memory_of(state, node) for node in readers}
     if is_newer_with(_held_by_workers(state, chosen), in_memory.values()):
         # Each worker can read the memory checkpoints of its node.
         ranks_on: dict[str, int] = {}
@@ -147,7 +152,7 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
             ranks_on[slot.node] = ranks_on.get(slot.node, 0) | bit(rank)
         held += [(ranks, in_memory[node]) for node, ranks in ranks_on.items() if in_memory[node]]
         giving = dict(others)
-        for node, worker in {worker.node: worker for worker in sorted(workers.values())}.items():
+        for node, worker in readers.items():
             if node not in ranks_on and in_memory[node]:
                 giving[worker] = giving.get(worker, ()) + in_memory[node]
         others = sorted(giving.items())
@@ -209,7 +214,8 @@ def held_by_all(state: JobState, chosen: Membership) -> list[Group]:
     """
     groups = _held_by_workers(state, chosen)
     if any(state.in_memory.values()):
-        for node in _counts(slot for slot, _ in _ready(state, chosen)):
+        nodes = [slot.node for slot, _ in _ready(state, chosen)]
+        for node in dict.fromkeys([*nodes, *(worker.node for worker, _ in _givers(state))]):
             shards = tuple(its for its in in_memory_of(state, node) if its.num_shards > 1)
             groups += [(bit(0), shards)] if shards else []
     return groups
@@ -222,8 +228,9 @@ def _held_by_workers(state: JobState, chosen: Membership) -> list[Group]:
     stay = chosen.filled & ~from_ranks(chosen.substitutes)
     groups = [(ranks & stay, what) for ranks, what in state.roster.state_copies]
     others = sorted({*chosen.substitutes.values(), *chosen.idle.values()})
-    for rank, worker in enumerate(others, state.plan.world_size):
-        groups.append((bit(rank), state.unranked[worker].state_copies))
+    held = [state.unranked[worker].state_copies for worker in others]
+    held += [state_copies for _, state_copies in _givers(state)]
+    groups += [(bit(rank), what) for rank, what in enumerate(held, state.plan.world_size)]
     return [(ranks, what) for ranks, what in groups if ranks and what]
 
 
@@ -285,6 +292,19 @@ def _ready(state: JobState, chosen: Membership) -> Iterator[tuple[Slot, Worker]]
     yield from chosen.idle.items()
 
 
+def _givers(state: JobState) -> list[tuple[Worker, tuple[StateCopy, ...]]]:
+    """Return the waiting workers on the nodes that hand over their state, with their shards."""
+    nodes = state.giving_nodes
+    if not nodes:
+        return []
+    givers = []
+    for worker in sorted({*state.workers_of(leaving_ranks(state)), *state.unranked}):
+        known = state.worker(worker) if worker.node in nodes else None
+        if known and not known.killed and known.status in (Status.READY, Status.FINISHED):
+            givers.append((worker, tuple(held for held in known.state_copies if held.sharding_id)))
+    return givers
+
+
 def _waited_for(state: JobState, chosen: Membership) -> list[Slot]:
     """Return the slots whose worker the job waits for."""
     assert state.plan is not None
@@ -321,7 +341,8 @@ def _idle_slots(state: JobState, chosen: Membership, layout: MeshLayout) -> tupl
     if config.replace or not plan.first_world_size:
         later.update(plan.idle)
         later.update(chosen.slot_of(rank, plan) for rank in iterate(chosen.dropped))
-    here = {slot for slot in later - taken if slot.node in state.nodes}
+    staying = state.nodes.keys() - state.leaving_nodes
+    here = {slot for slot in later - taken if slot.node in staying}
     return tuple(sorted({*layout.idle, *(here - state.excluded)}))
 
 

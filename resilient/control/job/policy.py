@@ -82,7 +82,7 @@ def judge(state: JobState) -> FaultVerdict:
         cause = explain(state, cause)
     state = replace(state, root_cause=cause)
     if state.drain is not None:
-        return FaultVerdict(state, Outcome.DRAINED, f"asked to stop by signal {state.drain.signum}")
+        return FaultVerdict(state, Outcome.DRAINED, state.drain.reason)
     error = cause.error if cause is not None and cause.kind in _RAISED else None
     if error is not None and error.type_name == CONFIG_ERROR:
         return FaultVerdict(state, Outcome.MISCONFIGURED, config_error_text(error))
@@ -169,6 +169,9 @@ def _num_without_progress(state: JobState, needs_new_process: bool) -> int:
         return 0
     if state.generation.stepped and _is_catching_up(state):
         return before
+    assert state.plan is not None
+    if state.leaving_nodes & state.plan.nodes:
+        return before  # the generation has ended on request
     return before + (not needs_new_process)
 
 

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from resilient.control import events as ev
 from resilient.control.job import waits
 from resilient.control.job.draft import DecisionDraft
-from resilient.control.job.ending import end
+from resilient.control.job.ending import end, end_drain
 from resilient.control.job.membership import (
     Membership,
     choose_members,
@@ -55,7 +55,7 @@ from resilient.control.job.resume_point import (
     newest_whole,
 )
 from resilient.control.job.standby import Standby, slots_of
-from resilient.control.job.workers import TOO_LATE, kill_late, staff
+from resilient.control.job.workers import SIGTERM, TOO_LATE, kill_late, staff
 from resilient.control.model import (
     INSIDE,
     FaultKind,
@@ -74,6 +74,7 @@ from resilient.control.model import (
 )
 from resilient.control.ranks import full
 from resilient.control.state import (
+    Drain,
     Ending,
     GenerationState,
     JobState,
@@ -103,7 +104,7 @@ class KillLate(NamedTuple):
     counts: bool = True
 
 
-Action = StartWorkers | KillLate | ev.ScanCheckpoints | Wait | Plan | Ending
+Action = StartWorkers | KillLate | ev.ScanCheckpoints | Wait | Plan | Drain | Ending
 
 
 def advance(draft: DecisionDraft) -> None:
@@ -142,6 +143,9 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
                 draft.why(f"waiting for {text}")
         case Plan():
             _publish(draft, action)
+        case Drain():
+            draft.set(drain=action)
+            end_drain(draft, action)
         case Ending(outcome, reason):
             end(draft, outcome, reason)
 
@@ -150,7 +154,11 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
 
 
 def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
-    """Yield what the job must do now. The last action is a Wait, a Plan or an Ending."""
+    """Yield what the job must do now. The last action is a Wait, a Plan, a Drain or an Ending."""
+    assert state.plan is not None
+    if state.giving_nodes and not state.plan.nodes & (state.nodes.keys() - state.leaving_nodes):
+        yield _stop(state, now_s)
+        return
     by_s = state.deadline_s if state.waits_for(*FOR_WORKERS) else None
     if by_s is None:
         by_s = now_s + worker_timeout_s(state)
@@ -183,6 +191,11 @@ def worker_timeout_s(state: JobState) -> float:
     if state.min_world_size >= max(state.plan.world_size, 2):
         return max(config.start_timeout_s, config.rendezvous_timeout_s)
     return config.rendezvous_timeout_s
+
+
+def _stop(state: JobState, now_s: float) -> Drain:
+    """Stop the whole job, because the nodes that stay cannot take over from those that leave."""
+    return Drain(SIGTERM, now_s + state.config.grace_s)
 
 
 def _for_workers(until_s: float) -> Wait:
@@ -221,6 +234,9 @@ def _get_more(
         # There are enough nodes together with the standby nodes that are still starting.
         yield StartWorkers(chosen.to_start, standby=True)
         yield _for_workers(by_s)
+        return
+    if state.giving_nodes:
+        yield _stop(state, now_s)
         return
     # If no node can join later and the job has never trained, the options ask for more ranks than
     # the user has started.

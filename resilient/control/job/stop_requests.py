@@ -2,6 +2,16 @@
 
 A node leaves alone if the other nodes are enough to continue. Otherwise the whole job stops after
 the current step and writes its state to disk. A second request kills everything at once.
+
+A scheduler that stops a job signals all nodes, and their requests come one after the other. So the
+first ones look like single nodes that leave. No state is lost in this case, because a node leaves
+in three steps:
+
+1. When the job trains, the generation is aborted. From now on, the node is *leaving*.
+2. The next plan gives it no rank. If only its workers have a shard, they are donors.
+3. It is *released* when no rank needs its state any more.
+
+If the whole job stops before the third step, the node stays, and writes its part of the last step.
 """
 
 from __future__ import annotations
@@ -10,8 +20,8 @@ from resilient.control import events as ev
 from resilient.control.job.draft import DecisionDraft
 from resilient.control.job.ending import end
 from resilient.control.job.script import stop_script
-from resilient.control.job.workers import SIGTERM, abort, terminate_all, wait_for_killed
-from resilient.control.model import Outcome, Phase
+from resilient.control.job.workers import terminate_all, wait_for_killed
+from resilient.control.model import Outcome, Phase, Plan
 from resilient.control.state import Drain, Ending, JobState
 
 
@@ -27,24 +37,23 @@ def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
         draft.set(drain_requested_nodes=asked)
         draft.why(f"node {node} was asked to leave by signal {event.signum}")
     elif _is_done_without(state, node):
-        draft.set(drain_requested_nodes=asked, released_nodes=state.released_nodes | {node})
-        draft.do(ev.Release(node, "asked to leave"))
+        draft.set(drain_requested_nodes=asked)
+        _release(draft, [node])
         draft.why(f"node {node} was asked to leave; every rank has finished")
     else:
         _stop_job(draft, event.signum)
 
 
 def _stop_job(draft: DecisionDraft, signum: int) -> None:
-    """Begin to stop the whole job. In a recovery, this takes effect when all ranks have left."""
-    draft.set(drain=Drain(signum, draft.now_s + draft.state.config.grace_s))
+    """Begin to stop the whole job. From RESTORING to COLLECTING, transitions.py does the rest."""
+    drain = Drain(signum, draft.now_s + draft.state.config.grace_s)
+    draft.set(drain=drain)
     draft.limit_wait()
-    state, reason = draft.state, f"asked to stop by signal {signum}"
+    state, reason = draft.state, drain.reason
     if state.phase is Phase.FORMING and state.managed:
         end(draft, Outcome.DRAINED, reason)
     elif state.phase is Phase.FORMING:
         stop_script(draft, reason, signum)
-    elif state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(draft, reason)
     elif state.phase is Phase.COLLECTING and state.outcome is Outcome.DONE:
         # The job has finished, and the last step is being written to disk. From now on, this may
         # only take as long as the grace period.
@@ -92,32 +101,29 @@ def _is_done_without(state: JobState, node: str) -> bool:
     )
 
 
-def _holds(state: JobState, node: str) -> bool:
-    """Return whether a worker without a rank on this node has a copy of the state."""
-    return any(known.state_copies for w, known in state.unranked.items() if w.node == node)
-
-
 def release_asked(draft: DecisionDraft) -> None:
-    """Let nodes leave that were asked to leave, once other nodes have everything that they have."""
+    """Release the nodes that were asked to leave, and that the job does not need any more."""
     state = draft.state
-    due = sorted(state.drain_requested_nodes - state.released_nodes)
-    if not due or state.plan is None or state.phase is Phase.CLOSED:
-        return
-    # A node without a rank may leave at once, unless it has a copy of the state that may be needed.
-    standby = [node for node in due if node not in state.plan.nodes]
-    if standby and not any(_holds(state, node) for node in standby):
-        for node in standby:
-            draft.do(ev.Release(node, "asked to leave"))
-        draft.set(released_nodes=state.released_nodes | set(standby))
-        state, due = draft.state, sorted(set(due) - set(standby))
-    # In RUNNING, all ranks have restored the state, so the ranks that stay have a copy of it.
-    if not due or state.phase is not Phase.RUNNING or state.plan is None:
-        return
-    staying = state.plan.nodes - state.drain_requested_nodes
-    if not staying:
-        # The nodes that should continue were lost in the meantime, so the whole job stops.
-        handle_request(draft, ev.DrainRequested(SIGTERM))
-        return
-    for node in due:
-        draft.do(ev.Release(node, "asked to leave"))
-    draft.set(released_nodes=state.released_nodes | state.drain_requested_nodes)
+    if state.plan is not None and state.phase is not Phase.CLOSED:
+        asked = sorted(state.drain_requested_nodes - state.released_nodes)
+        _release(draft, [node for node in asked if not _is_needed(state, state.plan, node)])
+
+
+def _is_needed(state: JobState, plan: Plan, node: str) -> bool:
+    """Return whether the node has a rank, or a copy of the state that the ranks may lack."""
+    if node in plan.nodes:
+        return True
+    if state.phase is Phase.RUNNING:
+        return False
+    if state.phase is Phase.RESTORING:
+        return any(worker.node == node for worker, _ in plan.donors)
+    here = (known for worker, known in state.unranked.items() if worker.node == node)
+    return bool(state.memory_of(node)) or any(known.may_hold for known in here)
+
+
+def _release(draft: DecisionDraft, nodes: list[str]) -> None:
+    state = draft.state
+    if nodes:
+        draft.do(*(ev.Release(node, "asked to leave") for node in nodes))
+        draft.set(leaving_nodes=state.leaving_nodes.union(nodes))
+        draft.set(released_nodes=state.released_nodes.union(nodes))

@@ -268,21 +268,38 @@ def _advance_collecting(draft: DecisionDraft) -> None:
 
 def _advance_restoring(draft: DecisionDraft) -> None:
     """Enter RUNNING when every rank has restored its state."""
-    roster = draft.state.roster
-    if roster.entered | roster.joined:
-        # The hang detectors of the nodes limit this wait, because only they see its progress.
-        draft.wait(WaitKind.RESTORE, "the ranks to restore the state", None)
-    else:
+    state, drain = draft.state, draft.state.drain
+    assert state.plan is not None
+    if not state.roster.entered | state.roster.joined:
         draft.enter(Phase.RUNNING)
         staff(draft)
         draft.why("every rank is restored")
+        return
+    # The hang detectors of the nodes limit this wait, because only they see its progress.
+    until_s = None
+    if drain is not None:
+        # Ranks free their old shards while they receive new ones, so an abort may lose the step.
+        is_resharding = state.plan.mesh and state.plan.resume_point.kind is ResumeKind.MEMORY
+        until_s = drain.by_s - state.config.grace_s / 2
+        if not is_resharding or draft.now_s >= until_s:
+            abort(draft, drain.reason)
+            return
+    draft.set(wait=Wait(WaitKind.RESTORE, "the ranks to restore the state", until_s))
 
 
 def _advance_running(draft: DecisionDraft) -> None:
-    """End the generation if the training is over, or if other slots should be used."""
+    """End the generation if the training is over, if the job stops, or if other slots should be
+    used."""
     assert draft.state.plan is not None
     if ending.has_finished(draft.state):
         ending.end(draft, Outcome.DONE, "every rank has finished")
+        return
+    if draft.state.drain is not None:
+        abort(draft, draft.state.drain.reason)
+        return
+    if asked := sorted(draft.state.drain_requested_nodes & draft.state.plan.nodes):
+        draft.set(leaving_nodes=draft.state.leaving_nodes.union(asked))
+        abort(draft, f"node {', '.join(asked)} hands over its ranks")
         return
     # An excluded slot keeps its rank if it has the only copy of the state. After a committed step,
     # the other ranks have a copy too, so the slot can be left out.

@@ -1,14 +1,19 @@
-"""As process 1 of a container the agent leaves no zombies."""
+"""As process 1 of a container the agent leaves no zombies, and obeys SIGTERM."""
 
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
+from tests.support.waiting import wait_until
 from tests.support.warm import ROOT
 
 SCRIPT = """
@@ -29,17 +34,43 @@ print("no zombies, below process", os.getppid(), flush=True)
 """
 
 
-@pytest.mark.skipif(os.getuid() != 0, reason="a process-number namespace of its own needs root")
-@pytest.mark.slow
-def test_process_1_leaves_no_zombies(tmp_path: Path) -> None:
-    script = tmp_path / "script.py"
-    script.write_text(SCRIPT)
+pytestmark = [
+    pytest.mark.skipif(os.getuid() != 0, reason="a process-number namespace of its own needs root"),
+    pytest.mark.slow,
+]
+
+
+@contextmanager
+def as_process_1(script_text: str, directory: Path) -> Iterator[subprocess.Popen[str]]:
+    """Start resilient-run in a namespace of its own. The process is that of `unshare`."""
+    script = directory / "script.py"
+    script.write_text(script_text)
     path = os.pathsep.join((str(ROOT), str(ROOT / "launcher")))
-    run = subprocess.run(
+    with subprocess.Popen(
         ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", sys.executable, "-m",
-         "resilient_run.cli", "--standalone", "--log-dir", str(tmp_path / "logs"), str(script)],
-        env={**os.environ, "PYTHONPATH": path}, capture_output=True, text=True, timeout=60,
-        check=False,
-    )  # fmt: skip
-    assert run.returncode == 0, run.stderr
-    assert "no zombies, below process" in run.stdout
+         "resilient_run.cli", "--standalone", "--log-dir", str(directory / "logs"), str(script)],
+        env={**os.environ, "PYTHONPATH": path}, text=True,
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+    ) as process:  # fmt: skip
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_process_1_leaves_no_zombies(tmp_path: Path) -> None:
+    with as_process_1(SCRIPT, tmp_path) as process:
+        printed, _ = process.communicate(timeout=60)
+    assert process.returncode == 0, printed
+    assert "no zombies, below process" in printed
+
+
+def test_process_1_obeys_sigterm_during_its_imports(tmp_path: Path) -> None:
+    with as_process_1("print('the script runs')", tmp_path) as process:
+        wait_until(psutil.Process(process.pid).children, "process 1 exists")
+        (agent,) = psutil.Process(process.pid).children()
+        maps = Path(f"/proc/{agent.pid}/maps")
+        wait_until(lambda: "libtorch" in maps.read_text(), "it imports torch")
+        agent.send_signal(signal.SIGTERM)
+        printed, _ = process.communicate(timeout=60)
+    assert process.returncode == 143 and "the script runs" not in printed, printed

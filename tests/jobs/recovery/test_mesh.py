@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ import pytest
 
 from resilient import Parallel
 from resilient.ipc.node_memory import NodeMemory
+from resilient.state.checkpoint_files import check_files, summaries
 from resilient.state.writer_process import TITLE
 from tests.components.state.writing import scan
 from tests.components.worker.mesh_results import compare, losses_of
@@ -218,6 +220,53 @@ def test_below_the_least_size_the_job_waits_and_goes_on_from_memory(
     begun = [int(line.split()[4]) for line in lines if int(line.split()[1]) > generation]
     assert min(begun) >= before, "it went on from memory"
     compare(job.out, whole(Chain("", 0, 0, ((1, 3, 1),), ())), num_untold=1)
+
+
+# ------------------------------------------------------------ requests to stop
+
+
+def sharded_nodes(launcher: Launcher, etcd, out: Path, *options: str) -> MeshJob:
+    """Return a job that trains one shard on each of three nodes. It makes no peer checkpoints, so
+    each shard exists once."""
+    environment = {
+        "OUT": str(out), "STEPS": str(STEPS), "PARALLEL": "shard_data=True, copy_every=0",
+        "TOY": "", "PACED": "1",
+    }  # fmt: skip
+    job = MeshJob(
+        launcher, etcd.endpoint, out, script=TOY, environment=environment, max_nodes=3,
+        options=("--spares=0", *options),
+    )  # fmt: skip
+    for _ in range(3):
+        job.start()
+    job.wait_mesh((1, 3, 1), -1)
+    job.wait_steps(3)
+    return job
+
+
+@pytest.mark.slow
+def test_nodes_that_are_asked_to_leave_hand_over_their_shards(launcher, etcd, whole, tmp_path):
+    job = sharded_nodes(launcher, etcd, tmp_path / "out")
+    staying, *leaving = sorted(job.agents, key=job.rank_of)
+    for agent in leaving:
+        os.kill(agent.pid, signal.SIGTERM)
+    assert [agent.wait() for agent in leaving] == [75, 75], job.seen()
+    (job.out / "hurry").touch()
+    assert staying.wait(job.out) == 0, job.seen()
+    assert "was lost" not in job.seen()
+    compare(job.out, whole(Chain(SHARDED, 0, 0, ((1, 1, 1),), ())), num_untold=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("gap_s", [0.0, 0.3])
+def test_a_stop_of_all_nodes_writes_the_newest_step(gap_s, launcher, etcd, tmp_path):
+    job = sharded_nodes(launcher, etcd, tmp_path / "out", f"--checkpoint-dir={tmp_path / 'disk'}")
+    for agent in job.agents:
+        os.kill(agent.pid, signal.SIGTERM)
+        time.sleep(gap_s)
+    assert [agent.wait() for agent in job.agents] == [75] * 3, job.seen()
+    (written,) = summaries(str(tmp_path / "disk"), check_files)
+    assert written.step >= job.step > 0 and not written.problem, job.seen()
+    assert "was lost" not in job.seen()
 
 
 # ------------------------------------------------------------ from disk

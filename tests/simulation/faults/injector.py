@@ -277,10 +277,12 @@ class FaultInjector:
         host.later(after_s, ask)
 
     def _drain(self, fault: InjectedFault) -> None:
-        """Cancel the job as a scheduler does, with a signal to each agent."""
+        """Cancel the job as a scheduler does, with a signal to each agent. They come one after the
+        other."""
         self._cluster.is_cancelled = True
+        spread_s = (0.1, 0.5, 5.0)[fault.arg % 3]
         for host in self._cluster.hosts:
-            self._ask(host, node.Signalled(15), self._cluster.rng.uniform(0.0, 0.1))
+            self._ask(host, node.Signalled(15), self._cluster.rng.uniform(0.0, spread_s))
 
     def _signal(self, fault: InjectedFault) -> None:
         """Send a signal to one agent: once, with an echo, or a second time on purpose."""
