@@ -24,6 +24,7 @@ from resilient.report.as_json import summary_to_json
 from resilient.report.journal import (
     FILE_NAME,
     UNREADABLE,
+    Journal,
     find_journal,
     newest_journal,
     read_journal,
@@ -124,7 +125,7 @@ def _status(arguments: argparse.Namespace) -> int:
     summary, now = summarize(read_journal(path)), _ask(path)
     if now is not None:
         print(printable(_now_text(now)))
-    elif summary.outcome is None:
+    elif summary.outcome is None and not _has_only_followed(summary.journal):
         print("no agent answers: the job was killed")
     _print(arguments.logdir, summary, now)
     return 0
@@ -133,6 +134,9 @@ def _status(arguments: argparse.Namespace) -> int:
 def _print(logdir: str | None, summary: Summary, now: _AgentStatus | None) -> None:
     """Print the report. For a running job, add its copies and what each fault would cost."""
     journal, lines = summary.journal, []
+    if _has_only_followed(journal):
+        print("this node has not led the job: the log directory of the leader has the report")
+        return
     if now is not None:
         summary = summarize(journal, journal.header.now_s + now.since_s)
         # The journal has only the steps after which something has happened.
@@ -146,6 +150,11 @@ def _print(logdir: str | None, summary: Summary, now: _AgentStatus | None) -> No
     print(printable("\n".join([summary_text(summary), *lines])))
     if journal.path != logdir:  # the newest journal in this directory
         print(f"journal: {journal.path}")
+
+
+def _has_only_followed(journal: Journal) -> bool:
+    """Return whether the journal is that of one of several nodes, which has decided nothing."""
+    return journal.header.config.max_nodes > 1 and not any(its.phase for its in journal.records)
 
 
 def _now_text(now: _AgentStatus) -> str:

@@ -72,7 +72,7 @@ def _replay(arguments: argparse.Namespace) -> int:
         why = (
             " that this release can read"
             if journal.damaged_lines
-            else ", because the job had not begun"
+            else ", because the job had not begun or another node has led it"
         )
         raise ConfigError(f"{path!r} has no decision{why}")
     lines = [f"journal: {path}"] if path != arguments.journal else []  # the newest in the directory

@@ -470,6 +470,9 @@ class Summarizer:
         assert self.open is not None
         began_s = self.open.first_seen_s
         if self.open.has_faults:
+            faults = self.open.attempts[0].faults
+            if self.open.world_size is None and faults and faults[0].kind is FaultKind.NODE_LOST:
+                self.open.step = max(self.open.step, self.num_steps)  # as in `_enter`
             self.recoveries.append(_recovery(self.open, ended_s, restart))
             began_s = self.recoveries[-1].began_s
         elif self.open.world_size is not None:  # else the job was over

@@ -111,15 +111,17 @@ def test_a_slow_rank_is_named_and_gets_a_new_process(launch, unbroken):
     """All ranks wait in step 37, until the agent has compared the steps before it.
 
     The rank becomes slow late, because a third of the first steps are long on all ranks. In those
-    steps, the ranks compare their state or begin an epoch.
+    steps, the ranks compare their state or begin an epoch. It is named when three quarters of its
+    newest steps were long. On a busy machine, some steps before step 21 count as well.
     """
     options = ("--slow-ranks=replace", "--inject=slow:rank=2,step=21,seconds=0.07")
     job = launch(*options, arguments=("--steps", "40", "--gate", "37"))
     job.wait_until(lambda: "rank 2 gets a new process" in job.output(), "the slow rank is named")
     run = open_gate(job)
     assert run.code == 0 and run.generations == 2, run.text()
-    line = r"step 3\d: rank 2 on \S+ is slow: \d+ ms of work in a step, .* \(mostly computing\)\n"
-    assert re.search(line, run.stderr), run.text()
+    line = r"step (\d+): rank 2 on \S+ is slow: \d+ ms of work in a .* \(mostly computing\)\n"
+    named = re.search(line, run.stderr)
+    assert named and 21 < int(named[1]) <= 37, run.text()
     assert "generation 1, after rank 2 was slow: 4 ranks continue" in run.stderr, run.text()
     assert_same_state(run, unbroken("--steps", "40"))
 

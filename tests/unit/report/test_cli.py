@@ -16,11 +16,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from resilient.cli import main
+from resilient.control.model import Config
 from resilient.report import cli
 from resilient.report.journal import find_journal
-from tests.unit.report.journals import Job, code_without_a_reader
+from tests.unit.report.journals import HEADER, Job, code_without_a_reader, line
 
 ROOT = Path(__file__).resolve().parents[3]
 NOW = {
@@ -93,6 +95,16 @@ def test_status_of_a_job_whose_agent_is_gone(
     assert main(["status", str(run_dir)]) == 0
     out = capsys.readouterr().out
     assert out.startswith("no agent answers: the job was killed\nrunning: 41 steps")
+
+
+@pytest.mark.parametrize("command", ["status", "report"])
+def test_the_journal_of_a_follower_points_to_the_leader(
+    command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "journal.jsonl"
+    path.write_bytes(line(replace(HEADER, config=Config(max_nodes=2))))
+    assert main([command, str(path)]) == 0
+    assert capsys.readouterr().out.startswith("this node has not led the job")
 
 
 @pytest.mark.security

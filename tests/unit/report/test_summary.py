@@ -288,6 +288,20 @@ def test_scale_up_is_told_with_its_phases_and_is_time_lost(growing_job: Job) -> 
     assert "scale-up 1: from 4 to 6 ranks, at step 41: 1200 ms" in summary_text(summary)
 
 
+def test_a_node_that_is_lost_in_the_end_is_lost_at_the_newest_step(growing_job: Job) -> None:
+    """No rank reports the step of this fault, and no plan follows that would name it."""
+    job = growing_job
+    job.start()
+    others_come(job, 3.0, "b")
+    for rank in range(4):
+        job.interrupt(3.6, rank, 41)
+    job.enter(3.7, joined_s=3.8, restored_s=4.0)
+    job.step_all(4.7, 42)
+    job.feed(9.0, ev.NodeLeft("b", certain=True))
+    job.interrupt(9.1, 0, 90)
+    assert summary_of(job).recoveries[-1].step == 90
+
+
 def test_the_pace_of_each_mesh_is_told(growing_job: Job) -> None:
     """From the first step of a generation until its fault began: what `Parallel(step_s=...)` is."""
     job = growing_job
