@@ -25,9 +25,9 @@ SCRIPT = Path(__file__).with_name("train_script.py")
 JOB_TIMEOUT_S = 90.0
 CONF = "last_call_timeout=60,grow_delay=0"
 SHORT_LEASE = f"lease=6,{CONF}"
-LOST_ZYGOTE_CODE = 70
 """For faults that only the end of a lease tells. Elsewhere the lease is the usual one, which a busy
 machine does not let end."""
+LOST_ZYGOTE_CODE = 68
 _ids = itertools.count()
 
 

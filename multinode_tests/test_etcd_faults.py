@@ -85,7 +85,7 @@ def test_etcd_comes_back_empty(make_job, etcd, alpha, beta):
     agents = start(job, alpha, beta)
     etcd.kill_all()
     etcd.start_all(empty=True)
-    job.wait(*agents, code=70)
+    job.wait(*agents, code=68)
     for agent in agents:
         assert agent.said("etcd"), job.seen()
     assert job.history.generations == [0]

@@ -80,3 +80,19 @@ def test_the_same_id_again(make_job, etcd, alpha, beta, unbroken):
             job.start(host)
         job.finished(unbroken(2, ("--steps", "10")), num_steps=10, etcd=etcd)
         job.out.rename(job.out.with_name(f"out-{number}"))
+
+
+def test_a_node_that_starts_after_the_end_learns_that_the_job_is_done(make_job, etcd, alpha, beta):
+    """Only a success is remembered, so a job that was stopped continues under its id."""
+    job = make_job(etcd, nnodes="1:2", conf="last_call_timeout=0,remember=600", arguments=RUN)
+    (stopped,) = start(job, alpha)
+    stopped.signal(signal.SIGTERM)
+    job.wait(stopped, code=75)
+    (job.out / "hurry").touch()
+    job.wait(job.start(alpha))
+    assert (job.out / "final-0.pt").exists()
+    diaries = set(job.out.glob("diary-*"))
+    late = job.start(beta)
+    job.wait(late)
+    assert late.said("is done already") and not late.leads, job.seen()
+    assert not [path for path in set(job.out.glob("diary-*")) - diaries if path.read_text()]

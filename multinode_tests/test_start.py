@@ -109,7 +109,7 @@ def test_without_etcd_the_host_that_serves_is_killed(make_job, alpha, beta, neme
     job = c10d(make_job, alpha, nnodes="1:2", arguments=("--steps", "400"), conf=conf)
     _, other = start(job, alpha, beta)
     nemesis.kill(alpha)
-    job.wait(other, code=70, timeout_s=60)
+    job.wait(other, code=68, timeout_s=60)
     assert other.said("the rendezvous cannot be reached"), job.seen()
     job.nothing_left()
 
@@ -117,12 +117,12 @@ def test_without_etcd_the_host_that_serves_is_killed(make_job, alpha, beta, neme
 # ---------------------------------------------------------------- bad input
 
 
-def refused(agent, *texts):
-    """It ends with 2 and one line that has the texts in it.
+def refused(agent, *texts, code=2):
+    """It ends with the code and one line that has the texts in it.
 
     A line that says how busy the machine is does not count.
     """
-    assert agent.process.wait() == 2, agent.process.seen()
+    assert agent.process.wait() == code, agent.process.seen()
     lines = [line for line in agent.process.stderr.splitlines() if line and "host.load" not in line]
     assert len(lines) == 1, agent.process.seen()
     for text in texts:
@@ -153,7 +153,7 @@ def test_no_etcd(make_job, net, alpha):
     endpoints = [f"{net.add('empty').address}:2379", "10.77.0.99"]
     agents = [make_job(at, conf="connect_timeout=3").start(alpha) for at in endpoints]
     for agent, endpoint in zip(agents, endpoints, strict=True):
-        refused(agent, endpoint)
+        refused(agent, endpoint, code=68)
 
 
 def test_wrong_credentials(make_job, etcd, alpha, beta):

@@ -26,12 +26,13 @@ from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from resilient.control.cluster.hang_detector import Limits
-from resilient.control.model import Config
+from resilient.control.model import Config, Outcome
 from resilient.errors import ConfigError
 from resilient.health import custom_checks
 from resilient.ipc import injections
 from resilient.ipc.startup import Handover
 from resilient.stderr import one_line, write
+from resilient_run.exit_codes import EXIT_CODES
 from resilient_run.network import addresses
 from resilient_run.network.names import NodeName
 from resilient_run.workers.diagnostics import write_error_file
@@ -40,7 +41,6 @@ from resilient_run.zygote import scratch, zygote
 if TYPE_CHECKING:
     from resilient_run.options import Options
 
-EXIT_CONFIG, EXIT_BUG = 2, 70
 DEFAULT_GRACE_S = 30.0
 
 
@@ -102,7 +102,8 @@ def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int
     except Exception:
         write(traceback.format_exc().rstrip())
         write("resilient-run: error: this is a bug in resilient-run. Please report the traceback")
-        return EXIT_BUG
+        has_peers = options.rendezvous.has_peers  # they continue without this node
+        return EXIT_CODES[Outcome.NODE_LOST if has_peers else Outcome.UNRECOVERABLE]
 
 
 def _fail(error: ConfigError) -> int:
@@ -110,7 +111,7 @@ def _fail(error: ConfigError) -> int:
     error_file = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     if error_file:
         write_error_file(error_file, str(error))
-    return EXIT_CONFIG
+    return EXIT_CODES[Outcome.MISCONFIGURED]
 
 
 # ---------------------------------------------------------------- the parser

@@ -11,6 +11,7 @@ EXIT_CODES = {
     Outcome.TRAIN_FUNCTION_FAILED: 1,
     Outcome.MISCONFIGURED: 2,
     Outcome.UNRECOVERABLE: 70,
+    Outcome.NODE_LOST: 68,
     Outcome.DRAINED: 75,
     Outcome.UNFIT: 69,
 }

@@ -455,6 +455,7 @@ class Outcome(Enum):
     TRAIN_FUNCTION_FAILED = "train function failed"
     MISCONFIGURED = "misconfigured"  # the train function raised a ConfigError
     UNRECOVERABLE = "unrecoverable"
+    NODE_LOST = "node lost"  # this node has lost the job, or the job has too few nodes
     DRAINED = "drained"
     UNFIT = "unfit"  # this node never got a rank
     SCRIPT_FAILED = "script failed"  # an unmodified script failed; the job has its exit code

@@ -19,6 +19,7 @@ Every call has a deadline. The class of an error says what the caller should do:
     Compacted           Changes were missed. Treat the lease as lost, and begin a new watch.
     StoreLost           The store has lost the state of the job, so the job cannot continue.
     RendezvousClosed    The job has ended.
+    JobDone             The job has succeeded, and this id must not be used for another one.
     ConfigError         The user must act: another job has this id, or the credentials are wrong.
 """
 
@@ -40,12 +41,13 @@ from resilient.control.cluster.log import (
     Reported,
 )
 from resilient.control.events import Event
-from resilient.errors import RendezvousError
+from resilient.errors import RendezvousClosed, RendezvousError
 
 __all__ = [
     "Change",
     "Closed",
     "Compacted",
+    "JobDone",
     "JobSpec",
     "LeaderChanged",
     "Lease",
@@ -71,6 +73,10 @@ class Compacted(RendezvousError):
 
 class StoreLost(RendezvousError):
     """The store has lost data: it is empty, or older than what was read from it before."""
+
+
+class JobDone(RendezvousClosed):
+    """The job with this id has succeeded, and the store remembers this."""
 
 
 class Rendezvous(Protocol):

@@ -31,7 +31,12 @@ _ENDS = {
 }
 _STATES = {"": "running", "forming": "running", "running": "running", "closed": "closing"}
 """A running job, by its phase. An unmodified script stays in the phase "forming"."""
-_FAILED = (Outcome.TRAIN_FUNCTION_FAILED, Outcome.UNRECOVERABLE, Outcome.SCRIPT_FAILED)
+_FAILED = (
+    Outcome.TRAIN_FUNCTION_FAILED,
+    Outcome.UNRECOVERABLE,
+    Outcome.NODE_LOST,
+    Outcome.SCRIPT_FAILED,
+)
 
 _LESS_MEMORY = "use smaller batches, or fewer processes in the data loader (num_workers)"
 _NO_GPU = "install a torch that supports the GPU, and run `resilient doctor`. On a CPU, use gloo"

@@ -177,7 +177,7 @@ def test_an_unfit_node_leaves_and_waits_until_it_is_healthy() -> None:
 
 def test_the_job_continues_without_a_node_that_has_lost_its_zygote() -> None:
     trace = Case((1, 1), [InjectedFault("zygote", 20.0, node=1)]).trace()
-    assert "n1 ends: unrecoverable: the zygote has ended" in trace
+    assert "n1 ends: node lost: the zygote has ended" in trace
 
 
 def test_another_worker_writes_for_a_frozen_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,6 +37,7 @@ async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]
             spec=options.spec,
             ttl_s=options.ttl_s,
             prefix=options.etcd.prefix,
+            remember_s=options.etcd.remember_s,
         )
     if options.backend == "c10d":
         from resilient.rendezvous.tcp import served

@@ -325,7 +325,7 @@ class Agent:
             for exited in self.pool.ends(reason):
                 self.leading.feed(leader.Local(exited))
             self.leading.stop()  # these decisions are only for the journal
-            if end.outcome is Outcome.UNRECOVERABLE:
+            if end.outcome not in SUCCESSFUL:
                 self.journal.add_giving_up(time.monotonic(), reason)
 
     # ------------------------------------------------------------ event -> decision -> effects

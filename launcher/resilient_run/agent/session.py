@@ -35,6 +35,7 @@ from resilient.errors import ConfigError, RendezvousClosed, RendezvousError
 from resilient.rendezvous import (
     DEFAULT_TIMEOUT_S,
     Compacted,
+    JobDone,
     Lease,
     LeaseLost,
     NameTaken,
@@ -195,8 +196,8 @@ class RendezvousSession:
         """Feed the error, or raise it if the job cannot continue."""
         if isinstance(error, StoreLost):
             raise error
-        is_mistake = isinstance(error, ConfigError)
-        self._feed(node.RendezvousFailed(str(error), is_mistake, answers_register))
+        is_mistake, is_done = isinstance(error, ConfigError), isinstance(error, JobDone)
+        self._feed(node.RendezvousFailed(str(error), is_mistake, answers_register, is_done))
 
     async def _renew(self, lease: Lease, ttl_s: float) -> None:
         while self.lease is lease and self._renews:

@@ -120,11 +120,13 @@ class RendezvousFailed(Struct, frozen=True):
     Attributes:
         is_mistake: the user must change something, for example a password.
         answers_register: this event is the answer to Register.
+        is_done: the job has ended without this node, and has succeeded.
     """
 
     problem: str
     is_mistake: bool = False
     answers_register: bool = True
+    is_done: bool = False
 
 
 class Registered(Struct, frozen=True):
@@ -739,6 +741,9 @@ def _rendezvous_failed(state: NodeState, event: RendezvousFailed, now_s: float) 
     """
     assert state.opened_s is not None
     took_s = now_s - state.opened_s
+    if event.is_done:
+        state, effects, reason = _end(state, End(event.problem, Outcome.DONE))
+        return state, [Say(reason), *effects], reason
     if state.incarnation is None and event.is_mistake:
         return _end(state, End(event.problem, Outcome.MISCONFIGURED))
     if state.incarnation is None and took_s > state.config.connect_timeout_s:
@@ -746,7 +751,7 @@ def _rendezvous_failed(state: NodeState, event: RendezvousFailed, now_s: float) 
             f"no rendezvous after {took_s:.0f} s: {event.problem}. Check the address and the port, "
             "and whether a firewall is in the way"
         )
-        return _end(state, End(reason, Outcome.MISCONFIGURED))
+        return _end(state, End(reason, Outcome.NODE_LOST))
     if event.answers_register:
         # A rendezvous that has been down gives each lease its full time again, even a dead one.
         state = _attempt(state, due_s=now_s + RETRY_S, taken=None)
@@ -1260,7 +1265,8 @@ def _end_as_asked(state: NodeState, asked: StopRequest, addition: str = "") -> _
 def _broke(state: NodeState, event: Broke, now_s: float) -> _Result:
     """End this node at once. If the job was stopping on request, this is no failure."""
     is_stopping = event.outcome in (Outcome.DRAINED, Outcome.SIGNALLED)
-    outcome = event.outcome if is_stopping else Outcome.UNRECOVERABLE
+    failure = Outcome.NODE_LOST if state.config.has_peers else Outcome.UNRECOVERABLE
+    outcome = event.outcome if is_stopping else failure
     signum = state.asked.signum if state.asked is not None else None
     return _end(state, End(event.reason, outcome, event.cause, signum))
 
@@ -1466,7 +1472,7 @@ def _give_up_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result
     if now_s < state.waits_s + state.config.give_up_s:
         return state, [], ""
     reason = f"no lease for {state.config.give_up_s:g} s: the rendezvous cannot be reached"
-    return _end(state, End(reason, Outcome.UNRECOVERABLE))
+    return _end(state, End(reason, Outcome.NODE_LOST))
 
 
 def _report_inventory(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:

@@ -20,7 +20,7 @@ def for_nodes(
 
     Args:
         shortage: says why there are too few nodes or ranks.
-        outcome: how the job ends in this case.
+        outcome: how the job ends if no others can come.
     """
     if not state.may_grow:
         return Ending(outcome, shortage)
@@ -30,7 +30,7 @@ def for_nodes(
         until_s = now_s + timeout_s
     elif now_s >= until_s:
         return Ending(
-            outcome,
+            Outcome.NODE_LOST,
             f"{shortage}, and no others joined within {timeout_s:g} s. Start resilient-run on the "
             "other nodes, too, with the same --rdzv-id and --rdzv-endpoint",
         )

@@ -71,6 +71,8 @@ class EtcdRendezvous:
         spec: see JobSpec. None: the options of the other nodes are accepted.
         ttl_s: the time that a lease of this node lasts without a renewal.
         prefix: the beginning of all keys of all jobs.
+        remember_s: how long etcd remembers that the job has succeeded. With 0, the id is free
+            as soon as the job has ended.
 
     Raises:
         ConfigError: the id cannot be used.
@@ -84,6 +86,7 @@ class EtcdRendezvous:
         spec: JobSpec | None = None,
         ttl_s: int = 10,
         prefix: str = "/resilient",
+        remember_s: int = 0,
     ) -> None:
         check_name("job", run_id)
         self.ttl_s = ttl_s
@@ -91,7 +94,7 @@ class EtcdRendezvous:
         self._client = client
         self._keys = Keys(prefix, run_id)
         self._job = EtcdJob(client, self._keys, run_id, spec)
-        self._transactions = Transactions(client, self._keys, self._job)
+        self._transactions = Transactions(client, self._keys, self._job, remember_s)
         self._presences: dict[int, _Presence] = {}
         self._term = 0  # the term in which this node is the leader, or 0
         self._job_renewed_s = time.monotonic()

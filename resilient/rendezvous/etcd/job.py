@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from resilient.control.cluster.job_store import check_spec
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousError, RendezvousTimeout
 from resilient.ipc.wire import WireError
-from resilient.rendezvous import Closed, JobSpec, StoreLost, codec
+from resilient.rendezvous import Closed, JobDone, JobSpec, StoreLost, codec
 from resilient.rendezvous.etcd import client as etcd
 from resilient.rendezvous.etcd.keys import JobValue, Keys, decoded, encoded
 
@@ -92,6 +92,7 @@ class EtcdJob:
 
         Raises:
             RendezvousClosed: the job has ended. If this node was not in it, try again.
+            JobDone: etcd remembers that the job with this id has succeeded.
             ConfigError: the job has other options.
             StoreLost, RendezvousTimeout.
         """
@@ -137,14 +138,16 @@ class EtcdJob:
         None: another node has changed something at the same time, so the caller must try again.
         """
         keys = self._keys
-        reads: list[etcd.Op] = [etcd.Get(keys.job), etcd.Get(keys.closed)]
+        reads: list[etcd.Op] = [etcd.Get(keys.job), etcd.Get(keys.closed), etcd.Get(keys.done)]
         read = self._client.txn(
             [etcd.range_is_empty(keys.nodes, keys.nodes_end)],
             reads,
             reads,
             timeout_s=left_s(deadline_s),
         )
-        there, closed = map(first, read.responses)
+        there, closed, done = map(first, read.responses)
+        if done is not None:
+            raise JobDone(f"the job {self._run_id} is done already, so this node has nothing to do")
         if self._job is not None:
             self._watches = [watch for watch in self._watches if not watch.is_over]
             is_bound = self.is_member or bool(self._watches)

@@ -22,6 +22,9 @@ The reports come last in the alphabet, so one range has all other keys.
 The keys of a node are deleted when its lease ends. Every node renews the lease of the job. The last
 node that leaves after the end of the job deletes the keys of the job. If all nodes have crashed,
 the keys disappear an hour later.
+
+With `--rdzv-conf remember`, the key `{prefix}/{run_id}` says that the job is done. It lies outside
+of the other keys, and has a lease of its own.
 """
 
 from __future__ import annotations
@@ -78,6 +81,7 @@ class Keys:
     def __init__(self, prefix: str, run_id: str) -> None:
         self.root = f"{prefix.rstrip('/')}/{run_id}/".encode()
         self.end = prefix_end(self.root)
+        self.done = self.root[:-1]
         self.job = self.root + b"job"
         self.leader = self.root + b"leader"
         self.plan = self.root + b"plan"

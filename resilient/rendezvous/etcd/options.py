@@ -34,7 +34,8 @@ DEFAULT_PREFIX = "/resilient"
 DEFAULT_TTL_S = 10
 # With its default election timeout of 1 s, etcd does not create shorter leases.
 MIN_TTL_S, MAX_TTL_S = 2, 3600
-KEYS = ("cacert", "cert", "key", "user", "password", "password_file", "prefix", "lease")
+MAX_REMEMBER_S = 365 * 24 * 3600
+KEYS = ("cacert", "cert", "key", "user", "password", "password_file", "prefix", "lease", "remember")
 
 _SCHEME = re.compile(r"(?:([a-zA-Z][a-zA-Z0-9+.-]*)://)?(.*)")
 _HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:\[\]]*)(?::(.*))?")
@@ -59,6 +60,7 @@ class EtcdOptions:
         tls: None: the connection is not encrypted.
         prefix: begins with a slash and does not end with one.
         ttl_s: the time in seconds that the lease of a node lasts without a renewal.
+        remember_s: how long etcd remembers that the job has succeeded. 0: not at all.
     """
 
     endpoints: tuple[str, ...]
@@ -67,6 +69,7 @@ class EtcdOptions:
     password: str = field(default="", repr=False)
     prefix: str = DEFAULT_PREFIX
     ttl_s: int = DEFAULT_TTL_S
+    remember_s: int = 0
 
 
 def etcd_options(endpoint: str, conf: Mapping[str, str]) -> tuple[EtcdOptions, dict[str, str]]:
@@ -97,6 +100,7 @@ def etcd_options(endpoint: str, conf: Mapping[str, str]) -> tuple[EtcdOptions, d
         password=password,
         prefix=_prefix(conf.get("prefix", DEFAULT_PREFIX)),
         ttl_s=parse_lease(conf.get("lease", str(DEFAULT_TTL_S))),
+        remember_s=_whole_seconds("remember", conf.get("remember", "0"), 0, MAX_REMEMBER_S),
     )
     return options, {key: value for key, value in conf.items() if key not in KEYS}
 
@@ -209,8 +213,10 @@ def _prefix(text: str) -> str:
 
 def parse_lease(text: str) -> int:
     """Return the value of the key `lease` in seconds. Raise ConfigError if it is wrong."""
-    if not (text.isascii() and text.isdigit() and MIN_TTL_S <= int(text[:9]) <= MAX_TTL_S):
-        raise ConfigError(
-            f"--rdzv-conf lease={text}: must be whole seconds, {MIN_TTL_S} to {MAX_TTL_S}"
-        )
+    return _whole_seconds("lease", text, MIN_TTL_S, MAX_TTL_S)
+
+
+def _whole_seconds(key: str, text: str, least_s: int, most_s: int) -> int:
+    if not (text.isascii() and text.isdigit() and least_s <= int(text[:9]) <= most_s):
+        raise ConfigError(f"--rdzv-conf {key}={text}: must be whole seconds, {least_s} to {most_s}")
     return int(text)

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 
 from resilient.control.cluster.leader import Record
 from resilient.control.events import Event
+from resilient.control.model import Outcome
 from resilient.errors import RendezvousClosed, RendezvousError, RendezvousTimeout, StaleGeneration
 from resilient.ipc.wire import WireError
 from resilient.rendezvous import (
@@ -50,8 +51,9 @@ def lost(lease: Lease) -> LeaseLost:
 class Transactions:
     """The writes of one node."""
 
-    def __init__(self, client: etcd.EtcdClient, keys: Keys, job: EtcdJob) -> None:
+    def __init__(self, client: etcd.EtcdClient, keys: Keys, job: EtcdJob, remember_s: int) -> None:
         self._client, self._keys, self._job = client, keys, job
+        self._remember_s = remember_s
         # Leases of attempts that had no answer.
         self._leases_in_doubt: dict[tuple[str, NodeValue], int] = {}
 
@@ -350,6 +352,9 @@ class Transactions:
                 also = self._older_orders(before.mod_revision, deadline_s)
             elif isinstance(record, Closed):
                 also = [etcd.Delete(self._keys.leader)]  # this ends the wait of all campaigns
+                if self._remember_s and record.outcome is Outcome.DONE:
+                    kept = self._client.grant(self._remember_s, timeout_s=left_s(deadline_s))
+                    also.append(etcd.Put(self._keys.done, b"", kept))
             unchanged = etcd.modified_at(key, before.mod_revision if before is not None else 0)
             done = self._client.txn(
                 [*self._conditions(lease, term), unchanged],

@@ -107,6 +107,7 @@ class OutcomeChecks:
             Outcome.DRAINED: self._is_drained,
             Outcome.TRAIN_FUNCTION_FAILED: self._has_failed,
             Outcome.UNRECOVERABLE: self._is_unrecoverable,
+            Outcome.NODE_LOST: self._lacks_nodes,
             Outcome.SCRIPT_FAILED: self._failed_as_script,
             Outcome.SIGNALLED: self._is_signalled,
         }
@@ -153,6 +154,10 @@ class OutcomeChecks:
         ranks = {member.worker for plan in self.checks.plans.values() for member in plan.members}
         crashes = [crash for worker, crash in self.crashes.items() if worker in ranks]
         return has_moved or max(Counter([*self.raised, *crashes]).values(), default=0) >= 2
+
+    def _lacks_nodes(self) -> bool:
+        """Return whether the job has waited for nodes, or could not go on with those it has."""
+        return self.cluster.settings.config.max_nodes > 1 and self._is_unrecoverable()
 
     def _is_unrecoverable(self) -> bool:
         cluster, config = self.cluster, self.cluster.settings.config

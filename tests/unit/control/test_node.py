@@ -586,7 +586,7 @@ def test_without_a_rendezvous_nobody_waits_for_ever() -> None:
         state = decision.state
     assert times[-1] == 68.0  # from the moment on that the lease began to end
     (end,) = [effect for effect in decision.effects if isinstance(effect, n.End)]
-    assert end.outcome is Outcome.UNRECOVERABLE and "cannot be reached" in end.reason
+    assert end.outcome is Outcome.NODE_LOST and "cannot be reached" in end.reason
 
 
 def test_as_long_as_its_generation_goes_on_a_node_gives_nothing_up() -> None:
@@ -712,6 +712,7 @@ def test_only_a_node_that_has_never_registered_gives_the_rendezvous_up() -> None
     agent = newcomer()
     (end,) = ends(refuse(agent, silence, 100.0))
     assert end.reason.startswith("no rendezvous after 60 s: no answer") and agent.now_s == 60.5
+    assert end.outcome is Outcome.NODE_LOST, "the other nodes may train"
     assert newcomer().tell(mistake) == [n.End("wrong password", Outcome.MISCONFIGURED)]
     agent = Agent(ends_s=10.0)
     agent.tell(n.LeaseEnded())

@@ -311,7 +311,7 @@ def test_a_wait_for_a_node_ends() -> None:
     world.lose("b")
     world.out(1, lambda rank, step: world.replica(rank, step) + copy(world, 1 - rank // 2, rank))
     world.later(world.config.min_nodes_timeout_s)
-    assert world.state.outcome is Outcome.UNRECOVERABLE
+    assert world.state.outcome is Outcome.NODE_LOST
     assert "needs 2 groups of 2 slots" in world.state.ending.reason
 
 
