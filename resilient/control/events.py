@@ -333,6 +333,7 @@ class DrainRequested(Message, frozen=True):
     """The job or a node was asked to stop after the current step, by a signal or by a notice.
 
     Attributes:
+        signum: the signal. 0: the script has called `job.stop()`.
         force: the request came twice, so everything is killed at once.
         node: the node that was asked. If the other nodes are enough, it leaves alone. "": the whole
             job ends.

@@ -462,6 +462,11 @@ class Outcome(Enum):
     SIGNALLED = "signalled"  # an unmodified script was stopped by a signal
 
 
+def stop_reason(signum: int) -> str:
+    """Return the text for a request to stop. The signal 0 stands for `job.stop()`."""
+    return f"asked to stop by signal {signum}" if signum else "the script has called job.stop()"
+
+
 class Config(Struct, frozen=True):
     """The options of the user. Times are in seconds.
 

@@ -35,6 +35,7 @@ from resilient.control.model import (
     WaitKind,
     Worker,
     WorkerReport,
+    stop_reason,
 )
 from resilient.control.ranks import Ranks, has, iterate, show
 
@@ -268,7 +269,7 @@ class Drain(Struct, frozen=True):
 
     @property
     def reason(self) -> str:
-        return f"asked to stop by signal {self.signum}"
+        return stop_reason(self.signum)
 
 
 class Ending(Struct, frozen=True):

@@ -44,6 +44,12 @@ class CannotRehearse(Message, frozen=True):
     """A spare could not run this train function with a fake process group."""
 
 
+class HandlesStop(Message, frozen=True):
+    """The script reacts to these signals by itself. It needs a `StopNotice`, and some time."""
+
+    signums: tuple[int, ...]
+
+
 class CollectiveFound(Message, frozen=True):
     """The answer to `FindCollective`: a name such as "all_reduce", or "" if none is known."""
 
@@ -131,6 +137,12 @@ class FindCollective(Message, frozen=True):
     """The job hangs. Report which collective of this generation has begun but not ended."""
 
 
+class StopNotice(Message, frozen=True):
+    """The node was asked to stop by this signal, and waits for the script."""
+
+    signum: int
+
+
 class MayPersist(Message, frozen=True):
     """Allow or forbid checkpoints. They are forbidden while the lease of the node may have
     ended."""
@@ -175,6 +187,7 @@ FromWorker = Union[
     events.Persisted,
     events.DrainRequested,
     CannotRehearse,
+    HandlesStop,
     Imported,
     CollectiveFound,
 ]
@@ -187,6 +200,7 @@ FromAgent = Union[
     events.ScanCheckpoints,
     FindCollective,
     MayPersist,
+    StopNotice,
     ReturnFromMain,
     EndScript,
     Import,

@@ -92,6 +92,8 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     lines += _tail(summary, checkpoint_dir)
     if has_failed:
         lines += _failure_lines(summary, with_traceback)
+    elif summary.outcome is Outcome.DRAINED and not summary.journal.header.config.persists:
+        lines.append("no step was saved, because the job has no --checkpoint-dir")
     return lines
 
 
@@ -211,7 +213,7 @@ def _head(summary: Summary) -> str:
     else:
         state = _ENDS.get(summary.outcome, "failed")
     # If the job has another outcome, the signal was only for a node that has left it.
-    if summary.drained_by is not None and summary.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
+    if summary.drained_by and summary.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
         state += f" ({_signal_name(summary.drained_by)})"
     parts = []
     if summary.training_s is not None:

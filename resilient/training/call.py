@@ -6,9 +6,12 @@ returned, and `close` in any case.
 
 from __future__ import annotations
 
+import os
+import sys
+import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -17,6 +20,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from resilient.control import events as ev
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import ResumeKind
 from resilient.data.loader import FrameworkLoader, JobLoader, LoaderContext
@@ -28,11 +32,11 @@ from resilient.gradients.pipeline import Pipeline
 from resilient.ipc.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
 from resilient.state.fills import Fills
-from resilient.state.gather import make_own_group
+from resilient.state.gather import group_of, make_own_group
 from resilient.state.optimizers import KeptGradients
 from resilient.state.parts import MIN_ID_OF_TABLES, Mesh
 from resilient.stderr import say
-from resilient.torch_private import ddp
+from resilient.torch_private import ddp, gloo
 from resilient.torch_private.process_groups import backend_of, split_axis
 from resilient.torch_private.tensors import mark_as_stepped, sharded_parameters
 from resilient.training import epochs, first_call, first_weights, sections
@@ -71,6 +75,7 @@ class TrainCall:
         self._data_mesh: DeviceMesh | None = None
         self._batch_hooks: list[BatchHooks] = []
         self._has_requested_batch = self._needs_first_weights = False
+        self._has_asked_for_stop = False
         self._began_s = time.monotonic()
         context.builds.begin_generation(
             (generation_context.rank, generation_context.world_size, generation_context.mesh)
@@ -376,6 +381,24 @@ class TrainCall:
             self.context.page.set_loss(numbers["loss"])
 
     # ------------------------------------------------------------ the end
+
+    def stop_requested(self) -> bool:
+        client = self.context.client
+        self.steps.check()
+        if not self._has_asked_for_stop:
+            self._has_asked_for_stop = True
+            client.ask_for_stop_notice(always=True)
+        has_notice = torch.tensor(int(client.has_stop_notice), device="cpu")
+        if self.generation_context.world_size > 1 and dist.is_initialized():
+            gloo.wait(dist.all_reduce(has_notice, group=group_of(None), async_op=True))
+        return bool(has_notice)
+
+    def stop(self) -> NoReturn:
+        self.steps.end_step()
+        self.context.client.send(ev.DrainRequested(0))
+        self.context.client.wait_abort(self.generation_context.generation, threading.TIMEOUT_MAX)
+        self.steps.check()
+        sys.exit(os.EX_TEMPFAIL)  # there is no agent
 
     def finish(self) -> None:
         """Commit the last step after the train function has returned, and wait for the device."""

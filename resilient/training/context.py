@@ -33,14 +33,16 @@ class AgentConnection(Protocol):
 
     Attributes:
         may_persist: whether checkpoints may be written now.
-        is_interruptible: see `AgentClient`.
+        has_stop_notice, is_interruptible: see `AgentClient`.
     """
 
     page: Page
     may_persist: bool
+    has_stop_notice: bool
     is_interruptible: bool
 
     def send(self, message: wire.Message) -> None: ...
+    def ask_for_stop_notice(self, *, always: bool) -> None: ...
     def is_aborted(self, generation: int) -> bool: ...
     def wait_abort(self, generation: int, timeout_s: float) -> bool: ...
     def call_at_abort(self, call: Callable[[], None] | None) -> None: ...
@@ -52,9 +54,12 @@ class NoAgent:
     def __init__(self) -> None:
         self.page = Page.create("alone")
         self.may_persist = True
-        self.is_interruptible = False
+        self.has_stop_notice = self.is_interruptible = False
 
     def send(self, message: wire.Message) -> None:
+        pass
+
+    def ask_for_stop_notice(self, *, always: bool) -> None:
         pass
 
     def is_aborted(self, generation: int) -> bool:

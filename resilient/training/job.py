@@ -12,7 +12,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
@@ -259,6 +259,7 @@ class Job:
                 shapes differ from those of the state that is restored.
         """
         self._call.protect(objects, has_unnamed=bool(unnamed))
+        self._call.context.client.ask_for_stop_notice(always=False)
 
     # ------------------------------------------------------------ in the loop
 
@@ -336,3 +337,24 @@ class Job:
             ConfigError: `protect` was already called.
         """
         self._call.add_task(Task(name or name_of(call), num_steps, call, timeout_s))
+
+    # ------------------------------------------------------------ stopping early
+
+    def stop_requested(self) -> bool:
+        """Return whether the job was asked to stop, by SIGTERM or SIGINT on any node.
+
+        This is a small collective on the CPU, so all ranks get the same answer. Call it on all
+        ranks, at the beginning of a step. After the first call, a signal no longer interrupts the
+        ranks at once. They have half of `--shutdown-timeout` to save their files and to return.
+        The job then ends with exit code 75.
+        """
+        return self._call.stop_requested()
+
+    def stop(self) -> NoReturn:
+        """Stop the whole job as SIGTERM does, for example at a time limit of the script.
+
+        The call commits the step that the optimizer has made, and does not return. One rank is
+        enough, and the other ranks are interrupted. With `--checkpoint-dir`, the newest step is
+        written to disk. The exit code is 75, and the next start continues from this step.
+        """
+        self._call.stop()

@@ -53,6 +53,8 @@ _CONNECT_ROUNDS = 300
 """Number of rounds for which an abort lets the training thread finish connecting to the store.
 If the socket were shut down earlier, torch would retry for seconds, and the rank would be killed.
 """
+_STOP_SIGNALS = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
+"""The signals that stop a job, with the handlers that a process has at its start."""
 _AGENT_LOST_EXIT_CODE = 70
 _RECEIVE_BYTES = 256 * 1024
 
@@ -74,6 +76,7 @@ class AgentClient:
     Attributes:
         page: the progress page of the process. Only the training thread writes to it.
         may_persist: the agent allows checkpoints now.
+        has_stop_notice: the node was asked to stop, and waits for the script.
         is_interruptible: the training thread runs code of the script between two steps, such as an
             evaluation. This code may take long, and may never call a method that notices an abort.
             So an abort raises Interrupted at any place in this code.
@@ -101,6 +104,7 @@ class AgentClient:
         self._may_make_groups = False
         self._aborted_gloo = gloo.Aborted()
         self.may_persist = True
+        self.has_stop_notice = False
         self.is_interruptible = False
         self.is_connecting = False
         self._takes_interrupts = False
@@ -109,6 +113,7 @@ class AgentClient:
         self._at_abort: Callable[[], None] | None = None
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._old_handlers: dict[int, Any] = {}
+        self._ignored_as_spare: list[int] = []
         self._pid = os.getpid()
 
     @classmethod
@@ -163,6 +168,9 @@ class AgentClient:
         Args:
             store: address of the store of the generation.
         """
+        while self._ignored_as_spare:
+            if signal.getsignal(signum := self._ignored_as_spare.pop()) == signal.SIG_IGN:
+                signal.signal(signum, signal.SIG_DFL)
         with self._lock:
             self._inside = generation
             self._entered_unix_ns = time.time_ns()
@@ -226,10 +234,12 @@ class AgentClient:
             return
         signal.signal(_INTERRUPT_SIGNAL, self._on_interrupt)
         self._takes_interrupts = True
-        for signum, default in (
-            (signal.SIGTERM, signal.SIG_DFL),
-            (signal.SIGINT, signal.default_int_handler),
-        ):
+        # A spare has not run the train function, which may install the handlers for these signals.
+        for signum in (signal.SIGUSR1, signal.SIGUSR2):
+            if signal.getsignal(signum) == signal.SIG_DFL:
+                signal.signal(signum, signal.SIG_IGN)
+                self._ignored_as_spare.append(signum)
+        for signum, default in _STOP_SIGNALS.items():
             if signal.getsignal(signum) == default:
                 self._old_handlers[signum] = signal.signal(signum, self._on_signal)
         if self._old_handlers:
@@ -238,6 +248,20 @@ class AgentClient:
             # at once, and the control thread reads it.
             signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
         self._register_fork_hooks()
+
+    def ask_for_stop_notice(self, *, always: bool) -> None:
+        """Ask the agent to let the script react to a stop.
+
+        Args:
+            always: also for the signals for which the script has no handler.
+        """
+        signums = [
+            int(signum)
+            for signum, default in _STOP_SIGNALS.items()
+            if always or signal.getsignal(signum) not in (default, signal.SIG_IGN, self._on_signal)
+        ]
+        if signums:
+            self.send(wire.HandlesStop(tuple(signums)))
 
     def _register_fork_hooks(self) -> None:
         """Let SIGTERM end a forked child, and keep the child's signals away from the agent.
@@ -346,6 +370,11 @@ class AgentClient:
             return
         if isinstance(message, wire.MayPersist):
             self.may_persist = message.allowed
+            return
+        if isinstance(message, wire.StopNotice):
+            self.has_stop_notice = True
+            if callable(signal.getsignal(message.signum)):
+                signal.pthread_kill(threading.main_thread().ident or 0, message.signum)
             return
         if isinstance(message, wire.FindCollective):
             # The flight recorder may block, and this thread must stay free for the abort.

@@ -179,6 +179,12 @@ class PlainJob:
     def log(self, **values: Any) -> None:
         pass
 
+    def stop_requested(self) -> bool:
+        return False
+
+    def stop(self) -> None:
+        sys.exit(os.EX_TEMPFAIL)
+
     @contextmanager
     def section(self, name: str, timeout_s: float | None = None) -> Iterator[None]:
         self.commit()

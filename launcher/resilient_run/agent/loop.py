@@ -393,6 +393,8 @@ class Agent:
             case node.LimitCheckpoints(within_s):
                 self.loop.call_later(within_s, self.copies.cancel)
                 self.loop.call_later(within_s, self.pool.writer.cancel)
+            case node.NotifyScript():
+                self.pool.notify(effect)
             case node.Say(text):
                 self.console.say(text)
             case node.End():

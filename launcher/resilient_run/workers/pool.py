@@ -309,6 +309,11 @@ class WorkerPool:
         for worker in effect.workers:
             self._send(worker, wire.EndScript(code, effect.reason))
 
+    def notify(self, effect: node.NotifyScript) -> None:
+        """Tell ranks of a request to stop. A signal would also reach their data workers."""
+        for worker in effect.workers:
+            self._send(worker, wire.StopNotice(effect.signum))
+
     def forward(self, signum: int) -> None:
         """Send SIGUSR1 or SIGUSR2 to every worker."""
         for process in self.processes.values():
@@ -553,6 +558,8 @@ class WorkerPool:
             # stop the job.
             case ev.DrainRequested() if process.worker not in self._terminated:
                 self._see(ev.DrainRequested(message.signum))  # a worker cannot force the end
+            case wire.HandlesStop():
+                self._feed(node.ScriptHandles(message.signums))
             case wire.CannotRehearse() if self._rehearses:
                 self._rehearses = False
                 self._say(

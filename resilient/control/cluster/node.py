@@ -49,6 +49,7 @@ from resilient.control.model import (
     Status,
     Worker,
     WorkerReport,
+    stop_reason,
 )
 from resilient.errors import ConfigError
 
@@ -217,6 +218,12 @@ class Signalled(Struct, frozen=True):
     signum: int
 
 
+class ScriptHandles(Struct, frozen=True):
+    """The script reacts to these signals by itself."""
+
+    signums: tuple[int, ...]
+
+
 class Unfit(Struct, frozen=True):
     """A health check says that this node should not train. Before Opened, the event comes again
     while this is so."""
@@ -253,6 +260,7 @@ NodeEvent = (
     | WritersProbed
     | Restarting
     | Signalled
+    | ScriptHandles
     | Unfit
     | Broke
     | ev.TimePassed
@@ -371,6 +379,13 @@ class LimitCheckpoints(Struct, frozen=True):
     within_s: float
 
 
+class NotifyScript(Struct, frozen=True):
+    """Tell the script in these workers that this signal has come."""
+
+    workers: tuple[Worker, ...]
+    signum: int
+
+
 class Say(Struct, frozen=True):
     """Print one line for the user."""
 
@@ -403,6 +418,7 @@ NodeEffect = (
     | CarryOut
     | ProbeWriters
     | LimitCheckpoints
+    | NotifyScript
     | Say
     | End
 )
@@ -557,6 +573,8 @@ class NodeState(Struct, frozen=True):
         deferred: orders that came while there was no lease. They are carried out if it is renewed
             after all.
         asked: the first request to stop, by a signal, a worker or a health check.
+        script_signums: the signals to which the script reacts by itself.
+        notice: a request to stop that the leader does not know yet, because the script may react.
         signalled_s: when the agent got the last signal that counts.
         has_forwarded: the signal of the request was sent to the processes of an unmodified script.
         closed: the job is over for this node.
@@ -604,6 +622,8 @@ class NodeState(Struct, frozen=True):
     parallel: Parallel | None = None
     deferred: tuple[ev.Effect, ...] = ()
     asked: StopRequest | None = None
+    script_signums: frozenset[int] = frozenset()
+    notice: StopRequest | None = None
     signalled_s: float | None = None
     has_forwarded: bool = False
     closed: bool = False
@@ -646,6 +666,7 @@ def step(state: NodeState, event: NodeEvent, now_s: float) -> NodeDecision:
         _fence_if_due,
         _kill_if_due,
         _probe_if_due,
+        _end_notice_if_due,
         _stop_if_asked,
         _give_up_if_due,
         _report_inventory,
@@ -1047,17 +1068,18 @@ _CHANGES: dict[type[Any], Callable[[NodeState, Any, float], _Result]] = {
 def _seen(state: NodeState, event: Seen, now_s: float) -> _Result:
     """Note what a worker or the machine has done, and report it to the leader."""
     seen = event.event
+    if isinstance(seen, ev.DrainRequested):
+        return _asked_by_worker(state, seen.signum, now_s)
     state = _note_steps(replace(state, workers=_note(state.workers, seen)), seen)
+    if state.notice is not None and _has_reacted(state, seen):
+        # This request comes before the report, or else the job would end as done or as failed.
+        state = _request_stop(state, state.notice, node="")
     effects: list[NodeEffect] = []
     match seen:
         case ev.WorkerReady():
             state = replace(state, managed=True, parallel=state.parallel or seen.parallel)
         case ev.WorkerFailed():
             state, effects = _note_reentry_error(state, seen.error)
-        case ev.DrainRequested(signum):
-            seen = replace(seen, node=state.config.node)
-            asked = StopRequest(now_s, signum, f"asked to stop by signal {signum}")
-            state = replace(state, asked=state.asked or asked)
         case ev.PaceMeasured(usual_step_s):
             state = replace(state, usual_step_s=usual_step_s)
         case ev.HealthCheckFailed(slot, note):
@@ -1219,9 +1241,55 @@ def _signalled(state: NodeState, event: Signalled, now_s: float) -> _Result:
     limit = LimitCheckpoints(0.0 if again else state.config.grace_s)
     if state.closed:
         return state, [limit], ""
-    asked = StopRequest(now_s, event.signum, f"asked to stop by signal {event.signum}")
-    state, effects, reason = _leave(state, asked, at_once=again)
+    asked = StopRequest(now_s, event.signum, stop_reason(event.signum))
+    notified = None if again else _notify_script(state, asked)
+    state, effects, reason = notified or _leave(state, asked, at_once=again)
     return state, [limit, *effects], reason
+
+
+def _asked_by_worker(state: NodeState, signum: int, now_s: float) -> _Result:
+    """Handle a signal that a worker has got, or `job.stop()`, which stops the whole job."""
+    asked = StopRequest(now_s, signum, stop_reason(signum))
+    node = state.config.node if signum else ""
+    return _notify_script(state, asked) or (_request_stop(state, asked, node), [], "")
+
+
+def _request_stop(
+    state: NodeState, asked: StopRequest, node: str, *, at_once: bool = False
+) -> NodeState:
+    """Ask the leader to let this node go. With node="", the whole job stops."""
+    request = ev.DrainRequested(asked.signum, at_once, node)
+    return _enqueue(replace(state, asked=state.asked or asked, notice=None), request)
+
+
+def _script_handles(state: NodeState, event: ScriptHandles, now_s: float) -> _Result:
+    return replace(state, script_signums=state.script_signums.union(event.signums)), [], ""
+
+
+def _notify_script(state: NodeState, asked: StopRequest) -> _Result | None:
+    """Hold the request back if the script reacts to its signal. The leader would abort the
+    generation at once, and the script could use no collective any more."""
+    workers = tuple(_inside(state))
+    if asked.signum not in state.script_signums or state.asked is not None or not workers:
+        return None
+    if state.notice is not None:  # a scheduler may send the signal to every process
+        return state, [], ""
+    text = f"{asked.reason}: the script has {state.config.grace_s / 2:g} s to return"
+    return replace(state, notice=asked), [NotifyScript(workers, asked.signum), Say(text)], text
+
+
+def _has_reacted(state: NodeState, seen: ev.Event) -> bool:
+    """Return whether the train function has ended on this node, without an exit code of its own."""
+    if isinstance(seen, ev.WorkerFailed):
+        return not seen.error.exit_code
+    return isinstance(seen, ev.WorkerFinished) and not _inside(state)
+
+
+def _end_notice_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:
+    """Pass the request to stop on to the leader, because the script has had its time."""
+    if state.notice is None or now_s < state.notice.at_s + state.config.grace_s / 2:
+        return None
+    return _leave(state, state.notice._replace(at_s=now_s), at_once=False)
 
 
 def _unfit(state: NodeState, event: Unfit, now_s: float) -> _Result:
@@ -1253,8 +1321,7 @@ def _leave(state: NodeState, asked: StopRequest, *, at_once: bool) -> _Result:
         return _end(state, before)
     if not state.workers or (at_once and state.config.has_peers):
         return _end_as_asked(state, asked)  # the other nodes continue
-    request = ev.DrainRequested(asked.signum, at_once, state.config.node)
-    return _enqueue(replace(state, asked=state.asked or asked), request), [], asked.reason
+    return _request_stop(state, asked, state.config.node, at_once=at_once), [], asked.reason
 
 
 def _end_as_asked(state: NodeState, asked: StopRequest, addition: str = "") -> _Result:
@@ -1288,6 +1355,7 @@ _HANDLERS: dict[type[Any], Callable[[NodeState, Any, float], _Result]] = {
     WritersProbed: _writers_probed,
     Restarting: _restarting,
     Signalled: _signalled,
+    ScriptHandles: _script_handles,
     Unfit: _unfit,
     Broke: _broke,
     ev.TimePassed: _time_passed,
@@ -1553,6 +1621,8 @@ def _wake_s(state: NodeState, now_s: float) -> float | None:
     times += [time for time in (state.gather_s, state.kill_s) if time is not None]
     if state.asked is not None:
         times += _stop_times(state.config, state.asked)
+    if state.notice is not None:
+        times.append(state.notice.at_s + state.config.grace_s / 2)
     if state.attempts.due_s is not None:
         times.append(state.attempts.due_s)
     if state.writers:

@@ -44,7 +44,7 @@ def advance_stopping_script(draft: DecisionDraft) -> None:
     state = draft.state
     max_restarts = state.config.max_restarts + state.num_scale_ups
     if state.drain is not None:
-        close(draft, Outcome.SIGNALLED, f"asked to stop by signal {state.drain.signum}")
+        close(draft, Outcome.SIGNALLED, state.drain.reason)
     elif state.num_restarts < max_restarts and not _cannot_import(state.root_cause):
         number = state.num_restarts + 1
         draft.set(num_restarts=number, plan=None, roster=Roster(), recovery=RecoveryState())

@@ -134,11 +134,11 @@ class Persistent:
 
         return again
 
-    async def watch(self) -> AsyncIterator[rdzv.Change]:
+    async def watch(self, *, reports: bool = True) -> AsyncIterator[rdzv.Change]:
         begun = False
         while True:
             try:
-                async with aclosing(self.agent.watch()) as stream:  # type: ignore[type-var]
+                async with aclosing(self.agent.watch(reports=reports)) as stream:  # type: ignore[type-var]
                     async for change in stream:
                         begun = True
                         yield change

@@ -810,3 +810,57 @@ def test_a_report_waits_only_a_moment_for_other_ranks_and_a_fault_not_at_all() -
         agent.now_s = 0.11 if isinstance(ends_wait, ev.TimePassed) else 0.06
         (write,) = agent.tell(ends_wait)
         assert isinstance(write, n.SendReports) and write.reports[0][1] == LEFT.event
+
+
+# ---------------------------------------------------------------- a script that reacts to a stop
+
+
+def notified() -> Agent:
+    """Return an agent with two ranks that has told its script of SIGTERM at 100 s."""
+    agent = Agent()
+    agent.enter(plan(0, "n0", "n0", "n1"))
+    agent.tell(n.ScriptHandles((15,)))
+    agent.now_s = 100.0
+    assert n.NotifyScript((W0, W1), 15) in agent.tell(n.Signalled(15))
+    assert agent.tell(n.Seen(ev.DrainRequested(15))) == [], "a rank has got the signal, too"
+    return agent
+
+
+def outbox(agent: Agent) -> list[ev.Event]:
+    return [report.event for report in agent.state.outbox]
+
+
+def test_a_script_that_returns_after_the_notice_stops_the_whole_job() -> None:
+    agent, finished = notified(), [ev.WorkerFinished(w, 0, 5, (StateCopy(5),)) for w in (W0, W1)]
+    for report in finished:
+        agent.tell(n.Seen(report))
+    assert outbox(agent) == [finished[0], ev.DrainRequested(15, node=""), finished[1]]
+
+
+@pytest.mark.parametrize("exit_code", [0, 99])
+def test_after_the_notice_only_an_exit_code_of_the_script_is_a_failure(exit_code: int) -> None:
+    agent = notified()
+    failed = ev.WorkerFailed(W0, 0, 5, replace(ERROR, exit_code=exit_code), False, ())
+    agent.tell(n.Seen(failed))
+    assert outbox(agent) == ([failed] if exit_code else [ev.DrainRequested(15, node=""), failed])
+
+
+def test_a_script_that_ignores_the_notice_is_stopped_after_half_of_the_grace_period() -> None:
+    agent = notified()
+    assert agent.wake_s == 115.0 and agent.at(114.9) == []
+    agent.at(115.0)
+    assert outbox(agent) == [ev.DrainRequested(15, node="n0")]
+
+
+def test_a_second_signal_does_not_wait_for_the_script() -> None:
+    agent = notified()
+    agent.now_s = 101.0
+    assert ends(agent.tell(n.Signalled(15)))
+
+
+def test_a_signal_that_the_script_does_not_handle_is_reported_at_once() -> None:
+    agent = Agent()
+    agent.enter(plan(0, "n0", "n1"))
+    agent.tell(n.ScriptHandles((15,)))
+    agent.tell(n.Signalled(2))
+    assert outbox(agent) == [ev.DrainRequested(2, node="n0")]

@@ -53,6 +53,7 @@ FROM_WORKER: list[wire.Message] = [
     ev.Persisted(wire.SELF, 40),
     ev.Persisted(wire.SELF, None, "disk full"),
     ev.DrainRequested(15),
+    wire.HandlesStop((15, 2)),
     wire.CollectiveFound("all_reduce"),
     wire.Imported(("transformers", "transformers.models")),
 ]
@@ -68,6 +69,7 @@ FROM_AGENT: list[wire.Message] = [
     ev.ScanCheckpoints(wire.SELF),
     wire.FindCollective(),
     wire.MayPersist(False),
+    wire.StopNotice(15),
     wire.Import(("transformers",)),
     wire.ReturnFromMain(),
     wire.EndScript(70, "no copy is left"),

@@ -1,0 +1,75 @@
+"""A script that takes part in a stop, in the way that `--how` names.
+
+With `--gate`, the ranks wait in step 5 until the test has created the file `go`. Rank 0 writes the
+file `saved` when it reacts to the signal.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+import resilient
+from tests.support.waiting import wait_until
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--out", type=Path, required=True)
+parser.add_argument("--how", default="")
+parser.add_argument("--gate", action="store_true")
+ARGS = parser.parse_args()
+DATA = torch.randn(320, 8, generator=torch.Generator().manual_seed(0))
+
+
+@resilient.train
+def main(job: resilient.Job) -> None:
+    signals: list[int] = []
+    if ARGS.how.startswith("handles"):
+        for signum in (signal.SIGTERM, signal.SIGUSR1):
+            signal.signal(signum, lambda signum, frame: signals.append(signum))
+    if ARGS.how == "exits in the handler":
+        signal.signal(signal.SIGTERM, lambda signum, frame: sys.exit(0))
+    torch.manual_seed(0)
+    model = DDP(torch.nn.Linear(8, 1).to(job.device))
+    optimizer = torch.optim.AdamW(model.parameters())
+    loader = job.loader(DATA, 8, shuffle=True)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(2):
+        for x in loader:
+            step = job.step
+            if ARGS.how == "asks" and step == 6:
+                wait_until(job.stop_requested, "the notice arrives")
+            if ARGS.how == "asks" and job.stop_requested():
+                return save(job)
+            model(x.to(job.device)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if ARGS.gate and step == 5:
+                (ARGS.out / f"waits-{job.rank}").touch()
+                wait_until((ARGS.out / "go").exists, "the test opens the gate")
+            if ARGS.how == "stops" and step == 5 and job.rank == 1:
+                job.stop()
+            if ARGS.how.startswith("handles") and ARGS.gate and step == 5:
+                wait_until(lambda: signals, "the handler runs")
+                save(job)
+                if ARGS.how == "handles and exits":
+                    sys.exit(99)
+                return None
+    torch.save(model.state_dict(), ARGS.out / f"final-{job.rank}.pt")
+    return None
+
+
+def save(job: resilient.Job) -> None:
+    """Write a file between two collectives, which an abort would break."""
+    dist.barrier()
+    if job.rank == 0:
+        (ARGS.out / "saved").touch()
+    dist.barrier()
+
+
+main()

@@ -1,0 +1,102 @@
+"""A script takes part in a stop, and the next start continues where it has stopped."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.jobs.recovery.harness import Launch, assert_same_state, open_gate
+
+SCRIPT = Path(__file__).with_name("stopping_script.py")
+NOTICE = "the script has 15 s to return"
+
+
+def slow(*values: object) -> object:
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.fixture
+def start(launch, tmp_path):
+    """Return a function that starts the script with the checkpoint directory of this test."""
+
+    def start(*arguments: str) -> Launch:
+        option = f"--checkpoint-dir={tmp_path / 'checkpoints'}"
+        return launch(option, script=SCRIPT, arguments=arguments, num_ranks=2)
+
+    return start
+
+
+def at_gate(job: Launch) -> Launch:
+    job.wait_until(lambda: len(list(job.out.glob("waits-*"))) == 2, "both ranks wait")
+    return job
+
+
+def signal_descendants(job: Launch, signum: int) -> None:
+    for process in psutil.Process(job.process.pid).children(recursive=True):
+        with suppress(psutil.NoSuchProcess):  # the helper of a health check ends by itself
+            process.send_signal(signum)
+
+
+def assert_continues(start, launch, first_step: int) -> None:
+    second = start().wait()
+    assert second.code == 0 and second.plans()[0].resume_point.step == first_step, second.text()
+    assert list(second.out.glob("final-*.pt"))
+    assert_same_state(second, launch(script=SCRIPT, num_ranks=2).wait())
+
+
+@pytest.mark.parametrize(
+    ("how", "to_all"),
+    [("asks", True), slow("asks", False), slow("handles", False), slow("handles", True)],
+)
+def test_the_script_saves_its_files_after_sigterm(start, launch, how, to_all):
+    """Slurm may send the signal to every process."""
+    job = at_gate(start(f"--how={how}", "--gate"))
+    if to_all:
+        signal_descendants(job, signal.SIGTERM)
+    job.signal(signal.SIGTERM)
+    job.wait_until(lambda: NOTICE in job.output(), "the agent has told the script")
+    run = open_gate(job)
+    assert run.code == 75 and (run.out / "saved").exists(), run.text()
+    assert_continues(start, launch, 6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("how", "code"), [("handles and exits", 99), ("exits in the handler", 75)])
+def test_the_script_calls_exit_after_sigterm(start, launch, how, code):
+    job = at_gate(start(f"--how={how}", "--gate"))
+    job.signal(signal.SIGTERM)
+    job.wait_until(lambda: NOTICE in job.output(), "the agent has told the script")
+    run = open_gate(job) if code == 99 else job.wait()
+    assert run.code == code, run.text()
+
+
+@pytest.mark.slow
+def test_one_rank_stops_the_job(start, launch):
+    run = start("--how=stops").wait()
+    assert run.code == 75 and "the script has called job.stop()" in run.stderr, run.text()
+    assert_continues(start, launch, 6)
+
+
+def test_a_stop_without_a_checkpoint_directory_says_that_it_has_saved_nothing(launch):
+    run = launch(script=SCRIPT, arguments=("--how=stops",), num_ranks=2).wait()
+    assert run.code == 75, run.text()
+    assert run.stderr.splitlines()[-2].startswith("no step was saved"), run.text()
+
+
+@pytest.mark.slow
+def test_spares_survive_a_signal_that_only_the_train_function_handles(start, launch):
+    job = at_gate(start("--how=handles", "--gate"))
+
+    def num_ready() -> int:
+        return sum(line.get("event", {}).get("type") == "WorkerReady" for line in job.journal())
+
+    job.wait_until(lambda: num_ready() == 3, "the spare is ready")
+    signal_descendants(job, signal.SIGUSR1)
+    run = open_gate(job)
+    assert run.code == 0 and (run.out / "saved").exists(), run.text()
+    assert -signal.SIGUSR1 not in [event["status"] for event in run.events("WorkerExited")]
+    assert_continues(start, launch, 6)
