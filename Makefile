@@ -34,7 +34,7 @@ BUNDLE        ?= build/gpu-bundle
 BUNDLE_PYTHON ?= 3.12
 BUNDLE_TAGS   := manylinux_2_28_x86_64 manylinux_2_17_x86_64 manylinux2014_x86_64 manylinux2010_x86_64
 
-.PHONY: help demo test test-fast test-all test-frameworks test-multinode test-security test-gpu test-gpu-all gpu-venv test-gpu-bare gpu-bundle ci docs lint bench clean
+.PHONY: help demo test test-fast test-all test-frameworks test-multinode test-slurm test-security test-gpu test-gpu-all gpu-venv test-gpu-bare gpu-bundle ci docs lint bench clean
 
 help:
 	@echo 'make demo               train on real data with two faults, and compare with a run without faults'
@@ -44,6 +44,7 @@ help:
 	@echo 'make test-all           run all tests, including the slow ones, and those on several hosts and on GPUs'
 	@echo 'make test-frameworks    test Hugging Face Trainer, Accelerate and Lightning'
 	@echo 'make test-multinode     test several hosts with a real etcd (needs root for network namespaces)'
+	@echo 'make test-slurm         test on a real Slurm cluster (needs root, and installs Slurm with apt-get)'
 	@echo 'make test-security      run the tests that verify the claims in docs/security.md'
 	@echo 'make test-gpu           test on GPUs, or on emulated ones if there are none (docs/gpu.md)'
 	@echo 'make test-gpu-all       do the same, including the slow tests'
@@ -80,7 +81,13 @@ test-fast: $(VENV)/.dev
 
 # Three tests run at a time, because they mostly wait for leases and timeouts.
 test-multinode: $(VENV)/.dev
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m 'not slow' multinode_tests
+	$(BIN)/python -m pytest -n 3 --dist worksteal -m 'not slow and not scheduler' multinode_tests
+
+# Each test has a cluster of its own. `make ci` runs only the test that is not slow.
+test-slurm: $(VENV)/.dev
+	@test -x /usr/sbin/slurmctld -a -x /usr/sbin/slurmd || { apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
+	  apt-get -qq install --no-install-recommends slurmctld slurmd slurm-client munge iproute2 >/dev/null; }
+	$(BIN)/python -m pytest $(SLURM_TESTS) multinode_tests/test_slurm.py
 
 test-security: $(VENV)/.dev
 	$(BIN)/python -m pytest -m 'security and not slow' tests
@@ -115,7 +122,8 @@ gpu-bundle:
 test-gpu-bare:
 	$(PYTHON) tests/gpu/bare.py --bundle $(BUNDLE)
 
-ci: test test-multinode test-gpu
+ci: SLURM_TESTS := -m 'not slow'
+ci: test test-multinode test-slurm test-gpu
 
 # The frameworks have an environment of their own, because they install many packages.
 test-frameworks: VENV := .venv$(SUFFIX)-frameworks
@@ -130,8 +138,8 @@ $(VENV)/.frameworks: $(VENV)/.dev
 
 test-all: lint
 	$(BIN)/python -m pytest $(XDIST_FLAGS) --timeout 1800 tests
-	$(BIN)/python -m pytest -n 3 --dist worksteal --timeout 1800 multinode_tests
-	@$(MAKE) --no-print-directory test-frameworks test-gpu-all
+	$(BIN)/python -m pytest -n 3 --dist worksteal --timeout 1800 -m 'not scheduler' multinode_tests
+	@$(MAKE) --no-print-directory test-slurm test-frameworks test-gpu-all
 
 # The site has an environment of its own, without torch: the API reference is made from the sources.
 # The variable hides a banner about the future of mkdocs.

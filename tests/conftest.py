@@ -47,6 +47,8 @@ def pytest_report_header(config: pytest.Config) -> str:
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("device", "cpu") == "cpu":  # multinode_tests has no such option
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    for name in [name for name in os.environ if name.startswith("SLURM_")]:
+        del os.environ[name]  # the tests may run under srun, but their jobs are no steps of it
     os.environ[MARK] = uuid.uuid4().hex
     # A background job of a shell ignores SIGINT, and its children would inherit this setting.
     signal.signal(signal.SIGINT, signal.default_int_handler)

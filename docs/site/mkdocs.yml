@@ -28,6 +28,7 @@ nav:
   - Running:
       - Options: options.md
       - Several nodes: multi-node.md
+      - Slurm: slurm.md
       - Fewer ranks: fewer-ranks.md
       - Monitoring: monitoring.md
       - Exit codes: exit-codes.md

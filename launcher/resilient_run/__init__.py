@@ -3,6 +3,7 @@
 The launcher observes and carries out effects. The decisions are in resilient/control.
 
     cli.py         turns a command line into `options`, forks the zygote, and runs the agent
+    slurm.py       the rendezvous from a Slurm allocation, and the command `resilient-srun`
     agent/         the event loop of a node, its session in the rendezvous, and its leadership
     workers/       starts, watches and stops the workers of this node
     zygote/        the process from which workers are forked, and the start of a script in them

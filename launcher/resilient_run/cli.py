@@ -32,6 +32,7 @@ from resilient.health import custom_checks
 from resilient.ipc import injections
 from resilient.ipc.startup import Handover
 from resilient.stderr import one_line, write
+from resilient_run import slurm
 from resilient_run.exit_codes import EXIT_CODES
 from resilient_run.network import addresses
 from resilient_run.network.names import NodeName
@@ -96,7 +97,11 @@ def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int
     gc.freeze()  # a collection of all imported objects would delay a recovery by 0.1 s
     gc.enable()
     try:
-        return Agent(options, ZygoteChannel(zygote_pid, channel)).run()
+        agent = Agent(options, ZygoteChannel(zygote_pid, channel))
+        code = agent.run()
+        if agent.num_last_nodes and "RESILIENT_SRUN" in os.environ:
+            slurm.tell_end(code, agent.num_last_nodes)
+        return code
     except ConfigError as error:
         return _fail(error)
     except Exception:
@@ -168,12 +173,15 @@ def parse(arguments: Sequence[str]) -> Options:
     from resilient_run.options import read_values
 
     parser = make_parser(shows_all="--help-all" in arguments)
+    parser.set_defaults(nnodes=os.environ.get("PET_NNODES", ""))  # "" means that it is missing
     args, unknown = parser.parse_known_args(list(arguments))
     if unknown:
         _refuse_unknown(unknown[0].partition("=")[0], parser._option_string_actions)
     if args.shutdown_timeout is None:
         args.shutdown_timeout = _default_grace_s()
+    has_nnodes = bool(args.nnodes)
     read_values(args)
+    slurm.complete_options(args, os.environ, has_nnodes=has_nnodes)
     options = _make_options(args, tuple(arguments))
     if options.num_slots > 1 and "OMP_NUM_THREADS" not in os.environ:
         os.environ["OMP_NUM_THREADS"] = "1"

@@ -312,7 +312,8 @@ TABLE = {
            default="SIGTERM,SIGINT,SIGHUP,SIGQUIT"),
   ),
   "Several nodes": (
-    Option("--nnodes MIN:MAX", JOB, "The number of nodes. N is the same as N:N.",
+    Option("--nnodes MIN:MAX", JOB, "The number of nodes. N is the same as N:N. Under srun, "
+           "the nodes of the step count if the option is missing.",
            default="1:1", read=_node_range, is_common=True),
     Option("--rdzv-backend NAME", JOB, "Where the nodes meet: in etcd (etcd3), or at one of the "
            "nodes (c10d or static).", default="static", is_common=True),

@@ -387,6 +387,11 @@ def _run_alone(
     rank = int(os.environ.get("RANK", "0"))
     world_size = int(os.environ.get("WORLD_SIZE", "1")) if "RANK" in os.environ else 1
     local_rank = int(os.environ.get("LOCAL_RANK", "0"))
+    if "RANK" not in os.environ and int(os.environ.get("SLURM_STEP_NUM_TASKS", "1")) > 1:
+        raise ConfigError(
+            "srun has started several tasks, and each would train a model of its own. Write "
+            "`srun --ntasks-per-node=1 resilient-run --nproc-per-node N` in place of `srun python`"
+        )
     if "RANK" in os.environ and rank == 0:
         say(
             "launched without resilient-run: this trains as usual, but a fault ends the "

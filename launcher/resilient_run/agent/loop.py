@@ -60,7 +60,11 @@ LOST_ZYGOTE = "the zygote (the process that workers are forked from) has ended, 
 
 
 class Agent:
-    """Runs one node of one job to its end."""
+    """Runs one node of one job to its end.
+
+    Attributes:
+        num_last_nodes: how many nodes the job had when it ended. 0: this node has not seen the end.
+    """
 
     def __init__(self, options: Options, zygote: ZygoteChannel) -> None:
         self.options = options
@@ -98,6 +102,7 @@ class Agent:
             say=self.console.say,
             stored=lambda step: self.journal.add_bucket_step(time.monotonic(), step),
         )
+        self.num_last_nodes = 0
         self.leading: Leading | None = None
         self.meeting: RendezvousSession | None = None
         meeting = options.rendezvous
@@ -378,6 +383,9 @@ class Agent:
             self._wake = self.loop.call_at(decision.wake_s, self.feed, ev.TimePassed())
         if isinstance(event, node.Changed) and isinstance(event.change, ch.Published):
             self._close_stores(event.change.plan.generation)
+        elif isinstance(event, node.Changed) and isinstance(event.change, ch.Closed):
+            assert self.meeting is not None
+            self.num_last_nodes = len(self.meeting.addresses)
 
     def _carry_out(self, effect: node.NodeEffect) -> None:
         match effect:

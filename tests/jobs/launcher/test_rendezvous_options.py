@@ -10,7 +10,7 @@ import pytest
 
 from resilient.control.cluster.job_store import check_spec
 from resilient.errors import ConfigError
-from resilient_run import cli, rendezvous_options
+from resilient_run import cli, rendezvous_options, slurm
 from resilient_run.options import JOB, NODE, OPTIONS, Option
 
 
@@ -222,3 +222,60 @@ def test_nodes_compare_a_timeout_from_the_environment(
 def test_nodes_do_not_send_each_other_the_password(parse: Any) -> None:
     spec = parse(f"{ETCD} --rdzv-conf user=me,password=hidden").rendezvous.spec
     assert "hidden" not in repr(spec)
+
+
+# ---------------------------------------------------------------- under srun
+
+
+@pytest.fixture
+def under_srun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Set the variables of the second node of a step. Its host names are addresses of loopback."""
+    step = {"NODELIST": "127.0.0.[7-8,12]", "NUM_NODES": "3", "NUM_TASKS": "3"}
+    for name, value in step.items():
+        monkeypatch.setenv(f"SLURM_STEP_{name}", value)
+    monkeypatch.setenv("SLURM_JOB_ID", "9017")
+    monkeypatch.setenv("SLURMD_NODENAME", "127.0.0.8")
+    monkeypatch.setenv("HOME", str(tmp_path))
+
+
+@pytest.mark.security
+def test_srun_gives_the_nodes_the_rendezvous_and_a_secret(
+    parse: Any, under_srun: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    second = parse("")
+    monkeypatch.setenv("SLURMD_NODENAME", "127.0.0.7")
+    first = parse("--nnodes 2:3 --rdzv-conf lease=20")
+    assert (second.config.min_nodes, first.config.min_nodes, first.config.lease_s) == (3, 2, 20)
+    for options, is_host in ((first, True), (second, False)):
+        meeting = options.rendezvous
+        assert (meeting.endpoints, meeting.run_id) == (("127.0.0.7:20017",), "slurm-9017")
+        assert meeting.is_host is is_host
+        assert meeting.secret == (tmp_path / ".resilient-secret").read_bytes().strip()
+    assert (tmp_path / ".resilient-secret").stat().st_mode & 0o077 == 0
+
+
+def test_options_count_more_than_srun(parse: Any, under_srun: None, tmp_path: Path) -> None:
+    assert not parse("--standalone").rendezvous.has_peers
+    assert not parse("--nnodes 1").rendezvous.has_peers
+    assert parse(C10D).rendezvous.endpoints == ("127.0.0.1:29400",)
+    assert parse("--master-addr 127.0.0.2").rendezvous.endpoints == ("127.0.0.2:29500",)
+    assert parse(ETCD).config.max_nodes == 4
+    assert not (tmp_path / ".resilient-secret").exists()
+
+
+def test_mistakes_under_srun(parse: Any, under_srun: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ConfigError, match="needs more nodes than the 3 of srun"):
+        parse("--nnodes 4")
+    monkeypatch.setenv("HOME", "/no/such/home")
+    with pytest.raises(ConfigError, match="export RESILIENT_RDZV_SECRET"):
+        parse("")
+    monkeypatch.setenv("RESILIENT_RDZV_SECRET", "x" * 16)
+    assert parse("").rendezvous.secret == b"x" * 16
+
+
+@pytest.mark.parametrize(
+    ("hosts", "first"),
+    [("a,b", "a"), ("n[007-009,12],m1", "n007"), ("r[1-2]n[3,5]-ib", "r1n3-ib"), ("x,n[1-2]", "x")],
+)
+def test_the_first_host_of_a_list(hosts: str, first: str) -> None:
+    assert slurm.first_host(hosts) == first

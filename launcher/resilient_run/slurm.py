@@ -1,0 +1,196 @@
+"""Takes the rendezvous from a Slurm allocation, and runs a job in a batch script.
+
+`srun resilient-run train.py` needs no options for the rendezvous. The nodes of the step meet at the
+first of them, and `complete_options` fills in what each agent needs for this.
+
+`resilient-srun` calls `srun` in a batch script. Plain `srun` ends with the highest exit code of all
+nodes, which makes a job fail that has survived the loss of a node. So each agent that sees the end
+of the whole job writes its exit code to stderr, where `resilient-srun` reads it. A wrapper around
+the agent cannot do this, because Slurm may signal only the process that it has started.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+from argparse import Namespace
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from resilient.control.model import Outcome
+from resilient.errors import ConfigError
+from resilient.stderr import one_line, write
+from resilient_run.exit_codes import EXIT_CODES
+
+FIRST_PORT, NUM_PORTS = 20000, 9000
+"""The job id selects one of these ports, because two jobs may share a node. They lie below the
+ports of torchrun, and below those that Linux gives to outgoing connections."""
+SECRET_FILE = "~/.resilient-secret"
+SRUN_OPTIONS = ("--ntasks-per-node=1", "--no-kill", "--kill-on-bad-exit=0", "--wait=0")
+"""The last three options keep the other nodes running when one is down, has failed, or has left."""
+MARGIN_S = 5
+"""The time for the processes of a job to end after they have done their work."""
+STOPPED = (EXIT_CODES[Outcome.DRAINED], 128 + signal.SIGTERM)
+_END = re.compile(
+    rb"resilient-run: the job has ended with code (?P<code>\d+) on (?P<nodes>\d+) nodes\n"
+)
+
+
+# ---------------------------------------------------------------- in each agent
+
+
+def complete_options(args: Namespace, environ: Mapping[str, str], *, has_nnodes: bool) -> None:
+    """Fill in `--nnodes` and the rendezvous from the Slurm step, unless the user has given them.
+
+    Args:
+        args: the values of all options, after `options.read_values`.
+
+    Raises:
+        ConfigError: the step does not fit the options, or there can be no secret.
+    """
+    if "SLURM_STEP_NODELIST" not in environ or args.standalone:
+        return
+    num_nodes = int(environ["SLURM_STEP_NUM_NODES"])
+    if not has_nnodes:
+        if int(environ["SLURM_STEP_NUM_TASKS"]) > num_nodes:
+            raise ConfigError(
+                "srun has started several tasks on a node, but resilient-run starts the ranks "
+                "itself: give srun --ntasks-per-node=1, and give resilient-run --nproc-per-node"
+            )
+        args.nnodes = f"{num_nodes}:{num_nodes}"
+    is_given = args.rdzv_endpoint or args.master_addr != "127.0.0.1"
+    if is_given or args.rdzv_backend not in ("static", "c10d") or args.nnodes == "1:1":
+        return
+    job, host = environ["SLURM_JOB_ID"], first_host(environ["SLURM_STEP_NODELIST"])
+    if other := environ.get("RESILIENT_JOIN"):
+        job, host = _running_job(other)
+    elif int(args.nnodes.partition(":")[0]) > num_nodes:
+        raise ConfigError(f"--nnodes {args.nnodes} needs more nodes than the {num_nodes} of srun")
+    args.rdzv_backend = "c10d"
+    args.rdzv_endpoint = f"{host}:{FIRST_PORT + int(job) % NUM_PORTS}"
+    args.rdzv_id = f"slurm-{job}" if args.rdzv_id == "none" else args.rdzv_id
+    is_host = not other and host == environ["SLURMD_NODENAME"]
+    args.rdzv_conf = {"is_host": str(is_host), **(args.rdzv_conf or {})}
+    if "RESILIENT_RDZV_SECRET" not in environ and "secret_file" not in args.rdzv_conf:
+        args.rdzv_conf["secret_file"] = str(_secret_file())
+
+
+def first_host(hosts: str) -> str:
+    """Return the first name in a host list of Slurm: "n07" for "n[07-09,12],m1"."""
+    return re.sub(r"\[(\d+)[^]]*]", r"\1", hosts).partition(",")[0]
+
+
+def _running_job(job: str) -> tuple[str, str]:
+    """Return the number and the first host of another job. An array task has another name."""
+    found = _ask("squeue", "--noheader", "--states=RUNNING", "--format=%A %N", f"--jobs={job}")
+    if not found:
+        raise ConfigError(f"RESILIENT_JOIN={job}: this job does not run")
+    number, hosts = found.split()[:2]
+    return number, first_host(hosts)
+
+
+def _secret_file() -> Path:
+    """Return the file with a secret in the home directory, which the nodes of a cluster share.
+
+    Slurm gives a job no secret value. So the first node that needs the file creates it. A link
+    fails if another node was faster, and no node can read a file that is half written.
+    """
+    path = Path(SECRET_FILE).expanduser()
+    try:
+        if not path.exists():
+            with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:  # only for this user
+                print(secrets.token_hex(32), file=file, flush=True)
+                os.fsync(file.fileno())
+                with suppress(FileExistsError):
+                    os.link(file.name, path)
+        return path
+    except OSError as error:
+        raise ConfigError(
+            f"{path} cannot hold the secret of the job ({error.strerror}): "
+            "export RESILIENT_RDZV_SECRET=$(openssl rand -hex 32) before srun"
+        ) from None
+
+
+def tell_end(code: int, num_nodes: int) -> None:
+    """Tell `resilient-srun` how the whole job has ended, and how many nodes it had in the end."""
+    write(f"resilient-run: the job has ended with code {code} on {num_nodes} nodes")
+
+
+# ---------------------------------------------------------------- in the batch script
+
+
+def main() -> int:
+    """Run `resilient-run` with the same arguments on each node of the allocation.
+
+    Requeue a batch job that was asked to stop. Return the exit code of the whole job.
+    """
+    arguments, job = sys.argv[1:], os.environ.get("SLURM_JOB_ID")
+    # Slurm also signals the agents. This process stays, because it must wait for their end.
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signum, lambda signum, frame: None)
+    try:
+        if job is None:
+            raise ConfigError(
+                "use this command in a batch script of Slurm, with the options of resilient-run"
+            )
+        code = _run_step(arguments)
+        if code in STOPPED and "RESILIENT_JOIN" not in os.environ and _must_requeue(job):
+            write("resilient-srun: the job was asked to stop, and is requeued")
+            _ask("scontrol", "requeue", job)
+        return code
+    except ConfigError as error:
+        write(f"resilient-srun: error: {error}")
+        return EXIT_CODES[Outcome.MISCONFIGURED]
+
+
+def _run_step(arguments: Sequence[str]) -> int:
+    """Return the exit code of the job, or that of `srun` if no agent has seen the job end."""
+    environ = {**os.environ, "RESILIENT_SRUN": "1"}
+    # After a preemption or `scancel`, Slurm waits for KillWait between SIGTERM and SIGKILL.
+    if wait := re.search(r"KillWait\s*= (\d+)", _ask("scontrol", "show", "config")):
+        environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(max(1, int(wait[1]) - MARGIN_S)))
+    # Otherwise --ntasks of the allocation would count, and not --ntasks-per-node.
+    num_tasks = f"--ntasks={environ['SLURM_JOB_NUM_NODES']}"
+    agent = str(Path(sys.argv[0]).with_name("resilient-run"))
+    command = ("srun", num_tasks, *SRUN_OPTIONS, agent, *arguments)
+    ends: list[re.Match[bytes]] = []
+    with subprocess.Popen(command, env=environ, stderr=subprocess.PIPE) as srun:
+        # `srun` would wait for an agent that has lost its node or hangs.
+        give_up = threading.Timer(MARGIN_S, srun.terminate)
+        for line in srun.stderr or ():
+            if end := _END.search(line):
+                ends.append(end)
+                if len(ends) == int(ends[0]["nodes"]):
+                    give_up.start()
+            sys.stderr.buffer.write(_END.sub(b"", line))
+            sys.stderr.flush()
+        give_up.cancel()
+    if ends:
+        return int(ends[0]["code"])
+    return srun.returncode if srun.returncode >= 0 else 128 - srun.returncode
+
+
+def _must_requeue(job: str) -> bool:
+    """Return whether this is a batch job that Slurm has neither cancelled nor preempted."""
+    fields = _ask("scontrol", "show", "job", job).split()
+    # Slurm requeues a preempted job by itself, if its partition says so.
+    is_preempted = any(re.fullmatch(r"PreemptTime=\d.*", field) for field in fields)
+    return {"JobState=RUNNING", "BatchFlag=1", "Requeue=1"} <= set(fields) and not is_preempted
+
+
+def _ask(*command: str) -> str:
+    """Return the output of a command of Slurm. Raise ConfigError if it fails."""
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace")
+    except OSError as error:
+        raise ConfigError(f"{command[0]} cannot be run: {error.strerror}") from None
+    if done.returncode:
+        raise ConfigError(f"{' '.join(command)}: {one_line(done.stderr.strip())}")
+    return done.stdout

@@ -1,0 +1,197 @@
+"""The commands of docs/slurm.md on a real Slurm cluster.
+
+Each test checks the state that Slurm reports, and compares the final parameters with those of the
+same script under plain `python`.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+import torch
+
+from multinode_tests import hosts
+from multinode_tests.etcd import Etcd
+from multinode_tests.processes import environment
+from multinode_tests.slurm import SCRIPT, Slurm, documented, why_not
+
+pytestmark = [
+    pytest.mark.scheduler,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(bool(why_not()), reason=why_not()),
+]
+COMPLETED = ("COMPLETED", "0:0")
+KINDS = pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+
+
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory: pytest.TempPathFactory) -> list[torch.Tensor]:
+    out = tmp_path_factory.mktemp("alone")
+    (out / "hurry").touch()
+    env = {**os.environ, **environment(), "OUT": str(out), "TMPDIR": str(out)}
+    subprocess.run([sys.executable, SCRIPT], env=env, check=True)
+    return torch.load(out / "final.pt", weights_only=True)
+
+
+@pytest.fixture
+def slurm(machine: None) -> Iterator[Slurm]:
+    with hosts.network() as net:  # the paths of its sockets must be short
+        yield Slurm(net)
+
+
+def start(slurm: Slurm, kind: str = "DDP", options: str = "") -> str:
+    """Submit the batch script, and return the id of the job when it trains."""
+    slurm.env["FSDP2"] = str(int(kind == "FSDP2"))
+    job = slurm.submit(f"sbatch {options} job.sh")
+    slurm.wait_training(4)
+    return job
+
+
+def assert_right(slurm: Slurm, expected: list[torch.Tensor]) -> None:
+    """Compare every bit, except with FSDP2, whose sums depend on the number of ranks."""
+    tolerance = 1e-5 if slurm.env.get("FSDP2") == "1" else 0
+    final = torch.load(slurm.work / "final.pt", weights_only=True)
+    torch.testing.assert_close(final, expected, rtol=0, atol=tolerance)
+
+
+def assert_completes(slurm: Slurm, job: str, expected: list[torch.Tensor], restarts: int = 0):
+    (slurm.work / "hurry").touch()
+    assert slurm.wait_ended(job) == (*COMPLETED, restarts), slurm.seen()
+    assert_right(slurm, expected)
+
+
+def assert_saved_the_newest_step(slurm: Slurm) -> None:
+    """The script writes its line before the commit, so the last line may not count."""
+    (newest, *_) = sorted((slurm.work / "checkpoints").glob("step-*"), reverse=True)
+    assert int(newest.name.removeprefix("step-")) >= slurm.steps()[-1].step, slurm.seen()
+
+
+def wait_requeued(slurm: Slurm, job: str) -> None:
+    slurm.wait_until(lambda: slurm.job(job)["JobState"] == "PENDING", "the job is requeued")
+    assert_saved_the_newest_step(slurm)
+
+
+@pytest.mark.slow
+def test_srun_needs_no_options_for_the_rendezvous(slurm, expected):
+    (slurm.work / "hurry").touch()
+    done = slurm.run(documented("srun"))
+    assert done.returncode == 0 and "anyone who can connect" not in done.stderr, done.stderr
+    assert {(line.host, line.world_size) for line in slurm.steps()} == {("n1", 4), ("n2", 4)}
+    assert (slurm.work / ".resilient-secret").stat().st_mode & 0o777 == 0o600
+    assert_right(slurm, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["python train.py", "resilient-run train.py"])
+def test_several_tasks_are_told_what_to_do(slurm, command):
+    done = slurm.run(f"srun --nodes=1 --ntasks=2 {command}")
+    assert done.returncode == 2 and "--ntasks-per-node=1" in done.stderr, done.stderr
+    assert not slurm.steps()
+
+
+@pytest.mark.slow
+@KINDS
+def test_a_rank_is_killed(slurm, expected, kind):
+    job = start(slurm, kind)
+    victim = next(line for line in reversed(slurm.steps()) if line.host == "n2")
+    subprocess.run([*slurm.hosts["n2"].enter_command(), "sh", "-c", f"kill -9 {victim.pid}"])
+    slurm.wait_training(4)
+    assert_completes(slurm, job, expected)
+    assert slurm.steps()[-1].world_size == 4 and "rank 1 died" in slurm.seen()
+
+
+@pytest.mark.parametrize("kind", ["DDP", pytest.param("FSDP2", marks=pytest.mark.slow)])
+def test_an_agent_is_killed(slurm, expected, kind):
+    job = start(slurm, kind)
+    slurm.agent_on("n3").kill()
+    slurm.wait_training(3)
+    assert_completes(slurm, job, expected)
+
+
+@pytest.mark.slow
+def test_an_agent_that_hangs_does_not_keep_a_finished_job(slurm, expected):
+    job = start(slurm)
+    agent = slurm.agent_on("n3")
+    for process in (agent, *agent.children(recursive=True)):
+        process.suspend()
+    slurm.wait_training(3)
+    assert_completes(slurm, job, expected)
+
+
+@pytest.mark.slow
+@KINDS
+def test_a_node_is_down_and_a_second_allocation_replaces_it(slurm, expected, kind):
+    job = start(slurm, kind)
+    slurm.power_off("n3")
+    slurm.wait_training(3)
+    second = slurm.submit(documented("RESILIENT_JOIN").replace("1234", job))
+    assert {line.host for line in slurm.wait_training(4)} == {"n1", "n2", "n4", "n5"}
+    assert_completes(slurm, job, expected)
+    assert slurm.wait_ended(second) == (*COMPLETED, 0), slurm.seen()
+
+
+@pytest.mark.slow
+@KINDS
+def test_the_time_limit_requeues_a_job_that_has_lost_an_agent(slurm, expected, kind):
+    """With FSDP2, all four nodes stop, so that the first one looks like a node that leaves."""
+    job = start(slurm, kind, "--time=30")
+    if kind == "DDP":
+        slurm.agent_on("n3").kill()
+        slurm.wait_training(3)
+    slurm.ask(f"scontrol update jobid={job} EndTime=now+120")
+    wait_requeued(slurm, job)
+    slurm.ask(f"scontrol update jobid={job} TimeLimit=30")
+    assert_completes(slurm, job, expected, restarts=1)
+    assert [line.step for line in slurm.steps() if line.rank == 0].count(0) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "partition"), [("DDP", "grace"), ("FSDP2", "usual")])
+def test_a_preempted_job_is_requeued_once(slurm, expected, kind, partition):
+    job = start(slurm, kind, f"--partition={partition}")
+    slurm.submit("sbatch --partition=urgent --nodes=5 --exclusive --wrap true")
+    wait_requeued(slurm, job)
+    assert_completes(slurm, job, expected, restarts=1)
+    assert [line.step for line in slurm.steps() if line.rank == 0].count(0) == 1
+
+
+@pytest.mark.slow
+def test_a_cancelled_job_saves_its_step_and_is_not_requeued(slurm):
+    job = start(slurm, "FSDP2")
+    slurm.ask(f"scancel {job}")
+    state, _, restarts = slurm.wait_ended(job)
+    assert (state, restarts) == ("CANCELLED", 0), slurm.seen()
+    assert_saved_the_newest_step(slurm)
+
+
+@pytest.mark.slow
+def test_a_job_that_has_lost_its_first_node_continues_after_a_requeue(slurm, expected):
+    job = start(slurm)
+    slurm.power_off("n1")
+    assert slurm.job(job)["JobState"] == "RUNNING"
+    slurm.ask(f"scontrol requeue {job}")
+    assert_completes(slurm, job, expected, restarts=1)
+
+
+@pytest.mark.slow
+def test_without_the_first_agent_the_job_fails(slurm):
+    slurm.env["PET_RDZV_CONF"] = "join_timeout=30"
+    job = start(slurm)
+    slurm.agent_on("n1").kill()
+    assert slurm.wait_ended(job)[::2] == ("FAILED", 0), slurm.seen()
+    assert "Exited with exit code 68" in slurm.seen()
+
+
+@pytest.mark.slow
+def test_with_etcd_the_job_survives_the_first_agent(slurm, expected):
+    etcd = Etcd(slurm.net, [slurm.net.add("etcd")], slurm.net.directory / "etcd")
+    slurm.env |= {"PET_RDZV_BACKEND": "etcd3", "PET_RDZV_ENDPOINT": etcd.endpoints}
+    slurm.env["PET_RDZV_ID"] = "on-slurm"
+    job = start(slurm)
+    slurm.agent_on("n1").kill()
+    slurm.wait_training(3)
+    assert_completes(slurm, job, expected)
