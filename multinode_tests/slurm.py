@@ -56,7 +56,7 @@ PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 NodeName=n[1-5] CPUs=2 RealMemory=4000 Gres=gpu:1
 PartitionName=usual Nodes=ALL Default=YES PriorityTier=1
-PartitionName=grace Nodes=ALL PriorityTier=1 GraceTime=60
+PartitionName=grace Nodes=ALL PriorityTier=1 GraceTime=30
 PartitionName=urgent Nodes=ALL PriorityTier=2 PreemptMode=OFF
 """
 

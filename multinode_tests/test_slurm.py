@@ -155,6 +155,8 @@ def test_a_preempted_job_is_requeued_once(slurm, expected, kind, partition):
     job = start(slurm, kind, f"--partition={partition}")
     slurm.submit("sbatch --partition=urgent --nodes=5 --exclusive --wrap true")
     wait_requeued(slurm, job)
+    slurm.wait_training(4)
+    assert slurm.job(job)["PreemptTime"] == "None", "or the next time limit would not requeue it"
     assert_completes(slurm, job, expected, restarts=1)
     assert [line.step for line in slurm.steps() if line.rank == 0].count(0) == 1
 

@@ -141,9 +141,8 @@ def main() -> int:
                 "use this command in a batch script of Slurm, with the options of resilient-run"
             )
         code = _run_step(arguments)
-        if code in STOPPED and "RESILIENT_JOIN" not in os.environ and _must_requeue(job):
-            write("resilient-srun: the job was asked to stop, and is requeued")
-            _ask("scontrol", "requeue", job)
+        if code in STOPPED and "RESILIENT_JOIN" not in os.environ:
+            _requeue(job)
         return code
     except ConfigError as error:
         write(f"resilient-srun: error: {error}")
@@ -177,12 +176,20 @@ def _run_step(arguments: Sequence[str]) -> int:
     return srun.returncode if srun.returncode >= 0 else 128 - srun.returncode
 
 
-def _must_requeue(job: str) -> bool:
-    """Return whether this is a batch job that Slurm has neither cancelled nor preempted."""
+def _requeue(job: str) -> None:
+    """Have a batch job requeued exactly once, unless it was cancelled or must not be requeued."""
     fields = _ask("scontrol", "show", "job", job).split()
-    # Slurm requeues a preempted job by itself, if its partition says so.
-    is_preempted = any(re.fullmatch(r"PreemptTime=\d.*", field) for field in fields)
-    return {"JobState=RUNNING", "BatchFlag=1", "Requeue=1"} <= set(fields) and not is_preempted
+    if not {"JobState=RUNNING", "BatchFlag=1", "Requeue=1"} <= set(fields):
+        return
+    if not any(re.fullmatch(r"PreemptTime=\d.*", field) for field in fields):
+        write("resilient-srun: the job was asked to stop, and is requeued")
+        _ask("scontrol", "requeue", job)
+        return
+    # If the job ended in its GraceTime, Slurm 22.05 would not requeue it. If it requeued itself,
+    # Slurm 24.11 would requeue it once more.
+    write("resilient-srun: the job was preempted, and waits until Slurm ends it")
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.pause()
 
 
 def _ask(*command: str) -> str:
