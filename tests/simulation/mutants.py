@@ -59,7 +59,7 @@ from resilient.control.state import JobState, WorkerState
 from tests.simulation.faults.kinds import MESHES, settings
 from tests.simulation.run import Violation, run
 
-MAX_SEEDS = 500
+MAX_SEEDS = 1000
 NUM_NODES = (1, 2, 3, 2, 4, 3, 2, 8)
 """Of the seeds in turn: small clusters are fast, and have the worst of it."""
 
@@ -316,7 +316,7 @@ def takes_all_for_stored(
 # ---------------------------------------------------------------- leaders
 
 
-@mistake((leader, "_take_over_if_due"), seed=148, slow=True)
+@mistake((leader, "_take_over_if_due"), seed=618, slow=True)
 def does_not_wait_for_inventories(right: Callable[..., None], turn: Any) -> None:
     """A new leader decides after the first node has reported. It takes all other nodes for lost."""
     known = turn.state.nodes
