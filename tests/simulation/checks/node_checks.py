@@ -100,10 +100,10 @@ class NodeChecks:
             patience_s = 0.0 if may_hurry else config.grace_s / 2 - SLACK_S
             return agent in self._asked_s and now_s - self._asked_s[agent] >= patience_s
         without_s = now_s - self._leased_s[agent] + SLACK_S
-        if end.outcome is Outcome.MISCONFIGURED:
-            # No two simulated agents with the same name run at the same time.
-            is_unanswered = isinstance(event, node.RendezvousFailed) and agent.incarnation is None
-            return is_unanswered and without_s >= agent.state.config.connect_timeout_s
+        if end.outcome is not Outcome.NODE_LOST:
+            return False  # no two simulated agents with the same name run at the same time
+        if isinstance(event, node.RendezvousFailed) and agent.incarnation is None:
+            return without_s >= agent.state.config.connect_timeout_s
         tried_s = max(self._tried_s[agent], agent.host.thawed_s)
         has_tried = not agent.state.lost_lease or now_s - tried_s < ATTEMPT_S
         return has_tried and without_s >= config.min_nodes_timeout_s

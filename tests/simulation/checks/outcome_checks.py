@@ -44,6 +44,7 @@ class OutcomeChecks:
         self._stepped: list[GenerationModel | None] = []
         # The newest step of any generation, and for each generation the value when it began.
         self._newest_step = 0
+        self._has_lacked_nodes = False
         self._newest_steps_before: list[int] = []
 
     def on_change(self, change: ch.Change) -> None:
@@ -107,7 +108,7 @@ class OutcomeChecks:
             Outcome.DRAINED: self._is_drained,
             Outcome.TRAIN_FUNCTION_FAILED: self._has_failed,
             Outcome.UNRECOVERABLE: self._is_unrecoverable,
-            Outcome.NODE_LOST: self._lacks_nodes,
+            Outcome.NODE_LOST: lambda: self._has_lacked_nodes,
             Outcome.SCRIPT_FAILED: self._failed_as_script,
             Outcome.SIGNALLED: self._is_signalled,
         }
@@ -155,9 +156,9 @@ class OutcomeChecks:
         crashes = [crash for worker, crash in self.crashes.items() if worker in ranks]
         return has_moved or max(Counter([*self.raised, *crashes]).values(), default=0) >= 2
 
-    def _lacks_nodes(self) -> bool:
-        """Return whether the job has waited for nodes, or could not go on with those it has."""
-        return self.cluster.settings.config.max_nodes > 1 and self._is_unrecoverable()
+    def on_giving_up(self) -> None:
+        """Judge the end for a lack of nodes now, because nodes may join before it is announced."""
+        self._has_lacked_nodes = self._has_lacked_nodes or self._is_unrecoverable()
 
     def _is_unrecoverable(self) -> bool:
         cluster, config = self.cluster, self.cluster.settings.config

@@ -335,6 +335,8 @@ class Cluster:
         if not decision.state.excluded <= self.excluded:
             self.excluded = self.excluded | decision.state.excluded
             self.checks.outcome_checks.count_nodes()
+        if decision.state.outcome is Outcome.NODE_LOST:
+            self.checks.outcome_checks.on_giving_up()
         if decision.reason == "noted" and not decision.effects:
             return
         effects = ", ".join(type(effect).__name__ for effect in decision.effects)
