@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from resilient.control.cluster.log import Published
 from resilient.control.events import Decision, Effect, Event, Message
 from resilient.control.job.failover import FailoverInputs
-from resilient.control.model import Config, Fault, Phase, Wait
+from resilient.control.model import Config, Fault, Outcome, Phase, Wait
 from resilient.errors import ConfigError
 
 FILE_NAME = "journal.jsonl"
@@ -83,6 +83,8 @@ class InBucket(Message, frozen=True):
 
 class GaveUp(Message, frozen=True):
     """The agent ends without a decision of the coordinator. The record has the reason."""
+
+    outcome: Outcome = Outcome.UNRECOVERABLE
 
 
 class Record(Struct, frozen=True, omit_defaults=True):

@@ -335,7 +335,7 @@ class Summarizer:
             # job already. But these deaths are only the result of the reason in this record.
             case GaveUp() if self.outcome in (None, Outcome.UNRECOVERABLE):
                 self._end(record.now_s)
-                self.outcome, self.reason = Outcome.UNRECOVERABLE, record.reason
+                self.outcome, self.reason = event.outcome, record.reason
                 self.has_given_up = True
             case ev.WorkerReady():
                 self.managed = True

@@ -28,6 +28,7 @@ from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
 from resilient.control.model import FaultKind, Outcome, Phase, Plan
 from resilient.control.state import JobState
 from resilient.errors import ConfigError, RendezvousError
+from resilient.rendezvous.tcp.client import ServedRendezvous
 from resilient.rendezvous.tcp.handshake import job_key
 from resilient.report.copies import setbacks
 from resilient.report.text import fault_text, place_text
@@ -185,6 +186,8 @@ class Agent:
             if end.outcome is Outcome.MISCONFIGURED and self.state.incarnation is None:
                 raise ConfigError(end.reason)
             leads = self.leading is not None
+            if leads and end.outcome is Outcome.SIGNALLED and not self.num_last_nodes:
+                self.journal.add_giving_up(time.monotonic(), end.reason, end.outcome)
         finally:
             is_fit.cancel()
             has_copies.cancel()
@@ -250,7 +253,9 @@ class Agent:
         )
         self.pool.roles = self.meeting.roles
         self.meeting.start()
-        self.feed(node.Opened())
+        self.feed(
+            node.Opened(serves=isinstance(rendezvous, ServedRendezvous) and rendezvous.serves)
+        )
 
     async def _leave(self) -> None:
         """End all workers of this node, and then tell the other nodes."""
@@ -331,7 +336,7 @@ class Agent:
                 self.leading.feed(leader.Local(exited))
             self.leading.stop()  # these decisions are only for the journal
             if end.outcome not in SUCCESSFUL:
-                self.journal.add_giving_up(time.monotonic(), reason)
+                self.journal.add_giving_up(time.monotonic(), reason, Outcome.UNRECOVERABLE)
 
     # ------------------------------------------------------------ event -> decision -> effects
 

@@ -20,7 +20,7 @@ import msgspec
 
 from resilient.control.events import Decision, Event
 from resilient.control.job.failover import FailoverInputs
-from resilient.control.model import Config
+from resilient.control.model import Config, Outcome
 from resilient.control.state import JobState
 from resilient.rendezvous.codec import serialize
 from resilient.report.journal import FILE_NAME, VERSION, GaveUp, Header, InBucket, Record, TookOver
@@ -64,9 +64,9 @@ class JournalWriter:
         """Write which step is the newest one in the object storage."""
         self._write(Record(now_s, InBucket(step), None, ()))
 
-    def add_giving_up(self, now_s: float, reason: str) -> None:
+    def add_giving_up(self, now_s: float, reason: str, outcome: Outcome) -> None:
         """Write why the agent ends without a decision. Otherwise the job would seem to run."""
-        self._write(Record(now_s, GaveUp(), None, (), reason))
+        self._write(Record(now_s, GaveUp(outcome), None, (), reason))
 
     def _write(self, line: Header | Record) -> None:
         data = serialize(line, msgspec.json.encode) + b"\n"

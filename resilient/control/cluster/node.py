@@ -89,7 +89,13 @@ _OF_THE_NODE = (ev.DrainRequested,)
 
 
 class Opened(Struct, frozen=True):
-    """The agent is ready to train, and can send requests to the rendezvous from now on."""
+    """The agent is ready to train, and can send requests to the rendezvous from now on.
+
+    Attributes:
+        serves: the rendezvous runs in this agent, so the job cannot continue without this node.
+    """
+
+    serves: bool = False
 
 
 class LeaderProbed(Struct, frozen=True):
@@ -530,6 +536,7 @@ class NodeState(Struct, frozen=True):
 
     Attributes:
         opened_s: since when the agent can send requests to the rendezvous.
+        serves: see Opened.
         unfit_s: when a health check first kept this node from joining the job.
         attempts: the attempts to get a lease, since the last lease has ended.
         said: the lines that the user has got since the last registration. None is printed twice.
@@ -582,6 +589,7 @@ class NodeState(Struct, frozen=True):
 
     config: NodeConfig
     opened_s: float | None = None
+    serves: bool = False
     unfit_s: float | None = None
     attempts: Attempts = Attempts()
     said: frozenset[str] = frozenset()
@@ -707,7 +715,8 @@ def _end(state: NodeState, end: End) -> _Result:
 
 def _opened(state: NodeState, event: Opened, now_s: float) -> _Result:
     """Begin to register."""
-    return replace(state, opened_s=now_s, attempts=Attempts(due_s=now_s)), [], ""
+    state = replace(state, opened_s=now_s, serves=event.serves, attempts=Attempts(due_s=now_s))
+    return state, [], ""
 
 
 def _register_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:
@@ -1257,8 +1266,9 @@ def _asked_by_worker(state: NodeState, signum: int, now_s: float) -> _Result:
 def _request_stop(
     state: NodeState, asked: StopRequest, node: str, *, at_once: bool = False
 ) -> NodeState:
-    """Ask the leader to let this node go. With node="", the whole job stops."""
-    request = ev.DrainRequested(asked.signum, at_once, node)
+    """Ask the leader to let this node go. With node="", the whole job stops. It also stops with
+    the node that serves its rendezvous, because it could write no checkpoint later on."""
+    request = ev.DrainRequested(asked.signum, at_once, "" if state.serves else node)
     return _enqueue(replace(state, asked=state.asked or asked, notice=None), request)
 
 

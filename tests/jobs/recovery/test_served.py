@@ -9,6 +9,7 @@ from contextlib import suppress
 
 import pytest
 
+from resilient.cli import main
 from tests.components.rendezvous.etcd_server import free_port
 from tests.jobs.launcher.harness import descendants_of
 from tests.jobs.recovery.harness import EXACT
@@ -23,11 +24,8 @@ def serves(port: int) -> bool:
         return client.connect_ex(("127.0.0.1", port)) == 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_asked_to_stop", [True, slow(False)])
-def test_a_node_whose_rendezvous_is_gone_waits_and_obeys(launcher, tmp_path, is_asked_to_stop):
-    """Without etcd, the first agent serves the others. If it is killed, they can agree on nothing.
-    Each of them says how long it waits. It ends then, or earlier if it is asked to stop."""
+def two_nodes(launcher, tmp_path):
+    """Return the agent that serves the rendezvous and another one, when both of them train."""
     out = tmp_path / "out"
     out.mkdir()
     secret = tmp_path / "secret"
@@ -48,6 +46,35 @@ def test_a_node_whose_rendezvous_is_gone_waits_and_obeys(launcher, tmp_path, is_
         "both are in step 2",
         lambda: server.stderr + other.stderr,
     )
+    return server, other
+
+
+@pytest.mark.slow
+def test_the_whole_job_stops_with_the_node_that_serves_the_rendezvous(launcher, tmp_path):
+    """The other node would be enough, but it could neither recover nor write a checkpoint."""
+    server, other = two_nodes(launcher, tmp_path)
+    server.signal(signal.SIGTERM)
+    assert (server.wait(), other.wait()) == (75, 75), server.stderr + other.stderr
+    assert list(tmp_path.glob("checkpoints/step-*"))
+
+
+@pytest.mark.slow
+def test_the_report_of_a_job_that_was_stopped_before_its_start(launcher, tmp_path, capsys):
+    endpoint = f"--rdzv-endpoint=127.0.0.1:{free_port()}"
+    agent = launcher("--nnodes=2", "--rdzv-backend=c10d", endpoint, EXACT)
+    wait_until(lambda: "waiting for more nodes" in agent.stderr, "it waits", lambda: agent.stderr)
+    agent.signal(signal.SIGTERM)
+    assert agent.wait() == 143, agent.stderr
+    assert main(["status", str(next(tmp_path.rglob("journal.jsonl")))]) == 0
+    assert capsys.readouterr().out.startswith("ended by a signal: nothing has begun")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_asked_to_stop", [True, slow(False)])
+def test_a_node_whose_rendezvous_is_gone_waits_and_obeys(launcher, tmp_path, is_asked_to_stop):
+    """Without etcd, the first agent serves the others. If it is killed, they can agree on nothing.
+    Each of them says how long it waits. It ends then, or earlier if it is asked to stop."""
+    server, other = two_nodes(launcher, tmp_path)
     for pid in (server.pid, *descendants_of(server.pid)):
         with suppress(ProcessLookupError):  # it has died with its parent
             os.kill(pid, signal.SIGKILL)
