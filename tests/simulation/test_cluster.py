@@ -125,6 +125,7 @@ def test_a_seed_that_has_failed_once(seed: int, num_nodes: int) -> None:
         pytest.param(27134291, 2, id="a lease is renewed after the inventory was sent"),
         pytest.param(27144689, 8, id="the plan was meant for the last incarnation"),
         pytest.param(27140216, 3, id="a report of the last incarnation is in the backlog"),
+        pytest.param(29003050, 4, id="a new leader asks a frozen writer again"),
     ],
 )
 def test_a_seed_that_has_failed_once_as_it_is_drawn(seed: int, num_nodes: int) -> None:

@@ -1013,7 +1013,8 @@ def _carry_out(
     has_other_writers = state.plan is not None and state.plan.world_size > 1
     may_kill = has_other_writers and state.config.detects_hangs
     if isinstance(effect, ev.Persist) and may_kill and effect.worker in state.workers:
-        writers = {**state.writers, effect.worker: Writing(effect.attempt)}
+        _, num_stopped = state.writers.get(effect.worker, Writing(0))  # a new leader asks again
+        writers = {**state.writers, effect.worker: Writing(effect.attempt, num_stopped)}
         state = replace(state, writers=writers, probe_s=now_s + PROBE_S)
     if isinstance(effect, ev.StartWorker):
         if effect.worker in state.workers:

@@ -149,7 +149,10 @@ class OutcomeChecks:
 
     def _has_failed(self) -> bool:
         """Return whether an error or a crash has come twice at the same step, or whether ranks
-        have still died without progress after an exclusion."""
+        have still died without progress after an exclusion. An error also ends the job if its step
+        cannot be repeated."""
+        if self.raised and self._all_copies_are_lost():
+            return True
         has_moved = bool(self.cluster.excluded) and self._stepped[-1:] == [None]
         # A worker has its rank when the plan is made, which is before it hears of the plan.
         ranks = {member.worker for plan in self.checks.plans.values() for member in plan.members}
@@ -214,7 +217,9 @@ class OutcomeChecks:
         for name in self.cluster.store.nodes:
             host = self.cluster.host_of(name)
             if host and host.agent and host.agent.runs and self.checks.has_slots(host.agent):
-                copies += host.agent.reported_memory
+                # A node that leaves starts no new worker that could read its memory.
+                if host.agent.state.workers or host.agent.state.asked is None:
+                    copies += host.agent.reported_memory
         return not self.checks.continued(copies, base) and self.checks.disk_at_end is None
 
     def _too_few_slots(self) -> bool:
