@@ -216,10 +216,11 @@ class OutcomeChecks:
             copies += process.copies()
         for name in self.cluster.store.nodes:
             host = self.cluster.host_of(name)
-            if host and host.agent and host.agent.runs and self.checks.has_slots(host.agent):
-                # A node that leaves starts no new worker that could read its memory.
-                if host.agent.state.workers or host.agent.state.asked is None:
-                    copies += host.agent.reported_memory
+            if not (host and host.agent and host.agent.runs and self.checks.has_slots(host.agent)):
+                continue
+            # A node that leaves starts no new worker that could read its memory.
+            if host.agent.state.workers or host.agent.state.asked is None:
+                copies += host.agent.reported_memory
         return not self.checks.continued(copies, base) and self.checks.disk_at_end is None
 
     def _too_few_slots(self) -> bool:
