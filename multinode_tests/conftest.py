@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+import torch
 
 from multinode_tests import etcd as etcd_module
 from multinode_tests import hosts
@@ -19,6 +20,7 @@ from multinode_tests.hosts import Host, Network
 from multinode_tests.jobs import SCRIPT, Job
 from multinode_tests.nemesis import Nemesis
 from multinode_tests.processes import WarmProcess
+from multinode_tests.scheduled import train_alone
 from tests.conftest import (  # noqa: F401
     pytest_configure,
     pytest_sessionfinish,
@@ -102,6 +104,12 @@ def unbroken(
         return shared / name
 
     return get
+
+
+@pytest.fixture(scope="session")
+def expected(tmp_path_factory: pytest.TempPathFactory) -> list[torch.Tensor]:
+    """The final parameters of scheduled_script.py under plain `python`."""
+    return train_alone(tmp_path_factory.mktemp("alone"))
 
 
 @pytest.fixture

@@ -13,22 +13,15 @@ import shutil
 import stat
 import subprocess
 import sys
-from collections.abc import Callable
-from pathlib import Path
-from typing import NamedTuple, TypeVar
 
 import psutil
 
 from multinode_tests.hosts import Network
 from multinode_tests.processes import Command, environment
+from multinode_tests.scheduled import SCRIPT, WAIT_S, Scheduler, documented
 from tests.support.waiting import wait_until
-from tests.support.warm import ROOT
 
-T = TypeVar("T")
 NODES = ("n1", "n2", "n3", "n4", "n5")
-SCRIPT = Path(__file__).with_name("scheduled_script.py")
-WAIT_S = 180.0
-"""Slurm looks at time limits every 30 s, and each start imports torch on every node."""
 PATH = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"], "/usr/sbin"])
 
 # A requeued job waits for `cred_expire`. One munged serves all hosts, because its socket is a file.
@@ -68,24 +61,7 @@ def why_not() -> str:
     return f"needs {', '.join(missing)}: run make test-slurm" if missing else ""
 
 
-def documented(pattern: str) -> str:
-    """Return the block of code in docs/slurm.md that begins with this pattern."""
-    found = re.search(rf"```\w*\n({pattern}.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)
-    assert found is not None, f"docs/slurm.md has no block that begins with {pattern}"
-    return found[1]
-
-
-class Step(NamedTuple):
-    """A line in the file `steps` of the training script."""
-
-    step: int
-    rank: int
-    world_size: int
-    host: str
-    pid: int
-
-
-class Slurm:
+class Slurm(Scheduler):
     """The cluster. The constructor returns when all nodes are idle.
 
     Attributes:
@@ -101,7 +77,7 @@ class Slurm:
         self.work = root / "work"
         self.work.mkdir()
         shutil.copy(SCRIPT, self.work / "train.py")
-        (self.work / "job.sh").write_text(documented("#!/bin/bash"))
+        (self.work / "job.sh").write_text(documented("slurm", "#!/bin/bash"))
         (root / "slurm.conf").write_text(_CONFIGURATION.format(root=root))
         (root / "gres.conf").write_text(f"Name=gpu File={root}/gpu0\n")
         (root / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # or slurmd would look
@@ -147,9 +123,6 @@ class Slurm:
         outputs = [f"\n--- {path.name}\n{path.read_text()}" for path in self.work.glob("*.out")]
         return "".join(outputs) + f"\n{self.steps()[-4:]}\n{self._controller.stderr[-3000:]}"
 
-    def wait_until(self, condition: Callable[[], T], what: str) -> T:
-        return wait_until(condition, what, self.seen, WAIT_S)
-
     # ------------------------------------------------------------ jobs
 
     def submit(self, line: str = "sbatch job.sh") -> str:
@@ -166,21 +139,6 @@ class Slurm:
         self.wait_until(lambda: self.job(job)["JobState"] not in going_on, f"job {job} ends")
         fields = self.job(job)
         return fields["JobState"], fields["ExitCode"], int(fields["Restarts"])
-
-    def steps(self) -> list[Step]:
-        path = self.work / "steps"
-        rows = map(str.split, path.read_text().split("\n")[:-1] if path.exists() else ())
-        return [Step(int(a), int(b), int(c), host, int(pid)) for a, b, c, host, pid in rows]
-
-    def wait_training(self, world_size: int) -> list[Step]:
-        """Wait for five further steps on this number of ranks, and return their lines."""
-        first = len(self.steps())
-
-        def new() -> list[Step]:
-            found = [line for line in self.steps()[first:] if line.world_size == world_size]
-            return found if len(found) >= 5 * world_size else []
-
-        return self.wait_until(new, f"the job trains on {world_size} ranks")
 
     def agent_on(self, host: str) -> psutil.Process:
         """Return the `resilient-run` that Slurm has started on this node."""

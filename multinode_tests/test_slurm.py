@@ -6,9 +6,7 @@ same script under plain `python`.
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 from collections.abc import Iterator
 
 import pytest
@@ -16,8 +14,8 @@ import torch
 
 from multinode_tests import hosts
 from multinode_tests.etcd import Etcd
-from multinode_tests.processes import environment
-from multinode_tests.slurm import SCRIPT, Slurm, documented, why_not
+from multinode_tests.scheduled import documented
+from multinode_tests.slurm import Slurm, why_not
 
 pytestmark = [
     pytest.mark.scheduler,
@@ -26,15 +24,6 @@ pytestmark = [
 ]
 COMPLETED = ("COMPLETED", "0:0")
 KINDS = pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
-
-
-@pytest.fixture(scope="module")
-def expected(tmp_path_factory: pytest.TempPathFactory) -> list[torch.Tensor]:
-    out = tmp_path_factory.mktemp("alone")
-    (out / "hurry").touch()
-    env = {**os.environ, **environment(), "OUT": str(out), "TMPDIR": str(out)}
-    subprocess.run([sys.executable, SCRIPT], env=env, check=True)
-    return torch.load(out / "final.pt", weights_only=True)
 
 
 @pytest.fixture
@@ -51,38 +40,25 @@ def start(slurm: Slurm, kind: str = "DDP", options: str = "") -> str:
     return job
 
 
-def assert_right(slurm: Slurm, expected: list[torch.Tensor]) -> None:
-    """Compare every bit, except with FSDP2, whose sums depend on the number of ranks."""
-    tolerance = 1e-5 if slurm.env.get("FSDP2") == "1" else 0
-    final = torch.load(slurm.work / "final.pt", weights_only=True)
-    torch.testing.assert_close(final, expected, rtol=0, atol=tolerance)
-
-
 def assert_completes(slurm: Slurm, job: str, expected: list[torch.Tensor], restarts: int = 0):
-    (slurm.work / "hurry").touch()
+    slurm.hurry()
     assert slurm.wait_ended(job) == (*COMPLETED, restarts), slurm.seen()
-    assert_right(slurm, expected)
-
-
-def assert_saved_the_newest_step(slurm: Slurm) -> None:
-    """The script writes its line before the commit, so the last line may not count."""
-    (newest, *_) = sorted((slurm.work / "checkpoints").glob("step-*"), reverse=True)
-    assert int(newest.name.removeprefix("step-")) >= slurm.steps()[-1].step, slurm.seen()
+    slurm.assert_parameters(expected, is_sharded=slurm.env.get("FSDP2") == "1")
 
 
 def wait_requeued(slurm: Slurm, job: str) -> None:
     slurm.wait_until(lambda: slurm.job(job)["JobState"] == "PENDING", "the job is requeued")
-    assert_saved_the_newest_step(slurm)
+    slurm.assert_saved_the_newest_step()
 
 
 @pytest.mark.slow
 def test_srun_needs_no_options_for_the_rendezvous(slurm, expected):
-    (slurm.work / "hurry").touch()
-    done = slurm.run(documented("srun"))
+    slurm.hurry()
+    done = slurm.run(documented("slurm", "srun"))
     assert done.returncode == 0 and "anyone who can connect" not in done.stderr, done.stderr
     assert {(line.host, line.world_size) for line in slurm.steps()} == {("n1", 4), ("n2", 4)}
     assert (slurm.work / ".resilient-secret").stat().st_mode & 0o777 == 0o600
-    assert_right(slurm, expected)
+    slurm.assert_parameters(expected)
 
 
 @pytest.mark.slow
@@ -128,7 +104,7 @@ def test_a_node_is_down_and_a_second_allocation_replaces_it(slurm, expected, kin
     job = start(slurm, kind)
     slurm.power_off("n3")
     slurm.wait_training(3)
-    second = slurm.submit(documented("RESILIENT_JOIN").replace("1234", job))
+    second = slurm.submit(documented("slurm", "RESILIENT_JOIN").replace("1234", job))
     assert {line.host for line in slurm.wait_training(4)} == {"n1", "n2", "n4", "n5"}
     assert_completes(slurm, job, expected)
     assert slurm.wait_ended(second) == (*COMPLETED, 0), slurm.seen()
@@ -167,7 +143,7 @@ def test_a_cancelled_job_saves_its_step_and_is_not_requeued(slurm):
     slurm.ask(f"scancel {job}")
     state, _, restarts = slurm.wait_ended(job)
     assert (state, restarts) == ("CANCELLED", 0), slurm.seen()
-    assert_saved_the_newest_step(slurm)
+    slurm.assert_saved_the_newest_step()
 
 
 @pytest.mark.slow
