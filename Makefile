@@ -34,7 +34,7 @@ BUNDLE        ?= build/gpu-bundle
 BUNDLE_PYTHON ?= 3.12
 BUNDLE_TAGS   := manylinux_2_28_x86_64 manylinux_2_17_x86_64 manylinux2014_x86_64 manylinux2010_x86_64
 
-.PHONY: help demo test test-fast test-all test-frameworks test-multinode test-slurm test-security test-gpu test-gpu-all gpu-venv test-gpu-bare gpu-bundle ci docs lint bench clean
+.PHONY: help demo test test-fast test-all test-frameworks test-multinode test-slurm test-kubernetes test-security test-gpu test-gpu-all gpu-venv test-gpu-bare gpu-bundle ci docs lint bench clean
 
 help:
 	@echo 'make demo               train on real data with two faults, and compare with a run without faults'
@@ -45,6 +45,7 @@ help:
 	@echo 'make test-frameworks    test Hugging Face Trainer, Accelerate and Lightning'
 	@echo 'make test-multinode     test several hosts with a real etcd (needs root for network namespaces)'
 	@echo 'make test-slurm         test on a real Slurm cluster (needs root, and installs Slurm with apt-get)'
+	@echo 'make test-kubernetes    test on a real Kubernetes (needs root, apt-get and micromamba)'
 	@echo 'make test-security      run the tests that verify the claims in docs/security.md'
 	@echo 'make test-gpu           test on GPUs, or on emulated ones if there are none (docs/gpu.md)'
 	@echo 'make test-gpu-all       do the same, including the slow tests'
@@ -88,6 +89,19 @@ test-slurm: $(VENV)/.dev
 	@test -x /usr/sbin/slurmctld -a -x /usr/sbin/slurmd || { apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
 	  apt-get -qq install --no-install-recommends slurmctld slurmd slurm-client munge iproute2 >/dev/null; }
 	$(BIN)/python -m pytest $(SLURM_TESTS) multinode_tests/test_slurm.py
+
+test-kubernetes: $(VENV)/.dev .venv-kubernetes/.programs
+	$(BIN)/python -m pytest multinode_tests/test_kubernetes.py
+
+# The packages that contain services are only unpacked, because apt-get would start the services.
+.venv-kubernetes/.programs:
+	@command -v micromamba >/dev/null || { echo 'Install micromamba, which gets Kubernetes from conda-forge.'; exit 1; }
+	micromamba create --quiet --yes --prefix $(abspath $(@D)) --override-channels --channel conda-forge \
+	  kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 coredns etcd
+	apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends crun iproute2 openssl >/dev/null
+	cd $(@D) && apt-get -qq -o APT::Sandbox::User=root download containerd containernetworking-plugins && \
+	  for package in *.deb; do dpkg --extract $$package . && rm $$package || exit 1; done
+	@touch $@
 
 test-security: $(VENV)/.dev
 	$(BIN)/python -m pytest -m 'security and not slow' tests
@@ -139,7 +153,7 @@ $(VENV)/.frameworks: $(VENV)/.dev
 test-all: lint
 	$(BIN)/python -m pytest $(XDIST_FLAGS) --timeout 1800 tests
 	$(BIN)/python -m pytest -n 3 --dist worksteal --timeout 1800 -m 'not scheduler' multinode_tests
-	@$(MAKE) --no-print-directory test-slurm test-frameworks test-gpu-all
+	@$(MAKE) --no-print-directory test-slurm test-kubernetes test-frameworks test-gpu-all
 
 # The site has an environment of its own, without torch: the API reference is made from the sources.
 # The variable hides a banner about the future of mkdocs.
@@ -168,5 +182,5 @@ bench: $(VENV)/.dev
 	$(BIN)/python bench/many_nodes.py
 
 clean:
-	rm -rf .venv .venv-torch-* .venv-frameworks .venv-gpu .venv-emulator .venv-docs build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf .venv .venv-torch-* .venv-frameworks .venv-gpu .venv-emulator .venv-docs .venv-kubernetes build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
