@@ -258,6 +258,7 @@ class Kubernetes(Scheduler):
         image = self.root / "image"
         digest = hashlib.sha256((image / "layer.tar").read_bytes()).hexdigest()
         env = {**environment(), "PATH": PATH, "TMPDIR": "/tmp", "OUT": f"/shared/{JOB}"}
+        env["PAUSE_S"] = "1"  # or the job would end before a pod that is cut off is replaced
         config = {
             "architecture": self.ask("dpkg --print-architecture"),
             "os": "linux",

@@ -26,7 +26,8 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 import resilient
 from tests.support.waiting import pause
 
-NUM_STEPS, GLOBAL_BATCH_SIZE, PAUSE_S = 200, 48, 0.25
+NUM_STEPS, GLOBAL_BATCH_SIZE = 200, 48
+PAUSE_S = float(os.environ.get("PAUSE_S", "0.25"))
 OUT = Path(os.environ["OUT"])
 IS_SHARDED = os.environ.get("FSDP2") == "1"
 

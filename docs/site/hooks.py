@@ -38,7 +38,7 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
 
 def page_of(path: str) -> str:
     """Return the source name of the page that shows a file of the repository."""
-    return "index.md" if path == "README.md" else f"{path.rpartition('.')[0].lower()}.md"
+    return "index.md" if path == "README.md" else f"{posixpath.splitext(path)[0].lower()}.md"
 
 
 def text_of(path: str) -> str:
@@ -47,4 +47,5 @@ def text_of(path: str) -> str:
     if path.endswith(".md"):
         text = re.sub(r"(?<=\]\()(?!docs/|https?:|#)", "../", text)  # as if it were in docs/
         return re.sub(r"(?<=\]\()docs/", "", text)
-    return f"# {path}\n\n````python\n{text}````\n"
+    language = {".py": "python", ".yaml": "yaml", ".yml": "yaml"}.get(Path(path).suffix, "text")
+    return f"# {path}\n\n````{language}\n{text}````\n"

@@ -7,7 +7,9 @@ use_directory_urls: false # links also work without a web server, but the search
 exclude_docs: |
   /site/*
   !/site/style.css
-not_in_nav: /resilient/
+not_in_nav: |
+  /resilient/
+  /examples/kubernetes/
 hooks:
   - hooks.py
 
@@ -29,6 +31,7 @@ nav:
       - Options: options.md
       - Several nodes: multi-node.md
       - Slurm: slurm.md
+      - Kubernetes: kubernetes.md
       - Fewer ranks: fewer-ranks.md
       - Monitoring: monitoring.md
       - Exit codes: exit-codes.md
