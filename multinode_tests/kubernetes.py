@@ -17,7 +17,6 @@ import secrets
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from multinode_tests.hosts import Network
@@ -94,7 +93,8 @@ apiVersion: v1
 kind: Config
 current-context: test
 contexts: [{{name: test, context: {{cluster: test, user: test}}}}]
-clusters: [{{name: test, cluster: {{server: "https://{address}:6443", insecure-skip-tls-verify: true}}}}]
+clusters:
+- {{name: test, cluster: {{server: "https://{address}:6443", insecure-skip-tls-verify: true}}}}
 users: [{{name: test, user: {{token: "{token}"}}}}]
 """
 _COREDNS = """\
@@ -330,7 +330,7 @@ class Kubernetes(Scheduler):
     # ------------------------------------------------------------ faults
 
     def make_room(self, num_pods: int) -> None:
-        """Give the node GPUs for this number of pods. The pods that run already are not affected."""
+        """Give the node GPUs for this number of pods. Running pods are not affected."""
         gpus = str(num_pods * GPUS_PER_POD)
         patch = json.dumps({"status": {"capacity": {"nvidia.com/gpu": gpus}}})
         self.ask(f"kubectl patch node kube --subresource=status --patch='{patch}'")
