@@ -34,7 +34,7 @@ BUNDLE        ?= build/gpu-bundle
 BUNDLE_PYTHON ?= 3.12
 BUNDLE_TAGS   := manylinux_2_28_x86_64 manylinux_2_17_x86_64 manylinux2014_x86_64 manylinux2010_x86_64
 
-.PHONY: help demo test test-fast test-all test-frameworks test-multinode test-slurm test-kubernetes test-security test-gpu test-gpu-all gpu-venv test-gpu-bare gpu-bundle ci docs lint bench clean
+.PHONY: help demo test test-fast test-all test-frameworks test-multinode test-slurm test-kubernetes test-ray test-security test-gpu test-gpu-all gpu-venv test-gpu-bare gpu-bundle ci docs lint bench clean
 
 help:
 	@echo 'make demo               train on real data with two faults, and compare with a run without faults'
@@ -46,6 +46,7 @@ help:
 	@echo 'make test-multinode     test several hosts with a real etcd (needs root for network namespaces)'
 	@echo 'make test-slurm         test on a real Slurm cluster (needs root, and installs Slurm with apt-get)'
 	@echo 'make test-kubernetes    test on a real Kubernetes (needs root, apt-get and micromamba)'
+	@echo 'make test-ray           test on a real Ray cluster (needs root)'
 	@echo 'make test-security      run the tests that verify the claims in docs/security.md'
 	@echo 'make test-gpu           test on GPUs, or on emulated ones if there are none (docs/gpu.md)'
 	@echo 'make test-gpu-all       do the same, including the slow tests'
@@ -103,6 +104,16 @@ test-kubernetes: $(VENV)/.dev .venv-kubernetes/.programs
 	  for package in *.deb; do dpkg --extract $$package . && rm $$package || exit 1; done
 	@touch $@
 
+# Ray has an environment of its own.
+test-ray: VENV := .venv$(SUFFIX)-ray
+test-ray:
+	@$(MAKE) --no-print-directory VENV=$(VENV) $(VENV)/.ray
+	$(VENV)/bin/python -m pytest multinode_tests/test_ray.py
+
+$(VENV)/.ray: $(VENV)/.dev
+	@$(PIP) -e '.[ray]'
+	@touch $@
+
 test-security: $(VENV)/.dev
 	$(BIN)/python -m pytest -m 'security and not slow' tests
 
@@ -153,7 +164,7 @@ $(VENV)/.frameworks: $(VENV)/.dev
 test-all: lint
 	$(BIN)/python -m pytest $(XDIST_FLAGS) --timeout 1800 tests
 	$(BIN)/python -m pytest -n 3 --dist worksteal --timeout 1800 -m 'not scheduler' multinode_tests
-	@$(MAKE) --no-print-directory test-slurm test-kubernetes test-frameworks test-gpu-all
+	@$(MAKE) --no-print-directory test-slurm test-kubernetes test-ray test-frameworks test-gpu-all
 
 # The site has an environment of its own, without torch: the API reference is made from the sources.
 # The variable hides a banner about the future of mkdocs.
@@ -182,5 +193,5 @@ bench: $(VENV)/.dev
 	$(BIN)/python bench/many_nodes.py
 
 clean:
-	rm -rf .venv .venv-torch-* .venv-frameworks .venv-gpu .venv-emulator .venv-docs .venv-kubernetes build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf .venv .venv-torch-* .venv-frameworks .venv-ray .venv-gpu .venv-emulator .venv-docs .venv-kubernetes build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +

@@ -38,7 +38,7 @@ SAMPLES = torch.utils.data.TensorDataset(inputs, inputs[:, :5].argmax(dim=1))
 @resilient.train(
     exact=not IS_SHARDED, parallel=resilient.Parallel(shard_data=True) if IS_SHARDED else None
 )
-def main(job: resilient.Job) -> None:
+def main(job: resilient.Job) -> int:
     torch.manual_seed(1)
     net = nn.Sequential(nn.Linear(20, 48), nn.Tanh(), nn.Linear(48, 5))
     model = fully_shard(net, mesh=job.data_mesh) if IS_SHARDED else DDP(net)
@@ -59,6 +59,8 @@ def main(job: resilient.Job) -> None:
     final = [value.full_tensor() if IS_SHARDED else value for value in net.state_dict().values()]
     if job.rank == 0:
         torch.save(final, OUT / "final.pt")
+    return job.step
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -8,6 +8,7 @@ two names, or `resilient.State`, is first used.
 
 from __future__ import annotations
 
+import importlib
 from typing import TYPE_CHECKING, Any
 
 from resilient.errors import (
@@ -17,6 +18,7 @@ from resilient.errors import (
     ConfigError,
     DeviceFault,
     Interrupted,
+    JobFailed,
     RendezvousClosed,
     RendezvousError,
     RendezvousTimeout,
@@ -26,6 +28,8 @@ from resilient.errors import (
 
 if TYPE_CHECKING:
     from resilient.control.mesh.parallel import Parallel
+    from resilient.launching.local import launch
+    from resilient.launching.on_ray import launch_on_ray
     from resilient.state.objects import State
     from resilient.training.job import Job
     from resilient.worker.train import train
@@ -38,6 +42,7 @@ __all__ = [
     "DeviceFault",
     "Interrupted",
     "Job",
+    "JobFailed",
     "Parallel",
     "RendezvousClosed",
     "RendezvousError",
@@ -45,8 +50,19 @@ __all__ = [
     "ResilientError",
     "StaleGeneration",
     "State",
+    "launch",
+    "launch_on_ray",
     "train",
 ]
+_MODULES = {
+    "Job": "resilient.training.job",
+    "Parallel": "resilient.control.mesh.parallel",
+    "State": "resilient.state.objects",
+    "launch": "resilient.launching.local",
+    "launch_on_ray": "resilient.launching.on_ray",
+    "train": "resilient.worker.train",
+}
+"""The module of each name that is imported when it is first used."""
 
 
 def __dir__() -> list[str]:
@@ -54,20 +70,6 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> Any:
-    if name == "train":
-        from resilient.worker.train import train
-
-        return train
-    if name == "Parallel":
-        from resilient.control.mesh.parallel import Parallel
-
-        return Parallel
-    if name == "State":
-        from resilient.state.objects import State
-
-        return State
-    if name == "Job":
-        from resilient.training.job import Job
-
-        return Job
+    if name in _MODULES:
+        return getattr(importlib.import_module(_MODULES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

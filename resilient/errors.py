@@ -7,6 +7,7 @@
     │   ├ RendezvousClosed
     │   └ StaleGeneration
     ├ DeviceFault                    another process or node takes the rank
+    ├ JobFailed                      the caller of `launch` looks at the exit code
     └ CheckpointError                another copy of the state is used
         ├ CheckpointMissing
         └ CheckpointCorrupt
@@ -63,6 +64,18 @@ class StaleGeneration(RendezvousError):
 
 class DeviceFault(ResilientError):
     """A GPU failed, or does not answer."""
+
+
+class JobFailed(ResilientError):
+    """A job that was launched from Python has failed, or was stopped.
+
+    Attributes:
+        exit_code: the exit code of `resilient-run`.
+    """
+
+    def __init__(self, message: str, exit_code: int = 1) -> None:
+        super().__init__(message)
+        self.exit_code = exit_code
 
 
 class CheckpointError(ResilientError):

@@ -32,6 +32,7 @@ nav:
       - Several nodes: multi-node.md
       - Slurm: slurm.md
       - Kubernetes: kubernetes.md
+      - Python and Ray: launch.md
       - Fewer ranks: fewer-ranks.md
       - Monitoring: monitoring.md
       - Exit codes: exit-codes.md

@@ -50,6 +50,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     if os.getpid() == 1:
         # The kernel drops a signal to process 1 that has no handler, and the imports take seconds.
         signal.signal(signal.SIGTERM, lambda signum, frame: os._exit(128 + signum))
+    if caller := os.environ.pop("RESILIENT_CALLER", ""):  # `resilient.launch` waits for this agent
+        zygote.die_with_parent(int(caller), signal.SIGTERM)
     _open_missing_streams()
     arguments = list(sys.argv[1:] if argv is None else argv)
     # Torch reads this when it is imported. Otherwise it prints pages of C++ stacks at each abort.

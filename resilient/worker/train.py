@@ -29,6 +29,7 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
 import torch
 
+from resilient import imports
 from resilient.check.records import read_trial
 from resilient.control import events as ev
 from resilient.control.mesh.layout import MeshLayout, choose
@@ -46,7 +47,6 @@ from resilient.devices import groups, nccl
 from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
-from resilient.imports import import_all, script_packages
 from resilient.ipc import startup, wire
 from resilient.ipc.node_memory import NodeMemory
 from resilient.ipc.page import Activity, Page
@@ -134,7 +134,7 @@ def train(
     @functools.wraps(fn)
     def main(*args: Any, **kwargs: Any) -> Any:
         calls.append(None)
-        script_packages.add(fn.__module__.partition(".")[0])
+        imports.script_packages.add(fn.__module__.partition(".")[0])
         if (trial := read_trial()) is not None:
             from resilient.worker import plain_job  # it imports the slow compiler of torch
 
@@ -540,7 +540,7 @@ class _Worker:
             elif isinstance(order, ev.ScanCheckpoints):
                 self._report_checkpoint()
             elif isinstance(order, wire.Import):
-                import_all(order.modules, stop=client.has_order)
+                imports.import_all(order.modules, stop=client.has_order)
                 if order.rehearsal and not self._has_entered and not client.has_order():
                     self._has_entered, exact = True, self._context.exact
                     state = functools.partial(_state, exact=exact, parallel=None)

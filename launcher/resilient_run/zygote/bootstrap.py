@@ -429,6 +429,7 @@ def _write_error_file(error: BaseException, *, at_import: bool) -> None:
         "type_name": f"{type(error).__module__}.{type(error).__qualname__}",
         "frame": imports.user_line(error),
         "at_import": at_import,
+        "pid": os.getpid(),
     }
     message = {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}
     with open(path, "w") as file:

@@ -1,0 +1,164 @@
+"""`resilient.launch`, called by programs that have no source file, as in a notebook."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+
+from resilient.launching.local import _arguments
+from tests.support.waiting import wait_until
+from tests.support.warm import ROOT
+
+Start = Callable[[str], "subprocess.Popen[str]"]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """Start a program with `python -c`. Its output goes to the file `output`."""
+    callers = []
+
+    def start(program: str) -> subprocess.Popen[str]:
+        path = os.pathsep.join([str(ROOT), str(ROOT / "launcher")])
+        with (tmp_path / "output").open("w") as output:
+            caller = subprocess.Popen(
+                [sys.executable, "-c", program],
+                cwd=tmp_path,
+                env={**os.environ, "PYTHONPATH": path, "TMPDIR": str(tmp_path)},
+                stdout=output,
+                stderr=output,
+                text=True,
+                start_new_session=True,
+            )
+        callers.append(caller)
+        return caller
+
+    yield start
+    for caller in callers:
+        if caller.poll() is None:
+            for process in psutil.Process(caller.pid).children():
+                process.kill()
+            caller.kill()
+        caller.wait()
+
+
+def output_of(caller: subprocess.Popen[str], tmp_path: Path) -> str:
+    code, output = caller.wait(), (tmp_path / "output").read_text()
+    assert code == 0 and not list(tmp_path.glob("resilient-call-*")), output
+    return output
+
+
+def test_the_program_of_the_page_returns_the_model_of_plain_torch(start: Start, tmp_path: Path):
+    program = re.findall(r"```python\n(.*?)```", (ROOT / "docs/launch.md").read_text(), re.S)[0]
+    output = output_of(start(f"{program}torch.save(net.state_dict(), 'net.pt')"), tmp_path)
+    assert "recovery 1: rank 0 died" in output, output
+    torch.manual_seed(0)
+    x, net = torch.randn(1024, 8), torch.nn.Linear(8, 1)
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
+    for batch in x.repeat(3, 1).split(32):
+        torch.nn.functional.mse_loss(net(batch), batch.sum(dim=1, keepdim=True)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    torch.testing.assert_close(torch.load(tmp_path / "net.pt", weights_only=True), net.state_dict())
+
+
+FAILING = """
+import os, threading, torch, resilient
+
+class BadSample(Exception):
+    pass
+
+def fail(rank):
+    if rank == 1:
+        {}
+    torch.distributed.barrier()
+
+@resilient.train
+def managed(job):
+    fail(job.rank)
+
+def unmodified():
+    torch.distributed.init_process_group("gloo")
+    fail(torch.distributed.get_rank())
+
+try:
+    resilient.launch({}, nproc=2)
+except BadSample as error:
+    assert "in fail" in str(error.__cause__)
+    print("raised", repr(error), error.__cause__.exit_code)
+except resilient.JobFailed as error:
+    print("raised JobFailed", error.exit_code, str(error).splitlines()[-1])
+except resilient.ConfigError as error:
+    print("raised ConfigError", error)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "call", "expected"),
+    [
+        ("raise BadSample(17)", "managed", r"BadSample\(17\) 1"),
+        ("raise BadSample(17)", "unmodified", r"BadSample\(17\) 1"),
+        ("raise BadSample(threading.Lock())", "managed", "JobFailed 1 .*BadSample: <unlocked"),
+        ("os.abort()", "managed", "JobFailed 1 .*SIGABRT"),
+        ("pass", "managed, spars=1", "ConfigError unknown option --spars; did you mean --spares"),
+        ("pass", "managed, 'too many'", r"ConfigError .*managed\(\) cannot be called"),
+        ("resilient.launch(print)", "managed", "ConfigError .*cannot launch another job"),
+    ],
+)
+def test_the_caller_gets_the_first_error(
+    start: Start, tmp_path: Path, statement: str, call: str, expected: str
+):
+    output = output_of(start(FAILING.format(statement, call)), tmp_path)
+    assert re.search(f"^raised {expected}", output, re.M), output
+
+
+ENDLESS = """
+import pathlib, torch, resilient
+
+@resilient.train
+def train(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters())
+    loader = job.loader(torch.ones(1000, 2), batch_size=1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(10**6):
+        for x in loader:
+            if job.step == 3:
+                pathlib.Path("trains").touch()
+            model(x).sum().backward()
+            optimizer.step()
+
+resilient.launch(train, nproc=2, checkpoint_dir="checkpoints")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
+def test_the_job_saves_its_step_and_ends_with_the_caller(start: Start, tmp_path: Path, signum: int):
+    caller, seen = start(ENDLESS), (tmp_path / "output").read_text
+    wait_until((tmp_path / "trains").exists, "the job trains", seen)
+    processes = psutil.Process(caller.pid).children(recursive=True)
+    os.killpg(caller.pid, signum)  # as a terminal and a notebook do it
+    assert caller.wait() == -signum
+    _, alive = psutil.wait_procs(processes, timeout=0 if signum == signal.SIGINT else 60)
+    assert not alive and list(tmp_path.glob("checkpoints/step-*")), seen()
+
+
+def test_keywords_become_options() -> None:
+    options = {
+        "max_restarts": 0,
+        "rehearse": True,
+        "tee": False,
+        "role": None,
+        "inject": ["a", "b"],
+    }
+    assert _arguments(options) == ["--max-restarts=0", "--rehearse", "--inject=a", "--inject=b"]
