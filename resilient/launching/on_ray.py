@@ -115,7 +115,8 @@ def _run_node(host: Any, call: tuple[Any, ...]) -> AgentEnd | None:
     """Run the agent of one node in a Ray task. Return None if the job has ended before."""
     import ray
 
-    may_begin = ray.get(host.begin.remote(ray.get_runtime_context().get_task_id()))
+    # In `ray.get`, a task lends its CPUs, and Ray would start a further agent on this node.
+    may_begin = host.begin.remote(ray.get_runtime_context().get_task_id()).future().result()
     return run_agent(*call) if may_begin else None
 
 
