@@ -340,6 +340,8 @@ UNPICKLES = {"load", "loads", "Unpickler", "_Unpickler"}
 UNPICKLES_OWN_DATA = {
     "resilient/data/workers.py": "batches, which this process's own data workers have pickled",
     "resilient/torch_private/data_loader.py": "the same",
+    "resilient/launching/__main__.py": "what the caller has written to its private directory",
+    "resilient/launching/local.py": "what the ranks of this node have written to that directory",
     "resilient/rendezvous/etcd/torchrun.py": "what torch has pickled in the same process",
 }
 
