@@ -295,15 +295,17 @@ def test_a_watch_that_is_being_made_moves_on_too(
 
 
 def test_a_watch_that_cannot_log_in_tries_the_next_endpoint(
-    server: etcd_server.EtcdCluster, key: bytes
+    server: etcd_server.EtcdCluster, client: EtcdAdmin, key: bytes
 ) -> None:
+    start = client.put(key, b"1", timeout_s=5)  # another test compacts the older revisions
     nobody = f"127.0.0.1:{etcd_server.free_port()}"
-    client = EtcdAdmin([nobody, server.endpoint], user="root", password="x")
-    client._current = 0
-    watching = Watching(client.watch(key, start_revision=1))
-    wait_until(lambda: watching.watch.endpoint_index == 1, "it has moved on by itself")
+    user = EtcdAdmin([nobody, server.endpoint], user="root", password="x")
+    user._current = 0
+    watching = Watching(user.watch(key, start_revision=start))
+    wait_until(lambda: watching.values == [b"1"], "it has moved on by itself")
+    assert watching.watch.endpoint_index == 1
     watching.end()
-    client.close()
+    user.close()
 
 
 def test_a_watch_goes_on_after_etcd_was_started_again(binary: str, key: bytes) -> None:
