@@ -742,7 +742,11 @@ def _leader_probed(state: NodeState, event: LeaderProbed, now_s: float) -> _Resu
 
 def _name_refused(state: NodeState, event: NameRefused, now_s: float) -> _Result:
     """Take the name of a dead agent at once, wait for the name of any other agent, and give up if
-    the other agent is alive."""
+    the other agent is alive.
+
+    The living agent may belong to this job, like a pod that Kubernetes has replaced too early. So
+    only this node ends, and a scheduler must not fail the job because of it.
+    """
     if event.is_dead:
         return _attempt(state, sent_s=now_s), [Register(evict=event.incarnation)], "evicts"
     taken = state.attempts.taken
@@ -752,10 +756,8 @@ def _name_refused(state: NodeState, event: NameRefused, now_s: float) -> _Result
     # answer proves nothing, because this machine may have been suspended since the request.
     is_renewed = state.attempts.sent_s > taken[1] + state.config.ttl_s + NAME_MARGIN_S
     if is_renewed and event.incarnation != state.incarnation:
-        advice = "give this job another --rdzv-id, or end the other job"
-        return _end(
-            state, End(f"{event.problem}, and it is alive: {advice}", Outcome.MISCONFIGURED)
-        )
+        advice = "end it first, or give this job another --rdzv-id if it is another job"
+        return _end(state, End(f"{event.problem}, and it is alive: {advice}", Outcome.NODE_LOST))
     state = _attempt(state, due_s=now_s + RETRY_S, taken=taken)
     return _say_once(
         state, f"{event.problem}; waiting until its lease ends, because it may be dead"

@@ -683,11 +683,11 @@ def refuse(agent: Agent, answer: n.NodeEvent, until_s: float) -> list[n.NodeEffe
     return effects
 
 
-def test_a_name_that_stays_taken_for_longer_than_a_lease_is_a_mistake() -> None:
+def test_a_name_that_stays_taken_for_longer_than_a_lease_ends_only_this_node() -> None:
     agent = newcomer()
     said, end = refuse(agent, n.NameRefused("taken", 7), 100.0)
     assert said == n.Say("taken; waiting until its lease ends, because it may be dead")
-    assert isinstance(end, n.End) and end.outcome is Outcome.MISCONFIGURED
+    assert isinstance(end, n.End) and end.outcome is Outcome.NODE_LOST
     assert agent.now_s == CONFIG.ttl_s + n.NAME_MARGIN_S + n.RETRY_S
 
 
