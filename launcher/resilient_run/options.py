@@ -27,6 +27,7 @@ from resilient.control.cluster.hang_detector import Limits
 from resilient.control.cluster.node import NodeConfig
 from resilient.control.model import Config
 from resilient.errors import ConfigError
+from resilient.ipc.endpoints import split_host_port
 from resilient.ipc.injections import KINDS
 from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options
@@ -197,7 +198,7 @@ def _writable(directory: str) -> str:
 def _address(text: str) -> tuple[str, int]:
     with contextlib.suppress(ValueError):
         host_port = text if ":" in text else f"{addresses.LOOPBACK}:{text}"
-        return addresses.split_host_port(host_port, -1)
+        return split_host_port(host_port, -1)
     raise ValueError("must be PORT or HOST:PORT, such as 8080 or 0.0.0.0:8080")
 
 

@@ -19,10 +19,10 @@ from typing import Any
 
 from resilient.control.model import Config
 from resilient.errors import ConfigError
+from resilient.ipc.endpoints import join_host_port, split_host_port
 from resilient.rendezvous.etcd import options as etcd_options
 from resilient.stderr import one_line, write
 from resilient.torch_private.elastic import parse_rendezvous_config
-from resilient_run.network.addresses import join_host_port, split_host_port
 
 DEFAULT_PORT = 29400  # the default of torchrun's backend c10d
 DEFAULT_MASTER_PORT = 29500  # the default of torchrun's backend static

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from resilient.errors import ConfigError, JobFailed
+from resilient.ipc.endpoints import join_host_port
 from resilient.launching.local import AgentEnd, run_agent
 from resilient.rendezvous.etcd.options import DEFAULT_TTL_S, parse_lease
 from resilient.rendezvous.tcp.server import Server
@@ -131,7 +132,7 @@ class _RendezvousHost:
         self._server = Server([address], 0, run_id, secret=secret.encode(), ttl_s=ttl_s)
         self._begun: set[str] = set()
         await self._server.start()
-        return f"{f'[{address}]' if ':' in address else address}:{self._server.port}"
+        return join_host_port(address, self._server.port)
 
     async def begin(self, task_id: str) -> bool:
         """Return whether this task may start an agent."""

@@ -16,31 +16,12 @@ from collections.abc import Iterable, Sequence
 import psutil
 
 from resilient.errors import ConfigError
+from resilient.ipc.endpoints import join_host_port, split_host_port
 
 LOOPBACK = "127.0.0.1"
 # Addresses for documentation (RFC 5737, RFC 3849). Nothing is sent there. The kernel only says
 # which local address it would use.
 _REMOTE = (("192.0.2.1", socket.AF_INET), ("2001:db8::1", socket.AF_INET6))
-
-
-def split_host_port(text: str, default_port: int) -> tuple[str, int]:
-    """Split "[::1]:80" into ("::1", 80). Raise ValueError if the text is invalid."""
-    host, port = text, str(default_port)
-    if text.startswith("["):
-        host, bracket, rest = text[1:].partition("]")
-        if not bracket or (rest and not rest.startswith(":")):
-            raise ValueError(text)
-        port = rest[1:] or port
-    elif text.count(":") == 1:
-        host, port = text.split(":")
-    if not host or not port.isdigit() or not 0 <= int(port) < 65536:
-        raise ValueError(text)
-    return host, int(port)
-
-
-def join_host_port(host: str, port: int) -> str:
-    """Return "host:port", with an IPv6 address in brackets."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def own_address(endpoints: Sequence[str], local_addr: str | None) -> str:

@@ -27,6 +27,7 @@ from typing import cast
 import msgspec
 
 from resilient.control.cluster.log import NodeArrived
+from resilient.ipc.endpoints import join_host_port, split_host_port
 from resilient.rendezvous.tcp.endpoint_probe import HungUp, WrongService
 from resilient.rendezvous.tcp.handshake import (
     ConnectionLimiter,
@@ -35,7 +36,7 @@ from resilient.rendezvous.tcp.handshake import (
     connect_to_job,
 )
 from resilient.rendezvous.tcp.protocol import within
-from resilient_run.network.addresses import join_host_port, listen, split_host_port
+from resilient_run.network.addresses import listen
 
 PING_S = 1.0
 """Seconds between two pings, and the time for an answer, unless the lease is long."""

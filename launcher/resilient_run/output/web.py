@@ -20,10 +20,10 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
+from resilient.ipc.endpoints import join_host_port, split_host_port
 from resilient.rendezvous.tcp.dns import as_address
 from resilient.report.live import Follower, page, page_data
 from resilient.report.summary import Summary
-from resilient_run.network.addresses import join_host_port, split_host_port
 from resilient_run.options import Options
 
 READ_EVERY_S = 1.0

@@ -23,6 +23,7 @@ from resilient.errors import (
     RendezvousTimeout,
     ResilientError,
 )
+from resilient.ipc.endpoints import join_host_port
 from resilient.ipc.wire import WireError
 from resilient.rendezvous import (
     DEFAULT_TIMEOUT_S,
@@ -148,7 +149,7 @@ class ServedRendezvous(StoreClient):
 
     @property
     def endpoint(self) -> str:
-        return f"[{self._host}]:{self._port}" if ":" in self._host else f"{self._host}:{self._port}"
+        return join_host_port(self._host, self._port)
 
     async def close(self) -> None:
         self._fail(self._timed_out("this agent has closed the connection"))

@@ -12,14 +12,13 @@ import sys
 import pytest
 
 from resilient.errors import ConfigError
+from resilient.ipc.endpoints import join_host_port, split_host_port
 from resilient_run.network import addresses
 from resilient_run.network.addresses import (
     interface_of,
-    join_host_port,
     listen,
     own_address,
     parse_port_range,
-    split_host_port,
 )
 from tests.support.warm import ROOT
 
