@@ -34,7 +34,7 @@ BUNDLE        ?= build/gpu-bundle
 BUNDLE_PYTHON ?= 3.12
 BUNDLE_TAGS   := manylinux_2_28_x86_64 manylinux_2_17_x86_64 manylinux2014_x86_64 manylinux2010_x86_64
 
-.PHONY: help demo test test-fast test-all test-frameworks test-multinode test-slurm test-kubernetes test-ray test-security test-gpu test-gpu-all gpu-venv test-gpu-bare gpu-bundle ci docs lint bench clean
+.PHONY: help demo test test-fast test-all test-frameworks test-multinode test-slurm test-kubernetes test-ray test-security test-gpu test-gpu-all gpu-venv test-gpu-bare gpu-bundle ci docs lint bench bench-ray clean
 
 help:
 	@echo 'make demo               train on real data with two faults, and compare with a run without faults'
@@ -53,6 +53,7 @@ help:
 	@echo 'make test-gpu-bare      test on GPUs with PYTHON and its torch, after make gpu-bundle'
 	@echo 'make docs               build the documentation site in build/site'
 	@echo 'make bench              run the main benchmarks of docs/benchmarks.md'
+	@echo 'make bench-ray          compare a recovery with that of Ray Train (needs root)'
 	@echo 'make clean              remove everything that these targets have created'
 
 $(VENV)/.run: pyproject.toml constraints.txt
@@ -105,13 +106,17 @@ test-kubernetes: $(VENV)/.dev .venv-kubernetes/.programs
 	@touch $@
 
 # Ray has an environment of its own.
-test-ray: VENV := .venv$(SUFFIX)-ray
+test-ray bench-ray: VENV := .venv$(SUFFIX)-ray
 test-ray:
 	@$(MAKE) --no-print-directory VENV=$(VENV) $(VENV)/.ray
 	$(VENV)/bin/python -m pytest multinode_tests/test_ray.py
 
+bench-ray:
+	@$(MAKE) --no-print-directory VENV=$(VENV) $(VENV)/.ray
+	$(VENV)/bin/python bench/ray_train.py
+
 $(VENV)/.ray: $(VENV)/.dev
-	@$(PIP) -e '.[ray]'
+	@$(PIP) -e '.[ray]' 'ray[train]'
 	@touch $@
 
 test-security: $(VENV)/.dev

@@ -57,12 +57,12 @@ class Ray(Scheduler):
         self.wait_until(lambda: started in node.stdout or not node.is_running, f"{name} starts")
         assert node.is_running, node.seen()
 
-    def drive(self, program: str, name: str = "driver") -> Command:
+    def drive(self, program: str, *args: str) -> Command:
         """Start this Python program on the head node."""
-        (self.work / f"{name}.py").write_text(program)
-        command = (sys.executable, "-u", f"{name}.py")
+        (self.work / "driver.py").write_text(program)
+        command = (sys.executable, "-u", "driver.py", *args)
         self._commands.append(
-            Command(self.net.hosts["head"], name, command, self.work, env=self.env)
+            Command(self.net.hosts["head"], "driver", command, self.work, env=self.env)
         )
         return self._commands[-1]
 
