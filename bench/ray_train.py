@@ -5,9 +5,9 @@ the benchmark needs root. Two nodes train with one rank each, and the third one 
 1 gets SIGKILL. Later all processes of its node do.
 
 The time runs from the kill to the end of the next step. It includes this step, but no repeated
-ones. So Ray Train has its best case: a checkpoint of the last step in the page cache, and a free
-node. `resilient` continues on one rank after the loss of a node, so the time until the next step
-on two ranks is shown as well.
+ones. This favours Ray Train, which goes back to a checkpoint of the first step on the local disk.
+`resilient` continues on one rank after the loss of a node, so the time until the next step on two
+ranks is shown as well.
 """
 
 from __future__ import annotations
