@@ -338,24 +338,21 @@ def test_a_fifo_in_the_place_of_random_numbers_does_not_block_a_recovery(tmp_pat
 
 UNPICKLES = {"load", "loads", "Unpickler", "_Unpickler"}
 UNPICKLES_OWN_DATA = {
-    "resilient/data/workers.py": "batches, which this process's own data workers have pickled",
-    "resilient/torch_private/data_loader.py": "the same",
-    "resilient/launching/__main__.py": "what the caller has written to its private directory",
-    "resilient/launching/local.py": "what the ranks of this node have written to that directory",
-    "resilient/rendezvous/etcd/torchrun.py": "what torch has pickled in the same process",
+    "resilient/data/workers.py": 1,  # batches, which this process's own data workers have pickled
+    "resilient/launching/__main__.py": 1,  # what the caller has written to its private directory
+    "resilient/launching/local.py": 2,  # what the ranks of this node have written to that directory
+    "resilient/rendezvous/etcd/torchrun.py": 1,  # what torch has pickled in the same process
 }
+"""The number of places in each file that may unpickle. A further one fails the test."""
 
 
 def test_nothing_in_the_product_unpickles_files():
     """A name is enough to fail, called or not: it could be called under another name."""
-    found = set()
     for directory in ("resilient", "launcher"):
         for path in sorted((ROOT / directory).rglob("*.py")):
-            name = str(path.relative_to(ROOT))
-            for node in ast.walk(ast.parse(path.read_text())):
-                if (what := _unpickles(node)) and name not in UNPICKLES_OWN_DATA:
-                    found.add(f"{name}:{node.lineno}: {what}")
-    assert not found
+            name, nodes = str(path.relative_to(ROOT)), ast.walk(ast.parse(path.read_text()))
+            found = [f"{node.lineno}: {what}" for node in nodes if (what := _unpickles(node))]
+            assert len(found) == UNPICKLES_OWN_DATA.get(name, 0), (name, found)
 
 
 def _unpickles(node: ast.AST) -> str:
