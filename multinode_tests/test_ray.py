@@ -58,6 +58,8 @@ def assert_completes(ray: Ray, driver: Command, expected: list[torch.Tensor], al
     assert driver.wait(WAIT_S) == 0, driver.seen()
     assert "result: 200\n" in driver.stdout and f"alive: {alive}\n" in driver.stdout, driver.seen()
     ray.assert_parameters(expected, is_sharded=ray.env["FSDP2"] == "1")
+    steps = [line.step for line in ray.steps() if line.rank == 0]
+    assert steps.count(0) == 1, "the training began again"
 
 
 def test_a_rank_is_killed(ray, expected):
@@ -88,7 +90,6 @@ def test_a_job_without_room_for_all_nodes_is_stopped_and_continues(ray, expected
     assert driver.wait(WAIT_S) != 0 and "KeyboardInterrupt" in driver.stderr, driver.seen()
     ray.assert_saved_the_newest_step()
     assert_completes(ray, start(ray, num_nodes=3), expected, [True] * 4)
-    assert [line.step for line in ray.steps() if line.rank == 0].count(0) == 1
 
 
 FAILING = """
