@@ -12,6 +12,7 @@ import re
 import statistics
 from collections.abc import Mapping
 from dataclasses import asdict, replace
+from itertools import pairwise
 from typing import NamedTuple
 
 from resilient.control.model import FaultKind
@@ -106,8 +107,11 @@ def _plan(arguments: argparse.Namespace) -> int:
         raise ConfigError(f"--replica-nodes {job.replica_nodes} must divide the {job.nodes} nodes")
     results = {name: forecast(job, is_resilient=its) for name, its in _LAUNCHERS.items()}
     ours = results["resilient"]
+    # With fewer than MIN nodes, the job must wait for a repair, and not end after ten minutes.
+    wait_s = max(600, round(3 * job.repair))
     options = (
         f"--nnodes {ours.min_nodes}:{job.nodes} --nproc-per-node {job.gpus_per_node} "
+        f"--rdzv-conf join_timeout={wait_s} "
         f"--checkpoint-dir checkpoints --checkpoint-every {ours.interval_steps}"
     )
     if arguments.plot:
@@ -172,11 +176,10 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
             "this journal has no duration of a step: give that of the leading node, from a job "
             "with @resilient.train that has trained for a while"
         )
-    nodes = summary.journal.header.config.max_nodes
-    most_ranks = max(generation.world_size for generation in summary.generations)
+    largest = max(summary.generations, key=lambda generation: generation.world_size)
     values = {
-        "nodes": _Value(nodes, "journal"),
-        "gpus_per_node": _Value(math.ceil(most_ranks / nodes), "journal"),
+        "nodes": _Value(largest.num_nodes, "journal"),
+        "gpus_per_node": _Value(math.ceil(largest.world_size / largest.num_nodes), "journal"),
         "step": _Value(step_s, "journal"),
     }
     # A recovery ends with its first step, which is not lost.
@@ -191,7 +194,8 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
         origin = "assumption: the start-up time of the journal plus a recovery"
         values["restart"] = _Value(summary.startup_s + recovery_s, origin)
     causes = [recovery.causes[0] for recovery in summary.recoveries]
-    node_time_s = nodes * (summary.training_s - summary.lost_s + len(lost_s) * step_s)
+    trained_s = summary.training_s - summary.lost_s + len(lost_s) * step_s
+    node_time_s = _mean_nodes(summary) * trained_s
     fewest, most = poisson_interval(len(causes))
     longest = _time_text(node_time_s / fewest) if fewest else "any time"
     seen = f"{counted(len(causes), 'fault')} (95 %: {_time_text(node_time_s / most)} to {longest})"
@@ -202,6 +206,15 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
     values["node_mttf"] = _Value(node_time_s / len(causes), f"journal: {seen}")
     values["node_losses"] = _Value(min(1.0, num_lost / len(causes)), "journal")
     return values
+
+
+def _mean_nodes(summary: Summary) -> float:
+    """Return the number of nodes of a job, as a mean over its training time."""
+    first, last = summary.generations[0], summary.generations[-1]
+    node_time_s = last.num_nodes * (first.began_s + summary.training_s - last.began_s)
+    for generation, following in pairwise(summary.generations):
+        node_time_s += generation.num_nodes * (following.began_s - generation.began_s)
+    return node_time_s / summary.training_s
 
 
 def poisson_interval(count: int) -> tuple[float, float]:

@@ -141,6 +141,7 @@ class Generation:
     number: int
     world_size: int
     began_s: float
+    num_nodes: int
 
 
 @dataclass(frozen=True)
@@ -422,7 +423,7 @@ class Summarizer:
 
     def _note_generation(self, plan: Plan, now_s: float) -> None:
         self.plan, self.generation, self.world_size = plan, plan.generation, plan.world_size
-        entered = Generation(self.generation, self.world_size, now_s)
+        entered = Generation(self.generation, self.world_size, now_s, plan.num_nodes)
         self.generations.setdefault(self.generation, entered)
 
     def _advance(self, event: ev.Message, record: Record) -> None:

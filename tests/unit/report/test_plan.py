@@ -152,9 +152,9 @@ def test_the_interval_of_a_count_is_that_of_the_chi_squared_distribution(count):
 # ---------------------------------------------------------------- the command
 
 
-def journal_with(num_kills: int, directory: Path) -> Path:
+def journal_with(num_kills: int, directory: Path, **config: int) -> Path:
     """Write a job with steps of 2 s. Each kill costs 3 s, and comes after 100 s of training."""
-    job = Job(directory / "journal.jsonl")
+    job = Job(directory / "journal.jsonl", **config)
     job.start()
     job.feed(2.0, ev.PaceMeasured(2.0))
     for number in range(1, num_kills + 1):
@@ -167,8 +167,9 @@ def journal_with(num_kills: int, directory: Path) -> Path:
     return job.path
 
 
-def test_a_journal_gives_the_times_and_with_enough_faults_the_rate(plan, tmp_path):
-    inputs = plan(str(journal_with(10, tmp_path)))["inputs"]
+@pytest.mark.parametrize("max_nodes", [1, 64])
+def test_a_journal_gives_the_times_and_with_enough_faults_the_rate(plan, tmp_path, max_nodes):
+    inputs = plan(str(journal_with(10, tmp_path, max_nodes=max_nodes, last_call_s=0)))["inputs"]
     measured = {
         name: its["value"] for name, its in inputs.items() if its["origin"][:7] == "journal"
     }
