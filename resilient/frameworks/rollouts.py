@@ -36,11 +36,16 @@ class Rollouts(Replicated):
     """The rollouts of a trainer, and its position in them.
 
     Raises:
-        ConfigError: the trainer uses an option that is not supported.
+        ConfigError: the trainer or one of its options is not supported.
     """
 
     def __init__(self, job: Loop, trainer: Any) -> None:
-        args = trainer.args
+        args, kinds = trainer.args, [kind.__name__ for kind in type(trainer).__mro__]
+        if "GRPOTrainer" not in kinds and "RLOOTrainer" not in kinds:
+            raise ConfigError(
+                f"job.adapt() does not support {kinds[0]}: of the trainers that generate their "
+                "data, it supports GRPOTrainer and RLOOTrainer"
+            )
         if args.use_vllm:
             raise ConfigError("job.adapt() does not support use_vllm=True: remove it")
         if is_stream(trainer.train_dataset):

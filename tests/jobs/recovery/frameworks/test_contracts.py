@@ -70,6 +70,9 @@ def check_trl(out: str) -> None:
     def main(job: resilient.Job) -> None:
         trainer = trainer_of_transformers(out)  # a real one would need vLLM, and so a GPU
         trainer._buffered_inputs, trainer.args.use_vllm = None, True
+        with pytest.raises(resilient.ConfigError, match="does not support Trainer: of the"):
+            job.adapt(trainer)
+        trainer.__class__ = trl.GRPOTrainer
         with pytest.raises(resilient.ConfigError, match="does not support use_vllm"):
             job.adapt(trainer)
 
