@@ -140,6 +140,7 @@ class Protected:
         self._scalers_seen: list[Any] = []
         self.must_compare = False
         self.local_group: int | None = None
+        self._old_group: int | None = None  # see `RankOptions`
         self._unused: rank_shards.UnusedStates | None = None
         self._writes = False  # this rank writes its shard of each checkpoint
         self._publishes = False  # this rank publishes the complete checkpoints
@@ -294,9 +295,8 @@ class Protected:
         if checkpoints is not None:
             intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
         wishes = self._wants_to_rebalance, self.verify_every
-        return RankOptions(
-            node, *intervals, *wishes, self._is_young, needs_first_weights, self.local_group
-        )
+        groups = self.local_group, self._old_group
+        return RankOptions(node, *intervals, *wishes, self._is_young, needs_first_weights, *groups)
 
     def release(self) -> None:
         """Release the user's objects at the end of a generation. The state of the last commit is
@@ -491,7 +491,7 @@ class Protected:
     def _adopt(self, registry: ProtectedObjects, placement: Placement, step: int) -> None:
         """Begin to watch the objects, which now have the state of the resume point."""
         self._give_up()
-        self.placement = placement
+        self.placement, self._old_group = placement, self.local_group
         self._registry = registry
         self._keep_names()
         registry.begin_scales()

@@ -33,7 +33,7 @@ from resilient.state.parts import MIN_ID_OF_TABLES, Placement, placement_of, sha
 from resilient.state.rank_state import RankState, num_sections_in, record_of
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import assemble
-from resilient.state.routes import Offer, choose_offers, inherit, rounds_of
+from resilient.state.routes import Offer, choose_offers, inherit, rounds_in_groups, rounds_of
 from resilient.state.sharding import exchange, shards_in
 from resilient.state.snapshot import NAMES, PLACEMENT_KEY, RANK, StateSnapshot
 from resilient.state.transfer import Link, Memory, copy_parts, new_memory
@@ -48,6 +48,7 @@ class RankOptions(NamedTuple):
         is_young: the job has begun at step 0, and has no memory checkpoint yet.
         needs_first_weights: a set-up has needed the weights that DDP broadcasts.
         local_group: see `Protected`.
+        old_group: the `local_group` in which this process has made its own part.
     """
 
     node: int
@@ -58,6 +59,7 @@ class RankOptions(NamedTuple):
     is_young: bool
     needs_first_weights: bool
     local_group: int | None
+    old_group: int | None
 
 
 class _Report(msgspec.Struct, frozen=True, array_like=True):
@@ -164,8 +166,7 @@ class Restoration:
 
     @property
     def _nodes(self) -> list[int]:
-        """The node or the group of each rank. A rank prefers to receive from its own."""
-        return [its.node if its.local_group is None else its.local_group for its in self.options]
+        return [its.node for its in self.options]
 
     @property
     def _is_new_mesh(self) -> bool:
@@ -273,8 +274,12 @@ class Restoration:
         offer = chosen[wanted[self._rank]].get(self._rank)
         # If this rank sends its own part, the new parameters may still have the same memory.
         sends_own = any(chosen[shard][self._rank].is_own for shard in parts)
-        holders = {shard: list(by_rank) for shard, by_rank in chosen.items()}
-        part = self._copy(parts, holders, wanted, new_memory if sends_own else memory_for)
+        memory = new_memory if sends_own else memory_for
+        if self.options[0].local_group is not None and not self._old_id:
+            part = self._copy_in_groups(parts.get(0), chosen[0], memory)
+        else:
+            holders = {shard: list(by_rank) for shard, by_rank in chosen.items()}
+            part = self._copy(parts, holders, wanted, memory)
         if sends_own and not (offer and offer.is_own):
             give_up_own()
             parts.clear()
@@ -323,6 +328,24 @@ class Restoration:
         if rounds:
             self._link.confirm()
         return parts[wanted[self._rank]]
+
+    def _copy_in_groups(
+        self, part: StateSnapshot | None, offers: Mapping[int, Offer], memory: Memory
+    ) -> StateSnapshot:
+        """Do the work of `_copy` with DiLoCo, where the optimizer state differs between groups."""
+        # A checkpoint on disk is the same for all ranks, and one in memory for those of a node.
+        origins = {
+            rank: (its.generation, self.options[rank].old_group) if its.is_own else None
+            for rank, its in offers.items()
+        }
+        groups = [its.local_group or 0 for its in self.options]
+        for routes in rounds_in_groups(origins, groups):
+            parts = dict.fromkeys(range(len(routes)), part) if part else {}
+            received = copy_parts(parts, dict(enumerate(routes)), self._link, memory, self._nodes)
+            part = next(iter(received.values()), part)
+        self._link.confirm()
+        assert part is not None
+        return part
 
     # ------------------------------------------------------------ loading
 

@@ -120,3 +120,31 @@ def rounds_of(
         rounds.append(routes)
         lacking = {shard: ranks for shard, ranks in lacking.items() if ranks}
     return rounds
+
+
+def rounds_in_groups(origins: Mapping[int, object], groups: Sequence[int]) -> list[list[Route]]:
+    """Return the routes that give all ranks of a group the same state, for two rounds.
+
+    The states of different groups must not be mixed. So a group takes that of its first holder. If
+    it has none, its first rank gets the state of one other group in the first round. This is the
+    only copy between groups.
+
+    Args:
+        origins: for each rank that has the state, a value that is equal if the states are equal.
+        groups: the group of each rank.
+    """
+    members: dict[int, list[int]] = {}
+    for rank, group in enumerate(groups):
+        members.setdefault(group, []).append(rank)
+    donors, newcomers, within = [], [], []
+    for ranks in members.values():
+        if holders := [rank for rank in ranks if rank in origins]:
+            senders = [rank for rank in holders if origins[rank] == origins[holders[0]]]
+            donors.append(holders[0])
+        else:
+            senders = ranks[:1]
+            newcomers.append(ranks[0])
+        within.append(Route(senders, [rank for rank in ranks if rank not in senders]))
+    between = [Route([donor], newcomers[i :: len(donors)]) for i, donor in enumerate(donors)]
+    rounds = ([its for its in routes if its.receivers] for routes in (between, within))
+    return [routes for routes in rounds if routes]

@@ -40,8 +40,8 @@ class DiLoCo:
     """The options of `@resilient.train(diloco=...)`, for nodes that are joined by slow links.
 
     Attributes:
-        inner_steps: number of optimizer steps of the script in one round. The last round of an
-            epoch may be shorter. `job.step` and all options in steps count the rounds.
+        inner_steps: number of global batches, and so of optimizer steps, in one round. The last
+            round of an epoch may be shorter. `job.step` and all options in steps count the rounds.
         lr, momentum: of the outer optimizer, which is SGD with Nesterov momentum. The defaults are
             those of arXiv 2311.08105. `lr=1, momentum=0` gives LocalSGD.
         group_size: the largest number of ranks of a node that train together with DDP. None means
@@ -79,6 +79,7 @@ class Rounds:
     def __init__(self, options: DiLoCo, protected: Protected) -> None:
         self._options, self._protected = options, protected
         self.num_batches, self.has_stepped, self.is_over = 0, False, False
+        self._error: RuntimeError | None = None
         node, rank = int(os.environ.get("GROUP_RANK", "0")), dist.get_rank()
         ranks = [other for other, its in enumerate(gather_words([node], None)) if its == [node]]
         size = options.group_size or len(ranks)
@@ -102,9 +103,6 @@ class Rounds:
     def begin_batch(self) -> None:
         self.num_batches, self.has_stepped = self.num_batches + 1, False
 
-    def note_step(self, *_: Any) -> None:
-        self.has_stepped = True
-
     @property
     def is_due(self) -> bool:
         """Whether the round has all its batches. The optimizer steps are not counted, because a
@@ -119,12 +117,26 @@ class Rounds:
                 "out a batch, and job.every() for work between two rounds"
             )
 
-    @torch.no_grad()
     def end(self) -> None:
         """End the round in progress. All ranks have the same parameters then.
 
         Collective. Each rank has the same weight, so a group counts for its number of ranks.
+
+        Raises:
+            RuntimeError: the exchange has failed, in this call or in an earlier one. It cannot be
+                repeated, because it has changed some of the parameters.
         """
+        if self._error is not None:
+            raise self._error
+        try:
+            self._exchange()
+        except RuntimeError as error:  # it is lost if a `break` has ended the round
+            self._error = error
+            raise
+        self.num_batches, self.is_over = 0, True
+
+    @torch.no_grad()
+    def _exchange(self) -> None:
         params = self._outer.param_groups[0]["params"]
         before = self._protected.committed_parameters()
         inner_gradients = [param.grad for param in params]
@@ -143,7 +155,6 @@ class Rounds:
             self._protected.progress()
         for param, gradient in zip(params, inner_gradients, strict=True):
             param.grad = gradient
-        self.num_batches, self.is_over = 0, True
 
 
 def _buckets(params: list[Tensor]) -> Iterator[list[Tensor]]:

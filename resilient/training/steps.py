@@ -272,14 +272,19 @@ class Steps:
             if self.rounds is None:
                 self._hooks.append(optimizer.register_step_pre_hook(self._before_optimizer))
             else:
-                self._hooks.append(optimizer.register_step_post_hook(self.rounds.note_step))
+                self._hooks.append(optimizer.register_step_post_hook(self._after_inner_step))
+
+    def _after_inner_step(self, optimizer: Optimizer, *_: Any) -> None:
+        assert self.rounds is not None
+        self.rounds.has_stepped = True
+        self.gradients.flush(optimizer)
 
     def begin(self, step: int) -> None:
         """Begin to train, because the state of this step is restored."""
         self._context.step = step
         self._context.page.set_step(step)
         self.votes.in_each_step |= self._protected.needs_votes
-        if self.votes.in_each_step or self._context.exact:
+        if (self.votes.in_each_step or self._context.exact) and self.rounds is None:
             self._watch_scalers()
         if not self.gradients.are_watched and self._generation_context.world_size > 1:
             self._hook_foreign_exchange()

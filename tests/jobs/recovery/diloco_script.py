@@ -1,7 +1,8 @@
 """A script with DiLoCo, and the same training without `resilient`.
 
-Each rank appends a line for each batch to OUT/batches-PID.txt: GENERATION ROUND EPOCH SAMPLES. In
-the end, it saves its parameters to OUT/final-RANK.pt.
+Each rank appends a line for each batch to OUT/batches-PID.txt: GENERATION ROUND EPOCH SAMPLES. It
+saves the moments with which a generation begins to OUT/restored-RANK.pt, and its last parameters to
+OUT/final-RANK.pt.
 """
 
 from __future__ import annotations
@@ -119,6 +120,8 @@ def main(job: resilient.Job, args: argparse.Namespace) -> None:
     optimizer, scheduler = make_optimizer(model)
     loader = job.loader(SAMPLES, BATCH_SIZE, shuffle=True)
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
+    moments = [[its["exp_avg"], its["exp_avg_sq"]] for its in optimizer.state.values()]
+    torch.save(moments, args.out / f"restored-{job.rank}.pt")
     if args.mistake == "late-init":
         nn.init.zeros_(net[0].weight)
     log = (args.out / f"batches-{os.getpid()}.txt").open("a", buffering=1)

@@ -42,6 +42,12 @@ def batches(run: Run) -> list[list[int]]:
     return [list(map(int, line.split())) for line in lines]
 
 
+def moments(run: Run, rank: int) -> list[list[float]]:
+    """Return the state of Adam with which a rank has begun the last generation."""
+    found = torch.load(run.out / f"restored-{rank}.pt", "cpu")
+    return [tensor.flatten().tolist() for pair in found for tensor in pair]
+
+
 def assert_each_sample_once(*runs: Run) -> None:
     """Count the samples of the last attempt at each round."""
     lines = [
@@ -99,10 +105,18 @@ def test_another_group_notices_a_fault_within_one_inner_step(launch):
 
 
 @pytest.mark.slow
+def test_a_lost_group_gets_the_whole_optimizer_state_of_one_other_group(launch):
+    """The moments of two groups do not fit together, and can make the updates huge."""
+    run = train(launch, "--group-size 1 --kill 2 0 6", num_ranks=3)
+    assert moments(run, 2) == moments(run, 0) != moments(run, 1)
+
+
+@pytest.mark.slow
 def test_fewer_ranks_share_the_same_rounds(launch):
     run = train(launch, "--group-size 2 --kill 1 0 6", "--replace=no")
     assert_each_sample_once(run)
     assert max(its[1] for its in batches(run)) == 5
+    assert moments(run, 0) == moments(run, 1) != [], "ranks of two groups now train together"
     torch.testing.assert_close(final_state(run.out, 2), final_state(run.out), rtol=0, atol=0)
 
 

@@ -85,3 +85,14 @@ def test_the_ranks_choose_the_parts_that_belong_together(offers, chosen) -> None
 )
 def test_a_process_keeps_its_shard_on_another_number_of_ranks(had, num_shards, shards) -> None:
     assert routes.inherit(had, num_shards) == shards
+
+
+def test_a_new_group_gets_the_state_of_one_other_group_once() -> None:
+    origins = {rank: rank // 3 for rank in range(6)}
+    rounds = routes.rounds_in_groups(origins, [rank // 3 for rank in range(12)])
+    assert rounds == [[([0], [6]), ([3], [9])], [([6], [7, 8]), ([9], [10, 11])]]
+
+
+def test_a_group_of_ranks_from_different_groups_takes_the_state_of_its_first_holder() -> None:
+    rounds = routes.rounds_in_groups({1: "a", 2: "b", 3: "a", 4: "b"}, [0, 0, 0, 0, 4])
+    assert rounds == [[([1, 3], [0, 2])]]
