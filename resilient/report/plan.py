@@ -10,7 +10,7 @@ import json
 import math
 import re
 import statistics
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from itertools import pairwise
 from typing import NamedTuple
@@ -20,7 +20,7 @@ from resilient.errors import ConfigError
 from resilient.report.cost_model import Forecast, Inputs, forecast
 from resilient.report.journal import find_journal, read_journal
 from resilient.report.plot import drawing
-from resilient.report.summary import Summary, summarize
+from resilient.report.summary import Generation, Summary, summarize
 from resilient.report.text import counted
 
 MIN_FAULTS = 10
@@ -195,7 +195,7 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
         values["restart"] = _Value(summary.startup_s + recovery_s, origin)
     causes = [recovery.causes[0] for recovery in summary.recoveries]
     trained_s = summary.training_s - summary.lost_s + len(lost_s) * step_s
-    node_time_s = _mean_nodes(summary) * trained_s
+    node_time_s = _mean_nodes(summary.generations, summary.training_s) * trained_s
     fewest, most = poisson_interval(len(causes))
     longest = _time_text(node_time_s / fewest) if fewest else "any time"
     seen = f"{counted(len(causes), 'fault')} (95 %: {_time_text(node_time_s / most)} to {longest})"
@@ -208,13 +208,13 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
     return values
 
 
-def _mean_nodes(summary: Summary) -> float:
+def _mean_nodes(generations: Sequence[Generation], training_s: float) -> float:
     """Return the number of nodes of a job, as a mean over its training time."""
-    first, last = summary.generations[0], summary.generations[-1]
-    node_time_s = last.num_nodes * (first.began_s + summary.training_s - last.began_s)
-    for generation, following in pairwise(summary.generations):
+    first, last = generations[0], generations[-1]
+    node_time_s = last.num_nodes * (first.began_s + training_s - last.began_s)
+    for generation, following in pairwise(generations):
         node_time_s += generation.num_nodes * (following.began_s - generation.began_s)
-    return node_time_s / summary.training_s
+    return node_time_s / training_s
 
 
 def poisson_interval(count: int) -> tuple[float, float]:
