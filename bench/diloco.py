@@ -108,7 +108,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--parts", nargs="+", default=["quality", "time"])
     parser.add_argument("--steps", type=int, default=2000, help="of the inner optimizer")
-    parser.add_argument("--inner-steps", type=int, default=20)
+    parser.add_argument("--inner-steps", type=int, default=10)
     parser.add_argument("--momentum", type=float, default=0.7, help="of the outer optimizer")
     parser.add_argument("--loss", type=float, default=2.0, help="the goal of the part 'time'")
     parser.add_argument("--seed", type=int, default=0, help="of the order of the samples")

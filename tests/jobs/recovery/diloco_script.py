@@ -140,8 +140,11 @@ def main(job: resilient.Job, args: argparse.Namespace) -> None:
                 job.skip()
             if index + 1 == args.leave_after:
                 break
-            if (epoch, index) == (1, 6) and args.stop:
+            if (epoch, index) == (1, 6) and args.stop == "call":
                 job.stop()
+            if (epoch, index) == (1, 6) and args.stop == "signal":
+                (args.out / "waits").touch()
+                job._call.context.client.wait_abort(0, 60)
         if [job.generation, job.rank, epoch, -1] == [0, *args.kill]:
             os.kill(os.getpid(), signal.SIGKILL)
     torch.save([its.detach().cpu() for its in net.parameters()], args.out / f"final-{job.rank}.pt")
@@ -154,7 +157,7 @@ if __name__ == "__main__":
     parser.add_argument("--outer", type=float, nargs=2, default=[0.7, 0.9])
     parser.add_argument("--kill", type=int, nargs=3, default=[], help="rank, epoch and batch")
     parser.add_argument("--leave-after", type=int)
-    parser.add_argument("--stop", action="store_true")
+    parser.add_argument("--stop", choices=["call", "signal"])
     parser.add_argument("--wait-for-abort", action="store_true", help="in the second round")
     parser.add_argument("--mistake")
     parser.add_argument("--torchft", action="store_true")

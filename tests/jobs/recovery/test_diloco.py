@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -121,11 +122,17 @@ def test_fewer_ranks_share_the_same_rounds(launch):
 
 
 @pytest.mark.slow
-def test_a_stop_within_a_round_saves_the_round_before(launch, tmp_path):
-    """With one group, the checkpoint has the whole state."""
+@pytest.mark.parametrize(("cause", "step"), [("signal", 4), ("call", 5)])
+def test_a_stop_within_a_round_saves_a_whole_round(launch, tmp_path, cause, step):
+    """A signal drops the round, and job.stop() finishes it. One group can save its whole state."""
     option = f"--checkpoint-dir={tmp_path / 'checkpoints'}"
-    first = train(launch, "--stop", option, code=75)
-    assert (tmp_path / "checkpoints/step-00000004").exists(), first.text()
+    job = launch(option, script=SCRIPT, arguments=("--stop", cause), num_ranks=4)
+    if cause == "signal":
+        job.wait_until((job.out / "waits").exists, "a rank is within the round")
+        job.signal(signal.SIGTERM)
+    first = job.wait()
+    assert first.code == 75, first.text()
+    assert (tmp_path / f"checkpoints/step-{step:08}").exists(), first.text()
     second = train(launch, "", option)
     assert_each_sample_once(first, second)
     assert_final(second, simulate([[0, 1, 2, 3]]))
