@@ -7,7 +7,7 @@ import secrets
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
@@ -757,14 +757,19 @@ def test_many_nodes_come_at_once(server: etcd_server.EtcdCluster, num: int) -> N
         async def come(i: int) -> rdzv.Lease:
             agent = agents[i]
             lease = await agent.register(f"n{i}", 8, timeout_s=30)
-            await agent.report(lease, [(1, READY)], timeout_s=30)
-            return lease
+            while True:  # as an agent does, because a write is not repeated if its answer is late
+                with suppress(RendezvousTimeout):
+                    await agent.report(lease, [(1, READY)], timeout_s=30)
+                    return lease
 
         async def see_all(i: int) -> list[rdzv.Change]:
             seen: list[rdzv.Change] = []
+            reporters = set()
             async for change in streams[i]:
                 seen.append(change)
-                if sum(isinstance(change, rdzv.Reported) for change in seen) == num:
+                if isinstance(change, rdzv.Reported):
+                    reporters.add(change.node)
+                if len(reporters) == num:
                     return seen
             raise AssertionError("the stream has ended")
 

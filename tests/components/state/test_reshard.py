@@ -416,7 +416,8 @@ def sharded(full: Mapping[str, Tensor], mesh: Any) -> dict[str, Tensor]:
 
 
 def kinds(rank: int, budget_bytes: int) -> None:
-    full = odd(3)
+    # With the tiny budget, the largest tensors would only add tens of thousands of equal messages.
+    full = {name: its for name, its in odd(3).items() if its.numel() <= 5 * budget_bytes}
     mesh = init_device_mesh("cpu", (3,))
     for old in (full, sharded(full, mesh)):
         tables = exchange(old)

@@ -121,11 +121,13 @@ def test_the_caller_gets_the_first_error(
     assert re.search(f"^raised {expected}", output, re.M), output
 
 
+# The caller does not import torch, which would take a third of the time until the job trains.
 ENDLESS = """
-import pathlib, torch, resilient
+import pathlib, resilient
 
-@resilient.train
 def train(job):
+    import torch
+
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
     optimizer = torch.optim.SGD(model.parameters())
     loader = job.loader(torch.ones(1000, 2), batch_size=1)
@@ -137,7 +139,10 @@ def train(job):
             model(x).sum().backward()
             optimizer.step()
 
-resilient.launch(train, nproc=2, checkpoint_dir="checkpoints")
+def main():
+    resilient.train(train)()
+
+resilient.launch(main, nproc=2, checkpoint_dir="checkpoints")
 """
 
 
