@@ -107,6 +107,9 @@ class BatchHooks:
             return
         if not _is_left_by_script(sys._getframe(1)):
             return
+        if steps.rounds is not None and self.loader.num_done > 1:
+            with suppress(Interrupted, RuntimeError):  # see below
+                steps.rounds.agree_on_last_batch()
         self._take_back()
         if not self.loader.num_done:
             self._epochs.has_only_looked(self._place)

@@ -96,12 +96,22 @@ class Rounds:
         inner = [its for its in objects.values() if isinstance(its, Optimizer)]
         if not inner or any(keeper_of(its) is not its for its in inner):
             raise ConfigError("diloco= needs a protected optimizer, and does not support ZeRO")
+        self._inner = inner
+        self._first_trained = self._trained()
         lr, momentum = self._options.lr, self._options.momentum
         self._outer = torch.optim.SGD(params, lr, momentum, nesterov=momentum > 0)
         return self._outer
 
+    def _trained(self) -> set[Tensor]:
+        groups = [group for optimizer in self._inner for group in optimizer.param_groups]
+        return {param for group in groups for param in group["params"] if param.requires_grad}
+
     def begin_batch(self) -> None:
         self.num_batches, self.has_stepped = self.num_batches + 1, False
+
+    def agree_on_last_batch(self) -> None:
+        """Count the newest batch as used if any group has stepped for it. Collective."""
+        self.has_stepped = [1] in gather_words([self.has_stepped], None)
 
     @property
     def is_due(self) -> bool:
@@ -123,11 +133,19 @@ class Rounds:
         Collective. Each rank has the same weight, so a group counts for its number of ranks.
 
         Raises:
+            ConfigError: the script trains a parameter that the groups do not exchange.
             RuntimeError: the exchange has failed, in this call or in an earlier one. It cannot be
                 repeated, because it has changed some of the parameters.
         """
         if self._error is not None:
             raise self._error
+        if self._trained() - self._first_trained:
+            raise ConfigError(
+                "with diloco=, a parameter that was frozen or missing in job.protect() is never "
+                "averaged: let it require a gradient from the start, and freeze it afterwards"
+            )
+        if not self.has_stepped:
+            _refuse_accumulation(self._outer.param_groups[0]["params"])
         try:
             self._exchange()
         except RuntimeError as error:  # it is lost if a `break` has ended the round
@@ -149,12 +167,34 @@ class Rounds:
             dist.all_reduce(moved)
             parts = moved.div_(dist.get_world_size()).split([param.numel() for param in bucket])
             for param, part in zip(bucket, parts, strict=True):
-                param.grad = part.view(param.shape).to(param.dtype)
+                if param.requires_grad or part.any():  # momentum must not move a frozen parameter
+                    param.grad = part.view(param.shape).to(param.dtype)
             self._outer.step()  # it leaves out the parameters without a gradient
             self._outer.zero_grad()
             self._protected.progress()
         for param, gradient in zip(params, inner_gradients, strict=True):
             param.grad = gradient
+
+
+def _refuse_accumulation(params: list[Tensor]) -> None:
+    """Let the next backward pass fail if it adds to the gradients of the round that has ended.
+
+    A fault would lose them, although their samples count as trained. Only that pass can tell,
+    because a script may also leave out a step, and clear its gradients later.
+    """
+    param = next((its for its in params if its.requires_grad and its.grad is not None), None)
+    if param is None:
+        return
+
+    def check(_: Tensor) -> None:
+        hook.remove()
+        if param.grad is not None and param.grad.any():
+            raise ConfigError(
+                "with diloco=, gradients cannot be kept from one round to the next: use "
+                "job.loader(accumulate=...) and `if loader.step_due:` to accumulate them"
+            )
+
+    hook = param.register_hook(check)
 
 
 def _buckets(params: list[Tensor]) -> Iterator[list[Tensor]]:

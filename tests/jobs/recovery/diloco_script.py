@@ -116,7 +116,8 @@ def with_torchft(out: Path) -> None:
 
 def main(job: resilient.Job, args: argparse.Namespace) -> None:
     net = make_model(job.rank, job.device)  # DDP must give all groups the weights of rank 0
-    model = net if args.mistake == "no-ddp" else DDP(net)
+    net[0].requires_grad_(args.mistake != "unfreeze")
+    model = net if args.mistake == "no-ddp" else DDP(net, find_unused_parameters=args.freeze)
     optimizer, scheduler = make_optimizer(model)
     loader = job.loader(SAMPLES, BATCH_SIZE, shuffle=True)
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
@@ -126,16 +127,22 @@ def main(job: resilient.Job, args: argparse.Namespace) -> None:
         nn.init.zeros_(net[0].weight)
     log = (args.out / f"batches-{os.getpid()}.txt").open("a", buffering=1)
     for epoch in job.epochs(NUM_EPOCHS):
+        if epoch == 1:
+            net[0].requires_grad_(not args.freeze)
+        if (epoch, job.generation) == (1, 0):
+            torch.save(net[0].weight.cpu(), args.out / f"middle-{job.rank}.pt")
         for index, (x, y, numbers) in enumerate(loader, loader.num_done):
             print(job.generation, job.step, epoch, *numbers.tolist(), file=log)
             if [job.generation, job.rank, epoch, index] == [0, *args.kill]:
                 os.kill(os.getpid(), signal.SIGKILL)
             if args.wait_for_abort and (job.generation, job.step) == (0, 1):
                 job._call.context.client.wait_abort(0, 60)
-            optimizer.zero_grad()
+            if index % args.step_every == 0:
+                optimizer.zero_grad()
             nn.functional.cross_entropy(model(x.to(job.device)), y.to(job.device)).backward()
-            optimizer.step()
-            scheduler.step()
+            if (index + 1) % args.step_every == 0 and [job.rank, index] != args.leave_out:
+                optimizer.step()
+                scheduler.step()
             if args.mistake == "skip":
                 job.skip()
             if index + 1 == args.leave_after:
@@ -157,6 +164,9 @@ if __name__ == "__main__":
     parser.add_argument("--outer", type=float, nargs=2, default=[0.7, 0.9])
     parser.add_argument("--kill", type=int, nargs=3, default=[], help="rank, epoch and batch")
     parser.add_argument("--leave-after", type=int)
+    parser.add_argument("--leave-out", type=int, nargs=2, help="rank and batch without a step")
+    parser.add_argument("--step-every", type=int, default=1, help="accumulates by hand")
+    parser.add_argument("--freeze", action="store_true", help="the first layer, in the last epoch")
     parser.add_argument("--stop", choices=["call", "signal"])
     parser.add_argument("--wait-for-abort", action="store_true", help="in the second round")
     parser.add_argument("--mistake")

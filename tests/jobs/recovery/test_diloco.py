@@ -122,6 +122,20 @@ def test_fewer_ranks_share_the_same_rounds(launch):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("arguments", ["--leave-out 1 3", "--leave-out 1 4 --leave-after 5"])
+def test_one_group_may_leave_out_the_last_step_of_a_round(launch, arguments):
+    """A gradient scaler does this. Before a `break`, the batch must count for all groups."""
+    run = train(launch, f"--group-size 1 {arguments}", num_ranks=2)
+    torch.testing.assert_close(final_state(run.out, 1), final_state(run.out), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_the_outer_momentum_does_not_move_a_frozen_parameter(launch):
+    run = train(launch, "--group-size 1 --freeze --kill 1 1 6", num_ranks=2)
+    assert torch.equal(final_state(run.out)[0], torch.load(run.out / "middle-0.pt"))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("cause", "step"), [("signal", 4), ("call", 5)])
 def test_a_stop_within_a_round_saves_a_whole_round(launch, tmp_path, cause, step):
     """A signal drops the round, and job.stop() finishes it. One group can save its whole state."""
@@ -145,6 +159,8 @@ def test_a_stop_within_a_round_saves_a_whole_round(launch, tmp_path, cause, step
         ("--mistake no-ddp", "--spares=0", "is in no DistributedDataParallel module"),
         ("--mistake skip", "--spares=0", "job.skip() cannot be called within a round"),
         ("--mistake late-init", "--spares=0", "parameters were changed between job.protect()"),
+        ("--mistake unfreeze", "--spares=0", "was frozen or missing in job.protect()"),
+        ("--step-every 3", "--spares=0", "gradients cannot be kept from one round to the next"),
         ("", "--verify-every=2", "which differ with diloco="),
     ],
 )
