@@ -6,14 +6,13 @@ Most of them also run on real GPUs, which shows whether they expect the right th
 from __future__ import annotations
 
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.gpu import emulator
 from tests.gpu.conftest import needs_gpus, only_emulated
+from tests.support.torchrun import torchrun
 
 pytestmark = pytest.mark.gpu
 
@@ -22,11 +21,8 @@ pytestmark = pytest.mark.gpu
 @pytest.mark.parametrize("lag_us", [0, pytest.param(200, marks=pytest.mark.slow)])
 def test_ddp_and_fsdp2_under_torchrun_have_the_bits_of_the_cpu(monkeypatch, lag_us):
     monkeypatch.setenv("EMULATOR_LAG_US", str(lag_us))
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    script = Path(__file__).with_name("plain_script.py")
-    done = subprocess.run([*command, script], capture_output=True, text=True, timeout=100)
-    assert done.returncode == 0, done.stderr
-    assert sorted(done.stdout.splitlines()) == [
+    output = torchrun(Path(__file__).with_name("plain_script.py"), timeout_s=100)
+    assert sorted(output.splitlines()) == [
         f"{name} has the bits of the CPU: True" for name in ("DDP", "DDP", "FSDP2", "FSDP2")
     ]
 

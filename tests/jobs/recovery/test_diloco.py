@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -15,7 +13,7 @@ from tests.jobs.recovery import diloco_script
 from tests.jobs.recovery.diloco_script import NUM_EPOCHS, NUM_SAMPLES, simulate
 from tests.jobs.recovery.harness import Launch, Run, final_state
 from tests.support.forms import slow
-from tests.support.warm import ROOT
+from tests.support.torchrun import torchrun
 
 pytestmark = pytest.mark.any_device
 SCRIPT = Path(diloco_script.__file__)
@@ -81,8 +79,7 @@ def test_the_result_is_that_of_the_paper(launch, arguments, groups, options):
 @pytest.mark.frameworks
 def test_the_bits_are_those_of_torchft(launch, tmp_path):
     pytest.importorskip("torchft")
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    subprocess.run([*torchrun, SCRIPT, "--torchft", f"--out={tmp_path}"], check=True, cwd=ROOT)
+    torchrun(SCRIPT, "--torchft", f"--out={tmp_path}")
     run = train(launch, "--group-size 1", num_ranks=2, code=0)
     torch.testing.assert_close(final_state(run.out), final_state(tmp_path), rtol=0, atol=0)
 

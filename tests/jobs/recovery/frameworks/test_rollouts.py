@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
@@ -12,7 +10,7 @@ import pytest
 import torch
 
 from tests.jobs.recovery.harness import Run, final_state
-from tests.support.warm import ROOT
+from tests.support.torchrun import torchrun
 
 pytestmark = pytest.mark.slow
 SCRIPT = Path(__file__).with_name("rollouts_script.py")
@@ -41,9 +39,7 @@ def train(launch, arguments: tuple[str, ...], *options: str, num_ranks=2, code=0
 
 def train_plainly(out: Path, arguments: tuple[str, ...], num_ranks: int = 2) -> Path:
     out.mkdir()
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    script = [SCRIPT, "--plain", f"--out={out}", *arguments]
-    subprocess.run([*torchrun, f"--nproc-per-node={num_ranks}", *script], check=True, cwd=ROOT)
+    torchrun(SCRIPT, "--plain", f"--out={out}", *arguments, num_ranks=num_ranks)
     return out
 
 

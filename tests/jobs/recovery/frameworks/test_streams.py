@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-
 import pytest
 import torch
+
+from tests.support.torchrun import torchrun
 
 pytest.importorskip("datasets")
 pytest.importorskip("webdataset")
@@ -39,9 +37,7 @@ def test_kills_and_fewer_ranks_change_no_sample(name, data, launch, tmp_path):
     """The job continues from a saved state after each fault, if the source has one."""
     script, arguments = streams_script.__file__, (f"--data={data}", *SOURCES[name])
     env = {"HF_HOME": str(tmp_path / "cache"), "HF_HUB_OFFLINE": "1"}
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    command = [*torchrun, f"--log-dir={tmp_path}", script, f"--out={tmp_path}", "--plain"]
-    subprocess.run([*command, *arguments], env=os.environ | env, check=True)
+    torchrun(f"--log-dir={tmp_path}", script, f"--out={tmp_path}", "--plain", *arguments, env=env)
     expected = torch.load(tmp_path / "final-0.pt")
     assert set(expected["uses"].tolist()) - {0} == {streams_script.NUM_EPOCHS}
 
