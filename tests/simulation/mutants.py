@@ -80,7 +80,6 @@ class Mutant:
     Attributes:
         seed: the first one that finds it, when that was last looked up: it is tried first.
         nodes: of the seeds in turn.
-        slow: it takes many seeds to find it, should that one not do so any more.
         memory_steps: the number of steps between two memory checkpoints in all of its runs.
         has_mesh: all of its runs have a mesh. Otherwise none has.
     """
@@ -90,7 +89,6 @@ class Mutant:
     patches: tuple[tuple[Any, Any, Callable[..., Any]], ...]
     seed: int
     nodes: tuple[int, ...]
-    slow: bool
     memory_steps: int
     has_mesh: bool
 
@@ -123,7 +121,6 @@ def mistake(
     *places: Place,
     seed: int,
     nodes: tuple[int, ...] = NUM_NODES,
-    slow: bool = False,
     memory_steps: int = 0,
     has_mesh: bool = False,
 ) -> Callable[[Callable[..., Any]], Mutant]:
@@ -132,9 +129,7 @@ def mistake(
         name = broken.__name__.replace("_", " ")
         assert broken.__doc__ is not None
         told = " ".join(broken.__doc__.split())
-        mutant = MUTANTS[name] = Mutant(
-            name, told, patches, seed, nodes, slow, memory_steps, has_mesh
-        )
+        mutant = MUTANTS[name] = Mutant(name, told, patches, seed, nodes, memory_steps, has_mesh)
         return mutant
 
     return registered
@@ -236,7 +231,7 @@ def enters_without_a_lease(right: _OfNode, state: node.NodeState, now_s: float) 
     return replace(after, fenced=state.fenced, **lease), effects, reason
 
 
-@mistake((node._HANDLERS, node.Registered), seed=42, slow=True)
+@mistake((node._HANDLERS, node.Registered), seed=42)
 def comes_back_without_a_fence(
     right: _OfNode, state: node.NodeState, event: node.Registered, now_s: float
 ) -> _NodeResult:
@@ -254,7 +249,7 @@ def never_comes_back(
     return replace(after, attempts=state.attempts), effects, reason
 
 
-@mistake((node._HANDLERS, node.Renewed), seed=213, slow=True)
+@mistake((node._HANDLERS, node.Renewed), seed=213)
 def renewed_and_stays_out(
     right: _OfNode, state: node.NodeState, event: node.Renewed, now_s: float
 ) -> _NodeResult:
@@ -316,7 +311,7 @@ def takes_all_for_stored(
 # ---------------------------------------------------------------- leaders
 
 
-@mistake((leader, "_take_over_if_due"), seed=618, slow=True)
+@mistake((leader, "_take_over_if_due"), seed=618)
 def does_not_wait_for_inventories(right: Callable[..., None], turn: Any) -> None:
     """A new leader decides after the first node has reported. It takes all other nodes for lost."""
     known = turn.state.nodes
@@ -325,7 +320,7 @@ def does_not_wait_for_inventories(right: Callable[..., None], turn: Any) -> None
     turn.set(nodes=known)
 
 
-@mistake((leader._HANDLERS, leader.WriteFailed), seed=71, slow=True)
+@mistake((leader._HANDLERS, leader.WriteFailed), seed=71)
 def writes_a_record_once(right: Callable[..., None], turn: Any, event: Any) -> None:
     """A leader does not repeat a write that was not answered."""
     turn.set(in_flight=False, queue=turn.state.queue[1:])
@@ -345,13 +340,13 @@ def _forgets(**fields: Any) -> Callable[..., failover.Resumed]:
     return resume
 
 
-@mistake((failover, "resume"), seed=44, slow=True)
+@mistake((failover, "resume"), seed=44)
 def new_leader_forgets_exclusions(*arguments: Any, **keywords: Any) -> failover.Resumed:
     """A new leader does not know which slots are excluded."""
     return _forgets(excluded=frozenset())(*arguments, **keywords)
 
 
-@mistake((failover, "resume"), seed=123, slow=True)
+@mistake((failover, "resume"), seed=123)
 def new_leader_forgets_what_was_abandoned(*arguments: Any, **keywords: Any) -> failover.Resumed:
     """A new leader does not know from which steps older generations continued."""
     return _forgets(resume_steps=())(*arguments, **keywords)
@@ -448,7 +443,7 @@ def forgets_the_spares(right: Callable[..., None], *_: Any, **__: Any) -> None:
     """The job starts neither spares nor the workers of standby nodes."""
 
 
-@mistake((recovery, "choose_members"), seed=80, slow=True)
+@mistake((recovery, "choose_members"), seed=80)
 def never_starts_a_replacement(
     right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
@@ -520,7 +515,7 @@ def takes_everybody_for_a_source(
     return replace(resume_point, sources=spans(from_ranks(ranks)))
 
 
-@mistake((JobState, "is_continued"), seed=77, slow=True)
+@mistake((JobState, "is_continued"), seed=77)
 def counts_an_abandoned_branch(
     right: Callable[..., bool], state: JobState, held: StateCopy
 ) -> bool:
@@ -541,7 +536,7 @@ def does_not_wait_for_orphans(right: Callable[..., Wait | None], *_: Any) -> Non
 # ---------------------------------------------------------------- verdicts, bounds, the end
 
 
-@mistake((coordinator.TABLE[ev.NodeLeft], Phase.RESTORING), seed=42, slow=True)
+@mistake((coordinator.TABLE[ev.NodeLeft], Phase.RESTORING), seed=42)
 def loses_nodes_in_silence(
     right: Callable[..., None], draft: DecisionDraft, event: ev.NodeLeft
 ) -> None:
@@ -549,7 +544,7 @@ def loses_nodes_in_silence(
     draft.set(nodes={node: num for node, num in draft.state.nodes.items() if node != event.node})
 
 
-@mistake((JobState, "is_current"), seed=15, nodes=SEVERAL, slow=True)
+@mistake((JobState, "is_current"), seed=15, nodes=SEVERAL)
 def hears_any_generation(right: Callable[..., bool], state: JobState, generation: int) -> bool:
     """A report about an older generation counts for the current one."""
     return True
@@ -569,7 +564,7 @@ def never_kills_who_stays(right: Callable[..., None], draft: DecisionDraft, insi
     draft.wait(WaitKind.LEAVE, "", draft.state.config.kill_timeout_s)
 
 
-@mistake((transitions, "_enforce"), seed=416, nodes=SEVERAL, slow=True)
+@mistake((transitions, "_enforce"), seed=416, nodes=SEVERAL)
 def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
     """After the timeout, the job kills all ranks, and not only those that did not leave."""
     roster = draft.state.roster
@@ -625,7 +620,7 @@ def reads_the_memory_of_another_node(right: _InMemory, state: JobState, chosen: 
     return [(1, held) for _, held in right(state, chosen)]
 
 
-@mistake((recovery, "memory_checkpoints_for"), seed=123, memory_steps=4, slow=True)
+@mistake((recovery, "memory_checkpoints_for"), seed=123, memory_steps=4)
 def uses_an_abandoned_memory_checkpoint(
     right: _InMemory, state: JobState, chosen: Membership
 ) -> Any:
@@ -635,7 +630,7 @@ def uses_an_abandoned_memory_checkpoint(
 
 # ---------------------------------------------------------------- meshes
 
-_MESH: dict[str, Any] = {"memory_steps": 4, "has_mesh": True, "slow": True}
+_MESH: dict[str, Any] = {"memory_steps": 4, "has_mesh": True}
 
 
 @mistake((resume_points, "_by_step"), seed=0, **_MESH)

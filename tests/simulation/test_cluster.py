@@ -146,6 +146,7 @@ def test_a_node_that_is_lost_is_survived() -> None:
 # ---------------------------------------------------------------- the same story twice
 
 
+@pytest.mark.slow
 def test_a_seed_tells_the_same_story_whatever_the_hash_seed() -> None:
     code = (
         "from tests.simulation.run import run\n"

@@ -2,36 +2,30 @@
 
 from __future__ import annotations
 
+import functools
+
 import pytest
 
 from tests.simulation.mutants import MAX_SEEDS, MUTANTS, find
 from tests.simulation.run import run
 
-FAST = [name for name, mutant in MUTANTS.items() if not mutant.slow]
-SLOW = [name for name, mutant in MUTANTS.items() if mutant.slow]
-
 MIN_MUTATIONS = 16
 MIN_CHECKERS = 6
 
-
-def expect_found(name: str) -> None:
-    assert find(name) is not None, f"{MAX_SEEDS} seeds did not notice: {MUTANTS[name].mistake}"
-
-
-@pytest.mark.parametrize("name", FAST)
-def test_a_mistake_is_found(name: str) -> None:
-    expect_found(name)
+find_once = functools.cache(find)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", SLOW)
-def test_a_mistake_that_is_rarely_of_consequence_is_found(name: str) -> None:
-    expect_found(name)
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_mistake_is_found(name: str) -> None:
+    assert find_once(name) is not None, f"{MAX_SEEDS} seeds did not notice: {MUTANTS[name].mistake}"
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_many_promises_find_something() -> None:
-    found = [one for one in map(find, FAST) if one is not None]
+    found = [one for one in map(find_once, MUTANTS) if one is not None]
     assert len(found) >= MIN_MUTATIONS
     checkers = {one.checker for one in found} - {"exception"}
     assert len(checkers) >= MIN_CHECKERS, f"the same few find everything: {sorted(checkers)}"

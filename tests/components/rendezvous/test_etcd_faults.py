@@ -283,6 +283,7 @@ def test_etcd_that_comes_back_empty_is_noticed(one: etcd_server.EtcdCluster) -> 
     with_etcd(test, one)
 
 
+@pytest.mark.slow
 def test_etcd_that_was_set_back_is_noticed_by_whoever_only_listens(
     one: etcd_server.EtcdCluster,
 ) -> None:
@@ -378,6 +379,7 @@ def test_another_one_leads(one: etcd_server.EtcdCluster, how: str, ttl_s: float)
     with_etcd(test, one, ttl_s=ttl_s)
 
 
+@pytest.mark.slow
 def test_a_server_that_ends_by_itself_is_started_again_and_says_so():
     with pytest.warns(UserWarning, match="ended by itself"), etcd_server.etcd_cluster() as cluster:
         client = cluster.client()

@@ -52,12 +52,13 @@ def record_of(set_up: Callable[[], object]) -> Record:
 
 @contextmanager
 def counting_fills() -> Iterator[list[str]]:
-    """Yield a list that afterwards has the large fills whose kernels have run."""
+    """Yield a list that afterwards has the fills whose kernels have run, also those of biases."""
     found: list[str] = []
-    with torch.profiler.profile(record_shapes=True) as profile:
+    with torch.profiler.profile() as profile:
         yield found
-    drawn = [its for its in profile.events() if its.name in ("aten::uniform_", "aten::normal_")]
-    found += [its.name for its in drawn if len(its.input_shapes[0]) > 1]
+    found += [
+        its.name for its in profile.events() if its.name in ("aten::uniform_", "aten::normal_")
+    ]
 
 
 def initialised_twice() -> nn.Module:
@@ -161,7 +162,7 @@ def test_only_the_fills_of_tensors_that_are_not_restored_run():
         with counting_fills() as ran, call(record) as mode:
             net, _teacher = set_up()
             mode.end(net.parameters())
-        assert ran == ["aten::uniform_"]
+        assert ran == ["aten::uniform_"] * (6 + 1)  # the six biases, and the weight of the teacher
 
 
 @pytest.mark.parametrize(("seed", "puts_off"), [(1, True), (0, False)])
@@ -203,7 +204,8 @@ def test_only_the_part_of_a_storage_that_is_restored_loses_its_writes():
     with counting_fills() as ran, call(record) as mode:
         padded = set_up()
         mode.end([padded.narrow(0, 0, WIDTH)])
-    assert not ran and padded[WIDTH].eq(7).all()
+    assert ran == ["aten::uniform_"]  # only the bias
+    assert padded[WIDTH].eq(7).all()
 
 
 @pytest.mark.parametrize("kind", ["module", "function"])

@@ -156,7 +156,7 @@ SCRIPTS = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("num_before", [slow(0), 1, slow(2), LATE])
+@pytest.mark.parametrize("num_before", [slow(0), slow(1), slow(2), LATE])
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_what_is_held_is_what_was_committed(name, num_before):
     """At every moment, the process offers the bits of a commit. It has lost its own state only if

@@ -86,6 +86,7 @@ def three_runs(rank: int) -> list[Any]:
     return [train(rank, (4,), False), train(rank, (2, 4), False), train(rank, (4,), True)]
 
 
+@pytest.mark.slow
 def test_a_new_generation_changes_no_bit_on_four_ranks(tmp_path):
     for unbroken, broken, plain in run_ranks(tmp_path, 4, three_runs):
         assert_all_equal([unbroken, broken])

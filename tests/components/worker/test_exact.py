@@ -112,15 +112,16 @@ def train(
     return run.seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_microbatches", "dtype", "set_to_none"),
     [
-        slow(4, torch.float32, True),
-        slow(12, torch.float32, True),
-        slow(12, torch.float32, False),
-        slow(6, torch.float64, True),
+        (4, torch.float32, True),
+        (12, torch.float32, True),
+        (12, torch.float32, False),
+        (6, torch.float64, True),
         (3, torch.bfloat16, True),
-        slow(1, torch.float32, True),
+        (1, torch.float32, True),
     ],
     ids=str,
 )

@@ -144,7 +144,7 @@ def test_a_shard_that_has_ended_gives_varied_padding_and_the_last_step_is_announ
     assert [batch.is_last for batch in hooks.batches] == [False] * 6 + [True]
 
 
-@pytest.mark.parametrize("kind", [*KINDS[1:-1], "stateful-2"])
+@pytest.mark.parametrize("kind", [*KINDS[1:-1], slow("stateful-2")])
 def test_every_kind_of_source_gives_the_same(kind, expected):
     seen = as_lists(stream(Making(kind)))
     assert items_of(seen) == every_item(3)
@@ -257,7 +257,9 @@ def test_a_whole_data_set_continues_from_its_state(make, has_state):
 
 
 @pytest.mark.parametrize("state_every", [slow(1), 3, slow(100)])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "kind", [k if k in ("generator", "stateful-0") else slow(k) for k in KINDS]
+)
 def test_another_process_goes_on_from_any_step(kind, state_every, capfd):
     """Sources with a state load it, and the others are read from their beginning."""
     whole = as_lists(stream(Making(kind)))
@@ -430,7 +432,7 @@ def of_rank(rank: int, world_size: int, kind: str, start: Any, num_steps: int | 
     return steps, ((hooks.epoch, loader.state_dict()), told)
 
 
-@pytest.mark.parametrize("kind", ["generator", "stateful-0", "samples"])
+@pytest.mark.parametrize("kind", ["generator", slow("stateful-0"), slow("samples")])
 def test_worlds_that_change_see_the_same(tmp_path, kind):
     whole = [joined(step) for step in as_lists(stream(Making(), num_replicas=4))]
     start, seen = None, []
@@ -492,7 +494,7 @@ def harmed(kind: str, *harm: Any) -> Making:
 
 @pytest.mark.usefixtures("torch_never_looks")
 @pytest.mark.parametrize("kind", [KINDS_WITH_WORKERS[0], *map(slow, KINDS_WITH_WORKERS[1:])])
-@pytest.mark.parametrize("how", ["kill", "exit"])
+@pytest.mark.parametrize("how", ["kill", slow("exit")])
 def test_a_dead_data_worker_is_replaced(kind, how, tmp_path, capfd):
     handler = signal.getsignal(signal.SIGCHLD)
     whole = as_lists(stream(Making(kind), num_replicas=2))

@@ -14,7 +14,7 @@ from resilient.control import events as ev
 from resilient.control.model import StateCopy
 from resilient.ipc import startup, wire
 from tests.components.worker.harness import Agent, Worker, memory, run_alone
-from tests.support.forms import both_forms
+from tests.support.forms import slow
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
 
@@ -79,6 +79,7 @@ def resume_point_of(reports: list[ev.WorkerInterrupted], ranks: list[Worker], ne
     return memory(step, *sorted(source_ranks))
 
 
+@pytest.mark.slow
 def test_a_waiting_worker_looks_at_the_disk_when_it_is_asked(
     tmp_path: Path, warm: WarmServer
 ) -> None:
@@ -103,6 +104,7 @@ def test_a_waiting_worker_looks_at_the_disk_when_it_is_asked(
         agent.close()
 
 
+@pytest.mark.slow
 def test_a_killed_rank_is_replaced(tmp_path: Path, warm: WarmServer, unbroken: str) -> None:
     with Agent(tmp_path, warm) as agent:
         workers = agent.launch(TOY, 5, OUT=str(tmp_path), TOY="wait:0:2:5")
@@ -184,7 +186,7 @@ def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbrok
         finish(agent, 1, new, tmp_path, unbroken)
 
 
-@pytest.mark.parametrize("at", ["joining", "building", "restoring"])
+@pytest.mark.parametrize("at", [slow("joining"), slow("building"), "restoring"])
 def test_a_second_fault_during_recovery(
     tmp_path: Path, warm: WarmServer, unbroken: str, at: str
 ) -> None:
@@ -221,6 +223,7 @@ def test_a_second_fault_during_recovery(
         finish(agent, 2, new, tmp_path, unbroken)
 
 
+@pytest.mark.slow
 def test_an_abort_before_the_entry_is_honoured(
     tmp_path: Path, warm: WarmServer, unbroken: str
 ) -> None:
@@ -289,6 +292,7 @@ def test_a_fault_after_the_loop_repeats_the_last_step(
         finish(agent, 1, ranks, tmp_path, unbroken)
 
 
+@pytest.mark.slow
 def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer) -> None:
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="own-batches wait-at-end")
@@ -326,6 +330,7 @@ def test_a_signal_asks_to_drain_even_inside_a_collective(tmp_path: Path, warm: W
         assert [ranks[i].status for i in (0, 1, 3)] == [75, 75, 75]
 
 
+@pytest.mark.slow
 def test_modules_that_main_initialises_itself(tmp_path: Path, warm: WarmServer) -> None:
     """They are built anew at each entry, and the trained weights survive it."""
     results = []
@@ -364,10 +369,11 @@ def wait_connected(agent: Agent, ranks: list[Worker]) -> None:
     agent.wait(lambda: all(w.page.read().step >= goal for w, goal in goals), "five more steps")
 
 
-@both_forms("num_generations", 25, 100)
+@pytest.mark.slow
 def test_nothing_grows_over_many_generations(
-    tmp_path: Path, warm: WarmServer, unbroken: str, num_generations: int
+    tmp_path: Path, warm: WarmServer, unbroken: str
 ) -> None:
+    num_generations = 100
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), STEPS="100000", **agent.checkpoints(1000))
         resume_point, seen = None, []

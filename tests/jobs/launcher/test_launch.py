@@ -56,6 +56,7 @@ def output_of(caller: subprocess.Popen[str], tmp_path: Path) -> str:
     return output
 
 
+@pytest.mark.slow
 def test_the_program_of_the_page_returns_the_model_of_plain_torch(start: Start, tmp_path: Path):
     program = re.findall(
         r"```python\n(.*?)```", (ROOT / "docs/operate/launch.md").read_text(), re.S

@@ -46,6 +46,7 @@ def wait_spare(run: Run) -> None:
     wait_until(lambda: len(run.events("WorkerReady")) > run.ask_status()["world_size"], "a spare")
 
 
+@pytest.mark.slow
 def test_a_replacement_is_shown_as_the_place_it_takes(launch: Launcher) -> None:
     run = launch("--nproc-per-node", 2, "-t", "1:3", FAKE)
     first = wait_started(run, 0, 2)
@@ -119,6 +120,7 @@ def test_nobody_reads_what_the_agent_says(launch: Launcher) -> None:
     os.close(reading)
 
 
+@pytest.mark.slow
 def test_an_injection_that_has_struck_is_not_given_out_again(launch: Launcher) -> None:
     # The fake does not obey injections: rank 0 marks the first as struck by hand, then dies.
     text = FAKE.read_text().replace(
@@ -266,6 +268,7 @@ def limit_descriptors(run: Run, num: int) -> None:
     resource.prlimit(run.pid, resource.RLIMIT_NOFILE, (num, hard))
 
 
+@pytest.mark.slow
 def test_a_spare_that_cannot_be_started_is_done_without(launch: Launcher) -> None:
     run = launch("--nproc-per-node", 2, FAKE)
     wait_started(run, 0, 2)

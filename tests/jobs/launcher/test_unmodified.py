@@ -28,7 +28,7 @@ os.write(1, (json.dumps({
 """
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.parametrize("method", ["fork", slow("spawn")])
 def test_a_script_sees_what_torchrun_shows_it(launch: Launcher, method: str) -> None:
     script = launch.script(PRINT_ENVIRONMENT)
     run = launch("--nproc-per-node", 2, "--start-method", method, "--rdzv-id", "job7",
@@ -253,6 +253,7 @@ if not is_imported:
 """
 
 
+@pytest.mark.slow
 def test_a_restart_does_not_import_everything_again(launch: Launcher) -> None:
     """A package that starts a thread is imported again, because a fork would not be safe."""
     packages = launch.base / "site-packages"

@@ -238,6 +238,7 @@ def test_a_damaged_copy_does_not_displace_an_intact_one(tmp_path: Path) -> None:
     assert [step for step, _ in storage.copies()] == [3, 1]
 
 
+@pytest.mark.slow
 def test_a_job_on_an_empty_disk_continues(
     launch: Callable[..., Launch], unbroken: Callable, tmp_path: Path
 ) -> None:

@@ -44,6 +44,7 @@ def test_a_checksum_notices_two_flipped_signs_and_exchanged_rows():
     assert len(set(checksums_of(variants).values())) == 3
 
 
+@pytest.mark.slow
 def test_the_majority_names_the_wrong_rank(launch, exact_unbroken):
     """Rank 0 writes the checkpoints. The second flip comes after the last regular comparison."""
     flips = ("--inject=flip-bit:rank=0,step=14", "--inject=flip-bit:rank=2,step=37")

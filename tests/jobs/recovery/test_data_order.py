@@ -117,7 +117,7 @@ def test_streams_each_item_once_an_epoch(unbroken_batches, arguments):
 # ---------------------------------------------------------------- faults on one machine
 
 
-@pytest.mark.parametrize("arguments", often(MAPS[0], STREAMS[0], of=[*MAPS, *STREAMS]), ids=ids)
+@pytest.mark.parametrize("arguments", often(MAPS[0], of=[*MAPS, *STREAMS]), ids=ids)
 def test_four_ranks_become_three_two_and_one(launch, unbroken_batches, arguments):
     injections = [
         f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 6), (2, 16), (0, 27))

@@ -108,7 +108,8 @@ def test_a_job_ends_if_no_new_process_can_get_the_state(launch):
     assert "the same error came again at step" in ended.stderr, ended.text()
 
 
-@pytest.mark.parametrize("limit", [(), slow(("--max-batch-size=8",))], ids=["larger", "more"])
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [(), ("--max-batch-size=8",)], ids=["larger", "more"])
 def test_fewer_ranks_share_the_same_batches(launch, limit):
     """Each epoch has all samples and one for padding, and the gradients are weighted."""
     arguments = ("--steady", *limit)
@@ -272,6 +273,7 @@ main()
 """
 
 
+@pytest.mark.slow
 def test_forked_children_do_not_disturb_the_job(launch, tmp_path):
     """A child must neither destroy an old process group, nor report its own end to the agent."""
     (tmp_path / "forks.py").write_text(FORKS)
@@ -284,6 +286,7 @@ def test_forked_children_do_not_disturb_the_job(launch, tmp_path):
     assert run.stdout == unbroken.stdout != ""
 
 
+@pytest.mark.slow
 @pytest.mark.cpu_only
 def test_a_second_call_finds_what_the_first_one_found(launch):
     """Options, global numbers and random numbers are not those that the first call has left."""
@@ -309,7 +312,7 @@ MORE_FAULTS = {
 @pytest.mark.parametrize(
     "function",
     [
-        "code_before_the_batches",
+        slow("code_before_the_batches"),
         "what_scripts_have",
         slow("objects_of_the_last_batch"),
         slow("breaks"),

@@ -77,7 +77,8 @@ def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
     assert tuple(raised["worker"]) not in gone, "the process that raised enters again"
 
 
-@pytest.mark.parametrize("kinds", [("kill", "raise"), slow(("raise", "kill"))], ids=" ".join)
+@pytest.mark.slow
+@pytest.mark.parametrize("kinds", [("kill", "raise"), ("raise", "kill")], ids=" ".join)
 def test_faults_in_the_first_step_and_in_the_last(launch, unbroken, kinds):
     injections = [
         f"--inject={kind}:rank=1,step={s}" for kind, s in zip(kinds, (0, 19), strict=True)
@@ -107,6 +108,7 @@ def test_sections_commit_before_their_collectives(launch, unbroken):
     recovered(launch, unbroken, "--inject=kill:rank=2,step=11", arguments=arguments)
 
 
+@pytest.mark.slow
 def test_a_slow_rank_is_named_and_gets_a_new_process(launch, unbroken):
     """The rank becomes slower and slower, and the job trains until it has named the rank.
 
@@ -129,7 +131,8 @@ def test_a_slow_rank_is_named_and_gets_a_new_process(launch, unbroken):
     assert_same_state(run, unbroken("--steps", str(num_steps)))
 
 
-@pytest.mark.parametrize("ranks", [slow((1, 2)), (0, 1, 3)], ids=["as spares", "more than spares"])
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [(1, 2), (0, 1, 3)], ids=["as spares", "more than spares"])
 def test_several_ranks_at_once(launch, unbroken, ranks):
     """Somebody has stopped the spares, which must run again to replace the ranks."""
     job = at_gate(launch, "--spares=2")
@@ -161,8 +164,9 @@ def test_started_by_spawn(launch, unbroken):
     recovered(launch, unbroken, "--start-method=spawn", "--inject=kill:rank=1,step=10")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("rank", "at"), [(0, "stopping"), slow(3, "stopping"), slow(0, "waiting"), slow(3, "waiting")]
+    ("rank", "at"), [(0, "stopping"), (3, "stopping"), (0, "waiting"), (3, "waiting")]
 )
 def test_a_survivor_dies_while_the_generation_ends(launch, unbroken, rank, at):
     """The second fault during recovery: before the survivor's report, or after it."""
@@ -241,6 +245,7 @@ def test_a_device_error_at_one_step_for_ever_stops_the_job(launch, kind):
     assert "again at step 10" in run.stderr and "Traceback" in run.stderr, run.text()
 
 
+@pytest.mark.slow
 def test_all_ranks_at_once_without_a_copy_stops_with_a_clear_word(launch):
     job = at_gate(launch, "--memory-checkpoint-every=0")
     kill_at_once(job, 0, 1, 2, 3)
@@ -249,7 +254,7 @@ def test_all_ranks_at_once_without_a_copy_stops_with_a_clear_word(launch):
     assert "--checkpoint-dir" in run.stderr, run.text()
 
 
-@pytest.mark.parametrize("kind", ["memory", "disk"])
+@pytest.mark.parametrize("kind", [slow("memory"), "disk"])
 def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, kind):
     """The random numbers of the dropout are those of each rank at the step of the checkpoint."""
     directory = tmp_path / "checkpoints"
@@ -315,7 +320,8 @@ def test_below_the_minimum_the_job_stops(launch):
     assert "minimum" in run.stderr
 
 
-@pytest.mark.parametrize("kind", [slow("raise"), slow("stop"), "kill", slow("hang-in-python")])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["raise", "stop", "kill", "hang-in-python"])
 def test_world_of_one(launch, unbroken, kind):
     """A lone rank that raises goes on with its own state. After every other fault, it has only the
     checkpoint in the memory of the node."""

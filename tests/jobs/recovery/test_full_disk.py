@@ -20,7 +20,6 @@ from resilient.report.journal import read_journal
 from resilient_run.output.journal import JournalWriter
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import assert_same_samples, assert_same_state, at_gate, open_gate
-from tests.support.forms import slow
 from tests.support.waiting import wait_until
 
 SIZE = {"size": "4m", "nr_inodes": "200"}
@@ -61,14 +60,15 @@ def fill(disk: Path, *, except_bytes: int = 0) -> Path:
 EVERYTHING = ("--log-dir", "--checkpoint-dir")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("full", "except_bytes"),
     [
         (EVERYTHING, 0),
-        slow(EVERYTHING[:1], 0),
-        slow(EVERYTHING[1:], 0),
-        slow(EVERYTHING, 8192),  # full in the middle of the recovery
-        slow(EVERYTHING, 65536),
+        (EVERYTHING[:1], 0),
+        (EVERYTHING[1:], 0),
+        (EVERYTHING, 8192),  # full in the middle of the recovery
+        (EVERYTHING, 65536),
     ],
 )
 def test_a_recovery_on_a_full_disk(

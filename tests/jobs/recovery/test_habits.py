@@ -67,9 +67,8 @@ def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(lau
     assert_same_state(run, unbroken)
 
 
-@pytest.mark.parametrize(
-    ("step", "exact"), [(4, False), slow(4, True), slow(8, False), slow(8, True)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("step", "exact"), [(4, False), (4, True), (8, False), (8, True)])
 def test_an_evaluation_that_was_cut_short_is_made_again(launch, step, exact):
     """And what follows from it (a rate, the best result) is that of an unbroken run."""
     arguments = ("--habit", "evaluation", *(["--exact"] if exact else []))
@@ -87,6 +86,7 @@ def test_an_evaluation_that_was_cut_short_is_made_again(launch, step, exact):
     assert_same_state(runs[1], runs[0])
 
 
+@pytest.mark.slow
 def test_a_mistake_in_an_evaluation_ends_the_job(launch):
     """Though it comes at another step each time; and what was left out is told."""
     run = launch(script=SCRIPT, arguments=("--habit", "broken-evaluation"), num_ranks=2).wait()

@@ -63,7 +63,8 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("name", [name if name == "fewer ranks" else slow(name) for name in FAULTS])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FAULTS)
 def test_fsdp_needs_no_parallel(name: str, launcher: Launcher, tmp_path: Path) -> None:
     job = launcher(
         "--standalone", "--nproc-per-node=3", *FAULTS[name], layouts_script.__file__, tmp_path

@@ -418,12 +418,13 @@ def resume_points(job: Run) -> list[tuple[str, int]]:
     return [(point["kind"], point["step"]) for point in points]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parallel", "mesh"),
     [
         ("shard_data=True", (1, 2, 1)),
-        slow("tensor=(2,)", (1, 2, 2)),
-        slow("pipeline=(2,)", (2, 1, 1)),
+        ("tensor=(2,)", (1, 2, 2)),
+        ("pipeline=(2,)", (2, 1, 1)),
     ],
 )
 def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, tmp_path):

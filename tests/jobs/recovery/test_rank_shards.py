@@ -39,7 +39,8 @@ def assert_models(run: Run, models: list[dict], tolerance: float = 0.0) -> None:
         torch.testing.assert_close(got, model, rtol=0, atol=tolerance)
 
 
-@pytest.mark.parametrize("kind", ["zero", slow("owner"), slow("sliced")])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["zero", "owner", "sliced"])
 def test_each_rank_is_killed(launch, kind: str) -> None:
     """The first kill comes directly after the ranks have found that they differ."""
     run = run_job(launch, kind, *kills("rank=1,step=1", "rank=0,step=9,at=after-step"))

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.jobs.recovery.harness import Launch, Run, assert_same_state, open_gate
-from tests.support.forms import slow
 
 SCRIPT = Path(__file__).with_name("rehearsal_script.py")
 
@@ -37,7 +36,8 @@ def kill_after_rehearsal(launch, habit: str) -> Run:
     return run
 
 
-@pytest.mark.parametrize("habit", ["inside", slow("outside"), slow("exact"), slow("stream")])
+@pytest.mark.slow
+@pytest.mark.parametrize("habit", ["inside", "outside", "exact", "stream"])
 def test_the_replacement_compiles_nothing(launch, habit):
     run = kill_after_rehearsal(launch, habit)
     rehearsal, *later = calls_of(run)

@@ -62,6 +62,7 @@ def look(*arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> None:
     """The command itself: it begins and ends as an interpreter does."""
     script = tmp_path / "script.py"

@@ -11,7 +11,6 @@ import pytest
 from resilient.report.journal import read_journal
 from resilient.report.summary import summarize
 from tests.jobs.launcher.harness import Launcher
-from tests.support.forms import slow
 
 pytestmark = pytest.mark.any_device
 
@@ -36,7 +35,8 @@ CASES = {  # the words for the script, the faults, and the last call of ranks 0 
 }
 
 
-@pytest.mark.parametrize("name", [name if name == "ddp" else slow(name) for name in CASES])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CASES)
 def test_a_recovery_puts_fills_off(name: str, launcher: Launcher, tmp_path: Path) -> None:
     words, faults, *pending = CASES[name]
 

@@ -86,6 +86,7 @@ def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_rank
             assert resume_point["step"] == step, (at, resume_point)
 
 
+@pytest.mark.slow
 def test_the_vote_keeps_all_ranks_at_the_step_of_one_that_cannot_go_on(launch, whole):
     faults = ("raise:batch:1:3", "raise:before:1:5", "raise:before:1:6")
     run = broken(launch, whole, 2, *faults, more=("--skip=6",), copies=NO_COPIES)

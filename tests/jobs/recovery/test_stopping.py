@@ -48,9 +48,10 @@ def assert_continues(start, launch, first_step: int) -> None:
     assert_same_state(second, launch(script=SCRIPT, num_ranks=2).wait())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "to_all"),
-    [("asks", True), slow("asks", False), slow("handles", False), slow("handles", True)],
+    [("asks", True), ("asks", False), ("handles", False), ("handles", True)],
 )
 def test_the_script_saves_its_files_after_sigterm(start, launch, how, to_all):
     """Slurm may send the signal to every process."""

@@ -19,7 +19,7 @@ from resilient_run.checkpoints.writer import DISK_SILENCE_S, MAX_ATTEMPTS
 from tests.components.state.writing import scan
 from tests.jobs.launcher.harness import descendants_of, is_alive
 from tests.jobs.recovery.harness import Launch, assert_same_state, at_gate, kill_at_once
-from tests.support.forms import NUM_KILLS, slow
+from tests.support.forms import NUM_KILLS
 from tests.support.waiting import WAIT_S, wait_until
 
 
@@ -53,7 +53,8 @@ def with_unwritten_checkpoint(launch, directory: Path, *options: str) -> tuple[L
     return job, writer
 
 
-@pytest.mark.parametrize("signum", [signal.SIGKILL, slow(signal.SIGCONT)])
+@pytest.mark.slow
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGCONT])
 def test_a_checkpoint_is_completed_after_all_ranks_have_died(launch, unbroken, tmp_path, signum):
     """No rank is replaced, so the job ends. With SIGKILL, the first writer process dies, too."""
     directory = tmp_path / "checkpoints"
