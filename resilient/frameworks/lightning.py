@@ -15,6 +15,7 @@ wrapper around a sampler of the script (in resilient/data/sampling.py).
 
 from __future__ import annotations
 
+import math
 import os
 from typing import Any
 
@@ -229,6 +230,8 @@ class LightningAdapter:
                 epoch, num_batches = epochs.processed, 0
             num_steps = -(-num_batches // trainer.accumulate_grad_batches)
             self._job.skip_to(self._loader, epoch, num_steps)
+        if 0 < trainer.estimated_stepping_batches < math.inf:
+            self._job.show_total(int(trainer.estimated_stepping_batches))
         self._job.protect(
             {
                 "model": trainer.lightning_module,

@@ -75,12 +75,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "logdir", metavar="LOGDIR", help="the log directory of the job, or its journal"
     )
     report.add_argument("--json", action="store_true", help="print the figures as one JSON object")
-    report.add_argument(
-        "--metric",
-        metavar="NAME",
-        default="loss",
-        help="the value to plot (default: loss)",
-    )
+    report.add_argument("--metric", metavar="NAME", help="the value to plot (default: loss)")
     report.add_argument("--html", metavar="FILE", help="write the page of the job to this file")
     report.set_defaults(command=_report)
     status = commands.add_parser(
@@ -102,7 +97,10 @@ def _report(arguments: argparse.Namespace) -> int:
     journal = read_journal(path)
     summary = summarize(journal)
     if arguments.html:
-        data = {"past": page_data(summary, curve_of(path, arguments.metric))}
+        curve = curve_of(path, arguments.metric or "loss")
+        if arguments.metric and not curve.points():
+            raise ConfigError(f"the job has not logged {curve.name!r}: use a name from job.log()")
+        data = {"past": page_data(summary, curve)}
         try:
             Path(arguments.html).write_text(page(data), encoding="utf-8")
         except OSError as error:
@@ -158,7 +156,7 @@ def _now_text(now: _AgentStatus) -> str:
     if now.generation == -1:
         return "\n".join([f"now: {phase}, no rank has started yet", *waits])
     sizes = f"{counted(now.world_size, 'rank')}, {counted(now.spares, 'spare')}"
-    lines = [f"now: {phase}, generation {now.generation}, {sizes}", *waits]
+    lines = [f"now: {phase}, {sizes}", *waits]
     if now.mesh:
         lines[0] += f"; {now.mesh}"
     for rank, step in sorted(now.steps.items()):

@@ -324,6 +324,8 @@ def _memory_of(plan: Plan, last: Plan | None) -> str:
     source_ranks = {plan.members[rank].worker for rank in resume_point.source_ranks}
     if last is None or source_ranks.isdisjoint(member.worker for member in last.members):
         return "a memory checkpoint"  # none of these processes has trained
+    if resume_point.sharding_id:
+        return "the shards in memory"  # which may be those of a memory checkpoint
     # An earlier line names the lost rank by its old number, so use the old numbers here, too.
     ranks = [member.rank for member in last.members if member.worker in source_ranks]
     former = "" if set(ranks) <= set(resume_point.source_ranks) else "the former "

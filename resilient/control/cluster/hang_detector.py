@@ -442,7 +442,7 @@ def _describe(case: _Case, generation: int) -> str:
     elif pulse.activity is Activity.STARTING:
         what = f"tick {pulse.ticks}"
     elif pulse.generation != generation:
-        what = f"not yet in generation {generation}"
+        what = "has not entered the train function yet"
     return (
         f"worker {pulse.worker.node}/{pulse.worker.number}: step {pulse.step}, {what}, "
         f"no progress for {case.stall_s:.1f} s (limit {case.limit_s:g} s)"

@@ -72,6 +72,7 @@ def test_fsdp_needs_no_parallel(name: str, launcher: Launcher, tmp_path: Path) -
     assert job.wait() == 0, job.stderr
     points = [effect["plan"]["resume_point"] for effect in job.effects("PublishPlan")[1:]]
     assert {point["kind"] for point in points} == {"memory"}, job.stderr
+    assert "the memory of rank" not in job.stderr  # no rank has the whole state
     check_results(tmp_path)
 
 

@@ -121,7 +121,7 @@ def test_status_of_a_running_job(launch, tmp_path: Path) -> None:
         lambda: job.journal() and job.process.ask_status()["phase"] == "running", "it trains"
     )
     status = look("status", str(job.out / "logs"))
-    assert "now: running" in status and "generation 0, 2 ranks" in status
+    assert "now: running, 2 ranks" in status
     assert "  rank 1: " in status
     job.signal(signal.SIGTERM)
     assert job.wait().code == 75

@@ -167,7 +167,7 @@ def test_status_asks_the_agent(run_dir: Path, capsys: pytest.CaptureFixture[str]
         assert main(["status", str(run_dir)]) == 0
     out = capsys.readouterr().out
     assert out.startswith(
-        "now: running, generation 1, 2 ranks, 1 spare\n  rank 0: 57 steps, pid 7\n"
+        "now: running, 2 ranks, 1 spare\n  rank 0: 57 steps, pid 7\n"
         "  rank 1: 56 steps, pid 8, training, last step 8 s ago\n"
     )
     assert "\nrunning: 57 steps in 8.0 s, " in out, "the journal ends after 41 steps"

@@ -76,6 +76,12 @@ def test_a_long_curve_is_thinned_out_evenly(monkeypatch: pytest.MonkeyPatch) -> 
     assert 5 <= len(curves[0]) <= 10 and max(gaps) - min(gaps) <= 10
 
 
+def test_a_value_that_was_not_logged_is_refused(job: Job, tmp_path: Path, capsys) -> None:
+    page = tmp_path / "page.html"
+    assert main(["report", str(tmp_path), "--html", str(page), "--metric", "los"]) == 2
+    assert "has not logged 'los'" in capsys.readouterr().err and not page.exists()
+
+
 @pytest.mark.security
 def test_a_text_of_the_job_cannot_become_a_part_of_the_page(job: Job, tmp_path: Path) -> None:
     hostile = "</script><script>alert(1)</script><!--"

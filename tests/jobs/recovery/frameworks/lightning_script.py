@@ -176,6 +176,8 @@ def main(job: resilient.Job) -> None:
     )
     job.adapt(trainer)
     trainer.fit(model, datamodule=Data(), ckpt_path=ARGS.resume)
+    if ARGS.no_stop and not (ARGS.stream or ARGS.resume):
+        assert job._call.context.page.read().total_steps == job.step, "another total was shown"
     state = {
         "model": dict(model.state_dict()),
         "optimizer": trainer.optimizers[0].state_dict(),
