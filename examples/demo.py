@@ -4,9 +4,8 @@
     diff examples/demo_torchrun.py examples/demo_resilient.py
 
 A run under torchrun without a fault gives the right parameters. Then the same kills hit one run
-under each launcher. Both write checkpoints at the same interval. All figures except the total time
-come from the step log that the training scripts write. The demo fails if resilient-run ends with
-other parameters.
+under each launcher. Both write checkpoints at the same interval. All figures come from the step log
+that the training scripts write. The demo fails if resilient-run ends with other parameters.
 
 The demo always trains on the CPU. With two ranks, the sum of the gradients does not depend on the
 order of its terms, so a correct run ends with the same bits.
@@ -56,7 +55,6 @@ class Record(NamedTuple):
 class Run(NamedTuple):
     records: list[Record]
     parameters: dict[str, torch.Tensor]
-    total_s: float
 
 
 def train(directory: Path, kills: dict[int, int], launcher: str, *arguments: str) -> Run:
@@ -76,7 +74,6 @@ def train(directory: Path, kills: dict[int, int], launcher: str, *arguments: str
         # Without this setting, a restart of torchrun may read the keys of the previous attempt.
         "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
     }
-    began_s = time.monotonic()
     with (directory / "output.txt").open("w") as output:
         job = subprocess.Popen(
             [sys.executable, "-m", MODULES[launcher], *arguments],
@@ -95,11 +92,10 @@ def train(directory: Path, kills: dict[int, int], launcher: str, *arguments: str
     finally:
         if job.poll() is None:
             kill_all(job)
-    total_s = time.monotonic() - began_s
     if job.returncode != 0:
         printed = (directory / "output.txt").read_text()
         sys.exit(f"{printed}\ndemo: {launcher} has ended with exit code {job.returncode}")
-    return Run(records, torch.load(directory / "model.pt"), total_s)
+    return Run(records, torch.load(directory / "model.pt"))
 
 
 def follow(log: Path, job: subprocess.Popen[bytes]) -> Iterator[Record]:
@@ -191,14 +187,15 @@ def main() -> None:
 
     model.load_state_dict(ours.parameters)
     print(f'\nAfter this short training, the model writes:\n  "{write(model, "The ", 80)}"\n')
-    row = "{:<15}{:>7}{:>12}{:>11}{:>16}  {}".format
-    print(row("", "kills", "total time", "time lost", "steps repeated", "parameters"))
+    print("A step that a kill has interrupted counts as repeated.\n")
+    row = "{:<15}{:>7}{:>11}{:>16}  {}".format
+    print(row("", "kills", "time lost", "steps repeated", "parameters"))
     for name, run in (("unbroken", unbroken), ("torchrun", theirs), ("resilient-run", ours)):
         num_kills = sum(record.is_killed for record in run.records)
-        times = f"{run.total_s:.1f} s", f"{time_lost_s(run.records):.1f} s"
+        lost = f"{time_lost_s(run.records):.1f} s"
         verdict = "equal, bit for bit" if is_equal(run, unbroken) else "DIFFERENT"
         verdict = "the reference" if run is unbroken else verdict
-        print(row(name, num_kills, *times, num_repeated(run.records), verdict))
+        print(row(name, num_kills, lost, num_repeated(run.records), verdict))
     if not is_equal(ours, unbroken):
         sys.exit("demo: resilient-run has ended with other parameters than the unbroken run")
 

@@ -107,7 +107,9 @@ class Checkup:
             reference = self._repeat()
         except RunFailed as error:
             print(error)
-            raise ConfigError("the script does not train even without a fault") from None
+            raise ConfigError(
+                "the run without a fault has failed: correct what is named above"
+            ) from None
         self._with_plain_torch(reference)
         steps = [min(record.step for record in ranks.values()) for ranks in reference.steps]
         # The distance of the kills is odd, so that they seldom both hit the beginning of an epoch.

@@ -148,6 +148,7 @@ class Summary:
         health: the findings of the health checks, without repetitions.
         num_steps: newest committed step in the journal. A running job is usually further. For an
             unmodified script, the optimizer steps of its last attempt, which are known at its end.
+        resumed_step: the step with which training_s begins, such as that of a checkpoint.
         bucket_step: the newest step in the object storage, if this node has seen one there.
         startup_s: time from the start of the agent to the first call of the train function.
         training_s: time from this call to the end of training, or until now.
@@ -166,6 +167,7 @@ class Summary:
     recoveries: tuple[Recovery, ...] = ()
     scale_ups: tuple[Standstill, ...] = ()
     num_steps: int = 0
+    resumed_step: int = 0
     num_generations: int = 0
     world_size: int = 0
     meshes: tuple[MeshUse, ...] = ()
@@ -257,6 +259,7 @@ class Summarizer:
         self.meshes: dict[int, MeshUse] = {}
         self.first_step: tuple[float, int] | None = None  # of this generation: when, and which
         self.entered_s: float | None = None
+        self.resumed_step = 0
         self.ended_s: float | None = None
         self.open: _Open | None = None
         self.recoveries: list[Recovery] = []
@@ -393,7 +396,7 @@ class Summarizer:
             self.meshes[self.generation] = MeshUse(self.generation, plan.mesh, len(plan.idle))
         self.first_step = None
         if self.entered_s is None:
-            self.entered_s = now_s
+            self.entered_s, self.resumed_step = now_s, plan.resume_point.step
         if self.open is not None:
             if self.open.collecting_s is None or self.open.started_s is not None:
                 self.open.collecting_s = now_s  # the plan was made in the same decision
@@ -517,6 +520,7 @@ class Summarizer:
             recoveries=tuple(recoveries),
             scale_ups=tuple(reader.scale_ups),
             num_steps=reader.num_steps,
+            resumed_step=reader.resumed_step,
             num_generations=len(reader.generations),
             world_size=reader.world_size,
             meshes=tuple(use for _, use in sorted(reader.meshes.items())),

@@ -11,7 +11,7 @@ import os
 import signal
 from collections.abc import Sequence
 
-from resilient.control.model import ErrorInfo, Fault, FaultKind, Harm, Outcome
+from resilient.control.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, stop_reason
 from resilient.ipc.wire import checkpoint_name
 from resilient.report.summary import MeshUse, Recovery, Standstill, Summary
 from resilient.stderr import printable
@@ -208,6 +208,7 @@ def _harm(fault: Fault) -> Harm:
 
 
 def _head(summary: Summary) -> str:
+    reason = summary.reason
     if summary.outcome is None:
         state = _STATES.get(summary.phase, f"running ({summary.phase})")
     else:
@@ -215,9 +216,13 @@ def _head(summary: Summary) -> str:
     # If the job has another outcome, the signal was only for a node that has left it.
     if summary.drained_by and summary.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
         state += f" ({_signal_name(summary.drained_by)})"
+        asked, _, rest = reason.partition("; ")
+        reason = rest if asked == stop_reason(summary.drained_by) else reason
     parts = []
     if summary.training_s is not None:
         steps = counted(summary.num_steps, "step")
+        if 0 < summary.resumed_step <= summary.num_steps:
+            steps += f", the last {summary.num_steps - summary.resumed_step}"
         parts.append(f"{steps} in {summary.training_s:.1f} s")
         parts.append(f"start-up {summary.startup_s or 0.0:.1f} s")
     elif summary.num_steps:
@@ -225,9 +230,8 @@ def _head(summary: Summary) -> str:
     if summary.world_size:
         parts.append(counted(summary.world_size, "rank"))
     line = f"{state}: {', '.join(parts) or 'nothing has begun'}"
-    is_known = summary.reason == f"asked to stop by signal {summary.drained_by}"
-    if summary.outcome not in (None, Outcome.DONE, *_FAILED) and not is_known:
-        line += f"\n{summary.reason}"
+    if reason and summary.outcome not in (None, Outcome.DONE, *_FAILED):
+        line += f"\n{reason}"
     return line
 
 

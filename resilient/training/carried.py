@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from resilient.check.records import LOST_TENSORS
 from resilient.imports import is_script_module
 from resilient.state.marks import has_tensors, ids_in, mark_of, module_parts
+from resilient.state.objects import State
 from resilient.state.values import is_generator
 from resilient.torch_private.tensors import version_of
 
@@ -127,7 +128,7 @@ class CarriedVariables:
         if issubclass(kind, nn.Module):
             own = [its for its in module_parts(value) if id(its) not in self._ids]
             mark = [version_of(its) for its in own if isinstance(its, nn.Parameter)]
-        elif self._is_open(value) and _is_written(name, loop):
+        elif self._is_open(value) and (kind is State or _is_written(name, loop)):
             return True
         else:
             mark = mark_of(value, self._is_open)
@@ -269,9 +270,8 @@ def _is_written(name: str, loop: Loop) -> bool:
     for node in ast.walk(loop):
         target: ast.AST | None = node.target if isinstance(node, ast.AugAssign) else None
         if isinstance(node, ast.Assign) and not isinstance(first := node.targets[0], ast.Name):
-            target = (
-                first if isinstance(first, ast.Subscript) or name in _read(node.value) else None
-            )
+            is_update = isinstance(first, ast.Subscript) or name in _read(node.value)
+            target = first if is_update else None
         if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in _CHANGING_CALLS:
             target = node.func
         while isinstance(target, (ast.Attribute, ast.Subscript)):

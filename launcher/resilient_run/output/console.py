@@ -107,8 +107,9 @@ class Console:
         wait = decision.wait
         if wait is not None and wait.kind in _FOR_NODES and not before.waits_for(wait.kind):
             self.say(f"waiting for {wait.text}")
+        told = f"{after.drain.reason}; " if after.drain is not None else ""
         for effect in decision.effects:
-            self._tell_effect(before.plan, effect, decision.reason)
+            self._tell_effect(before.plan, effect, decision.reason.removeprefix(told))
 
     def _tell_faults(self, before: JobState, decision: ev.Decision, step: int) -> None:
         """Print why the training stops. Each death, and each other kind of fault, is named once.

@@ -93,6 +93,20 @@ def test_each_kind_of_carried_variable_is_named_once(capfd):
     assert re.search(r"job.protect\(\.\.\., stats=stats, .*meter=meter", line)
 
 
+def forgets_its_state(job, loader, protect, step, model, groups):
+    stats = resilient.State(best=math.inf)
+    protect()
+    for _ in job.epochs(2):
+        for x in loader:
+            loss = step(x)
+        if loss < stats.best:
+            stats.best = loss
+
+
+def test_a_state_that_is_not_protected_is_named(capfd):
+    assert "job.protect(..., stats=stats)" in said_by(capfd, forgets_its_state)
+
+
 def careful(job, loader, protect, step, model, groups):
     stats, meter = resilient.State(total=0.0, losses=[]), Meter()
     losses, loss, began_s = stats.losses, None, time.time()

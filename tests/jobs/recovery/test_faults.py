@@ -356,14 +356,14 @@ def test_asked_to_stop_and_started_again(launch, unbroken, tmp_path, signum):
     first.signal(signum)
     first.wait_until(lambda: first.process.events("DrainRequested"), "the agent is asked to stop")
     run = open_gate(first, 15)
-    assert run.code == 75, run.text()
+    assert run.code == 75 and run.stderr.count("asked to stop") == 1, run.text()
     first.assert_nothing_left()
 
     run = launch(*options).wait()
     assert run.code == 0, run.text()
-    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] >= GATE, (
-        "started from the beginning"
-    )
+    step = run.plans()[0].resume_point.step
+    assert step >= GATE, "started from the beginning"
+    assert f"done: 20 steps, the last {20 - step} in " in run.stderr, run.text()
     assert_same_state(run, unbroken())
 
 
