@@ -290,7 +290,7 @@ def _mesh_lines(meshes: Sequence[MeshUse]) -> list[str]:
         num_steps, seconds = sum(use.num_steps for use in uses), sum(use.seconds for use in uses)
         pace = ""
         if num_steps >= MIN_STEPS:
-            pace = f"; {seconds / num_steps:.3g} s a step, over {num_steps}"
+            pace = f"; {seconds / num_steps:.3g} s a step, over {num_steps} steps"
         lines.append(f"mesh {len(lines) + 1}: {text}{pace}")
     return lines
 
@@ -316,7 +316,8 @@ def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
         lines.append(f"damaged lines in the journal: {len(summary.journal.damaged_lines)}")
     ratio = summary.effective_ratio
     if ratio is not None:
-        lost = duration(summary.lost_s)
+        is_repeated = any(recovery.num_redone for recovery in summary.recoveries)
+        lost = duration(summary.lost_s) + ", with the repeated steps" * is_repeated
         lines.append(f"time lost {lost}; effective training time ratio {ratio:.3f}")
     return lines
 

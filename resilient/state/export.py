@@ -10,6 +10,7 @@ import os
 import secrets
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -111,7 +112,8 @@ def _join(shards: list[Path], placement: Placement, wanted: set[str]) -> Tensors
     layouts = layouts_of(placement.tables)
     shard_of = classes_of(layouts, placement.world_size)
     tensors: Tensors = {}
-    for shard, path in enumerate(shards):
+    # Buffers may differ between the ranks. A script would save those of rank 0, so it comes last.
+    for shard, path in reversed(list(enumerate(shards))):
         for key, part in read_tensors(path, wanted).items():
             layout = layouts.tensors[layouts.find(key) or key]
             if key not in tensors:
@@ -160,4 +162,5 @@ def _write(state: Mapping[str, torch.Tensor], out: Path) -> None:
         reason = str(error).partition("\n")[0]
         raise ConfigError(f"{out} cannot be written: {reason}") from None
     finally:
-        unfinished.unlink(missing_ok=True)
+        with suppress(OSError):
+            unfinished.unlink()

@@ -109,7 +109,10 @@ class Console:
             self.say(f"waiting for {wait.text}")
         told = f"{after.drain.reason}; " if after.drain is not None else ""
         for effect in decision.effects:
-            self._tell_effect(before.plan, effect, decision.reason.removeprefix(told))
+            if isinstance(effect, ev.PublishPlan):
+                self._tell_published(effect.plan, before)
+            else:
+                self._tell_effect(before.plan, effect, decision.reason.removeprefix(told))
 
     def _tell_faults(self, before: JobState, decision: ev.Decision, step: int) -> None:
         """Print why the training stops. Each death, and each other kind of fault, is named once.
@@ -180,7 +183,7 @@ class Console:
         what = f"continue from step {plan.resume_point.step}" if plan.generation else "start"
         self.say(f"{plan.world_size} ranks on {plan.num_nodes} nodes {what}")
 
-    def _tell_published(self, plan: Plan, last: Plan | None) -> None:
+    def _tell_published(self, plan: Plan, before: JobState) -> None:
         """Print from where a generation continues."""
         point, self._told = plan.resume_point, set()
         if plan.generation == 0:
@@ -193,12 +196,12 @@ class Console:
         ranks = "1 rank continues" if plan.world_size == 1 else f"{plan.world_size} ranks continue"
         if plan.in_new_processes:
             ranks += " in new processes"
-        self.say(f"{ranks} from step {point.step} (from {source or _memory_of(plan, last)}{note})")
+        self.say(
+            f"{ranks} from step {point.step} (from {source or _memory_of(plan, before)}{note})"
+        )
 
     def _tell_effect(self, last: Plan | None, effect: ev.Effect, reason: str) -> None:
-        if isinstance(effect, ev.PublishPlan):
-            self._tell_published(effect.plan, last)
-        elif isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
+        if isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
             what = "{} ends" if effect.after_s else "killing {}"
             self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")
         elif isinstance(effect, ev.ExcludeSlot):
@@ -320,8 +323,12 @@ def _who(plan: Plan | None, worker: Worker) -> str:
     return f"worker {worker.number}" if rank is None else f"rank {rank}"
 
 
-def _memory_of(plan: Plan, last: Plan | None) -> str:
-    resume_point = plan.resume_point
+def _memory_of(plan: Plan, before: JobState) -> str:
+    resume_point, last = plan.resume_point, before.plan
+    in_memory = {its.step for copies in before.in_memory.values() for its in copies}
+    # The state of a living rank is at most one step behind that of a lost rank.
+    if resume_point.step in in_memory and resume_point.step < before.committed_step - 1:
+        return "a memory checkpoint"
     source_ranks = {plan.members[rank].worker for rank in resume_point.source_ranks}
     if last is None or source_ranks.isdisjoint(member.worker for member in last.members):
         return "a memory checkpoint"  # none of these processes has trained

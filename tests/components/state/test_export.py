@@ -91,6 +91,7 @@ def test_mistakes_are_told_in_one_line(checkpoints, tmp_path, capsys) -> None:
         ((directory, out, "--object=optimizer"), "there is no module 'optimizer'"),
         ((directory, tmp_path / "model.bin", "--object=model"), ".safetensors, .pt or .pth"),
         ((tmp_path / "empty", out), "no complete checkpoint"),
+        ((directory, Path(__file__, "model.pt"), "--object=model"), "cannot be written"),
         (
             (directory, tmp_path / "nowhere" / "model.pt", "--object=model"),
             "nowhere/model.pt cannot be written",

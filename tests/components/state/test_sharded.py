@@ -162,6 +162,22 @@ def test_optimizer_state_that_is_a_number_follows_its_parameter(
         assert all(map(torch.equal, exported.values(), mine))
 
 
+def save_with_a_buffer_of_each_rank(rank: int, disk: str) -> None:
+    entries, model = Entries(rank), sharded_net()
+    entries.state.checkpoint_directory = disk
+    model.register_buffer("owner", torch.tensor([float(rank)]))
+    entries.enter((1, 2, 1), model=model)
+    entries.state.commit(1)
+    entries.state.persist(1, disk)
+    dist.barrier()
+
+
+def test_an_export_has_the_buffers_of_rank_0(tmp_path: Path) -> None:
+    run_ranks(tmp_path, 2, save_with_a_buffer_of_each_rank, str(tmp_path / "disk"))
+    _, exported = read_module(tmp_path / "disk" / "step-00000001")
+    assert exported["owner"].item() == 0
+
+
 class Nested(torch.optim.SGD):
     def step(self, closure: Any = None) -> None:
         super().step()
