@@ -44,10 +44,13 @@ test: lint ## run the linters and the tests that are not slow; TORCH=2.14.1 choo
 ci: SLURM_TESTS := -m 'not slow'
 ci: test test-multinode test-slurm test-gpu ## run what must pass before a change is merged
 
-test-all: lint ## run all tests, including the slow ones and those of the following targets
-	$(BIN)/python -m pytest $(XDIST_FLAGS) --timeout 1800 tests
-	$(BIN)/python -m pytest -n 3 --dist worksteal --timeout 1800 -m 'not scheduler' multinode_tests
-	@$(MAKE) --no-print-directory test-slurm test-kubernetes test-ray test-frameworks test-gpu-all
+# `make -k test-all` continues after a part that has failed.
+test-all: test test-slow test-multinode test-slurm test-kubernetes test-ray test-frameworks test-gpu-all ## run all tests
+
+test-slow: $(VENV)/.dev ## run the slow tests on CPUs, with those on several hosts (root)
+	$(BIN)/python -m pytest $(XDIST_FLAGS) --timeout 1800 -m slow --ignore=tests/gpu tests
+	$(BIN)/python -m pytest tests/gpu
+	$(BIN)/python -m pytest -n 3 --dist worksteal --timeout 1800 -m 'slow and not scheduler' multinode_tests
 
 test-frameworks: $(VENV)-frameworks/.frameworks ## test Hugging Face Trainer, Accelerate and Lightning
 	$(<D)/bin/python -m pytest -n 3 --dist worksteal tests/jobs/recovery/frameworks

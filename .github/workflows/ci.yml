@@ -43,6 +43,21 @@ jobs:
       - name: Run .ci/run
         run: sudo --preserve-env=TORCH,PIP_NO_CACHE_DIR env "PATH=$PATH" .ci/run
 
+  slow-tests:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - name: Make room for two environments with CUDA libraries
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - run: sudo env "PATH=$PATH" make -k test-slow test-frameworks
+
   fresh-seeds:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04

@@ -1,6 +1,6 @@
 """Marks test cases that only `make test-all` runs, because `make test` must end within minutes.
 
-`make test` has at least one case of every kind of behaviour. All other cases have the marker
+`make test` has the main case of each promise. The other cases and the long jobs have the marker
 `slow`.
 """
 
