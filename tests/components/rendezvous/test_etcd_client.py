@@ -308,6 +308,7 @@ def test_a_watch_that_cannot_log_in_tries_the_next_endpoint(
     user.close()
 
 
+@pytest.mark.slow
 def test_a_watch_goes_on_after_etcd_was_started_again(binary: str, key: bytes) -> None:
     with etcd_server.etcd_cluster(binary=binary) as cluster:
         client = cluster.client()
@@ -411,6 +412,7 @@ def guarded(binary: str) -> Iterator[etcd_server.EtcdCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_a_token_that_has_expired_is_renewed(guarded: etcd_server.EtcdCluster, key: bytes) -> None:
     client = guarded.client(user="root", password="top")
     start = client.put(key, b"1", timeout_s=5)

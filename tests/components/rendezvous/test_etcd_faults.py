@@ -110,6 +110,7 @@ def test_etcd_is_restarted_and_nothing_is_lost(one: etcd_server.EtcdCluster) -> 
     with_etcd(test, one)
 
 
+@pytest.mark.slow
 def test_etcd_stands_still_and_calls_end_in_time(one: etcd_server.EtcdCluster) -> None:
     async def test(arena: EtcdArena, cluster: etcd_server.EtcdCluster) -> None:
         agent, other = arena.new(), arena.new()

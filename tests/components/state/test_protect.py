@@ -216,7 +216,7 @@ BUILDS = {
         slow("clean", True),
         slow("dirty", False),
         ("dirty", True),
-        ("in backward", False),
+        slow("in backward", False),
         slow("in backward", True),
     ],
 )

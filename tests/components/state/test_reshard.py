@@ -34,7 +34,6 @@ from resilient.state.sharding import exchange, layouts_of, make_states
 from resilient.state.snapshot import local_of
 from resilient.state.transfer import Link
 from tests.components.worker.ranks import run_ranks
-from tests.support.forms import slow
 
 # ---------------------------------------------------------------- two generations in one process
 
@@ -430,7 +429,8 @@ def kinds(rank: int, budget_bytes: int) -> None:
             assert bits(new) == bits(full)
 
 
-@pytest.mark.parametrize("budget_bytes", [slow(64 << 20), 10_000, slow(500)])
+@pytest.mark.slow
+@pytest.mark.parametrize("budget_bytes", [64 << 20, 10_000, 500])
 def test_every_kind_of_tensor(tmp_path, budget_bytes) -> None:
     run_ranks(tmp_path, 3, kinds, budget_bytes)
 

@@ -234,6 +234,7 @@ def test_another_mesh_goes_on_from_memory(
     compare(job.out, whole_runs(parallel, meshes[-1]).out, num_untold=len(meshes) - 1)
 
 
+@pytest.mark.slow
 def test_a_stage_that_is_not_trained_takes_part(tmp_path: Path, warm: WarmServer) -> None:
     """And its layers find their way to another mesh like any other."""
     outs = []

@@ -492,9 +492,10 @@ def harmed(kind: str, *harm: Any) -> Making:
     return Making(kind, (harm[0], str(harm[1]), harm[2]))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("torch_never_looks")
-@pytest.mark.parametrize("kind", [KINDS_WITH_WORKERS[0], *map(slow, KINDS_WITH_WORKERS[1:])])
-@pytest.mark.parametrize("how", ["kill", slow("exit")])
+@pytest.mark.parametrize("kind", KINDS_WITH_WORKERS)
+@pytest.mark.parametrize("how", ["kill", "exit"])
 def test_a_dead_data_worker_is_replaced(kind, how, tmp_path, capfd):
     handler = signal.getsignal(signal.SIGCHLD)
     whole = as_lists(stream(Making(kind), num_replicas=2))

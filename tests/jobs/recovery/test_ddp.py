@@ -161,6 +161,7 @@ main()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [(), ("--inject=raise:rank=0,step=4",)], ids=["healthy", "fault"])
 def test_two_loaders_that_are_read_together(launch, tmp_path, fault):
     (tmp_path / "zipped.py").write_text(ZIPPED)
@@ -309,17 +310,18 @@ MORE_FAULTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "function",
     [
-        slow("code_before_the_batches"),
+        "code_before_the_batches",
         "what_scripts_have",
-        slow("objects_of_the_last_batch"),
-        slow("breaks"),
-        slow("two_phases"),
-        slow("changes_in_place"),
-        slow("stages"),
-        slow("skipped_warm_up"),
+        "objects_of_the_last_batch",
+        "breaks",
+        "two_phases",
+        "changes_in_place",
+        "stages",
+        "skipped_warm_up",
     ],
 )
 @pytest.mark.cpu_only

@@ -155,6 +155,7 @@ def test_several_ranks_at_once(launch, unbroken, ranks):
     assert_same_samples(run, unbroken())
 
 
+@pytest.mark.slow
 def test_no_spare(launch, unbroken):
     recovered(launch, unbroken, "--spares=0", "--inject=kill:rank=1,step=10")
 

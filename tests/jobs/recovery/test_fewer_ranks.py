@@ -26,6 +26,7 @@ main()
 CHANGED = "other hyperparameters than at its first call: optimizer.lr is 0.02 and was 0.03."
 
 
+@pytest.mark.slow
 def test_a_job_ends_without_a_slot_and_continues_on_fewer_ranks_when_asked(
     launch, launcher, tmp_path
 ):

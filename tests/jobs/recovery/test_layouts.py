@@ -113,7 +113,8 @@ def test_fsdp_on_a_stream_has_the_same_bits_after_kills(launcher, tmp_path) -> N
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("name", ["fewer ranks", slow("one rank")])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["fewer ranks", "one rank"])
 def test_fsdp_on_a_stream_loses_ranks_for_good(name, launcher, tmp_path) -> None:
     num_kills = len(FAULTS[name]) - 1
     assert train_on_stream(launcher, tmp_path / "out", *FAULTS[name]) == 1 + num_kills

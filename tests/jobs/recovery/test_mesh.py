@@ -618,10 +618,8 @@ CHANGES = {
 }
 
 
-@pytest.mark.parametrize(
-    "how",
-    [how if how == "renamed" else slow(how) for how in CHANGES],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("how", CHANGES)
 def test_a_model_that_is_another_one_in_the_next_generation_is_refused(how, launcher, tmp_path):
     job = alone(launcher, tmp_path / "out", (1, 2, 1), "", TOY="raise:before:0:5", CHANGED=how)
     assert job.wait() == 2, job.stderr

@@ -174,6 +174,7 @@ def test_exact_while_the_world_shrinks_at_one_moment_after_the_other(launch, ref
     assert worlds == [4, 3, 2, 1]
 
 
+@pytest.mark.slow
 def test_exact_refuses_a_forward_that_moves_parameters(launch):
     """Not so in a run without exact: there it comes back bit by bit."""
     run = launch(script=SCRIPT, arguments=("--variant", "momentum", "--exact"), num_ranks=2).wait()

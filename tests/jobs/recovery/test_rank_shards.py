@@ -74,7 +74,8 @@ def test_a_kill_between_the_collectives_of_the_optimizer(launch, kind: str) -> N
     assert_models(run, expected(kind))
 
 
-@pytest.mark.parametrize("kind", [slow("zero"), "owner"])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["zero", "owner"])
 def test_fewer_ranks_twice(launch, kind: str) -> None:
     """The second time, no rank may use the state that it has got in vain the first time."""
     faults = kills("rank=1,step=3,generation=0", "rank=0,step=11,generation=1")

@@ -77,7 +77,8 @@ def test_a_hang_that_returns_ends_the_job_before_the_timeout_of_the_first_step(l
     assert "the job hung twice at the same place in step 5" in run.stderr, run.text()
 
 
-@pytest.mark.parametrize(("line", "code"), [("return", 0), slow("sys.exit(99)", 99)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("line", "code"), [("return", 0), ("sys.exit(99)", 99)])
 def test_the_next_start_trains_on_the_batches_that_the_script_has_left(
     launch, launcher, tmp_path, line, code
 ):

@@ -14,7 +14,6 @@ import torch
 
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import Launch, Run, final_state, flatten
-from tests.support.forms import slow
 
 pytestmark = pytest.mark.any_device
 
@@ -71,8 +70,9 @@ def resume_points_of(run: Run) -> list[dict]:
 MOMENTS = ["batch", "before", "copied", "middle", "after", "end"]
 
 
-@pytest.mark.parametrize("kind", ["raise", slow("collective")])
-@pytest.mark.parametrize("num_ranks", [2, slow(3)])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["raise", "collective"])
+@pytest.mark.parametrize("num_ranks", [2, 3])
 def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_ranks, kind):
     """At one moment after the other, two steps apart."""
     # An optimizer's step makes no collective.
