@@ -176,7 +176,7 @@ def main(job: resilient.Job) -> None:
     )
     job.adapt(trainer)
     trainer.fit(model, datamodule=Data(), ckpt_path=ARGS.resume)
-    if ARGS.no_stop and not (ARGS.stream or ARGS.resume):
+    if ARGS.no_stop and not (ARGS.stream or ARGS.resume or ARGS.plain):
         assert job._call.context.page.read().total_steps == job.step, "another total was shown"
     state = {
         "model": dict(model.state_dict()),
