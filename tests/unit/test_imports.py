@@ -173,14 +173,17 @@ def test_import_is_light(module: str) -> None:
     assert "numpy" not in loaded
 
 
+@pytest.mark.slow
 def test_public_names() -> None:
-    import resilient
-
-    assert callable(resilient.train)
-    assert isinstance(resilient.Job, type)
-    assert issubclass(resilient.ConfigError, ValueError)
-    assert not issubclass(resilient.Interrupted, Exception)
-    assert {"train", "Job", "Interrupted"} <= set(resilient.__all__)
+    loaded = modules_loaded_by(
+        "import resilient\n"
+        "assert callable(resilient.train)\n"
+        "assert isinstance(resilient.Job, type)\n"
+        "assert issubclass(resilient.ConfigError, ValueError)\n"
+        "assert not issubclass(resilient.Interrupted, Exception)\n"
+        "assert {'train', 'Job', 'Interrupted'} <= set(resilient.__all__)"
+    )
+    assert "torch" in loaded
 
 
 def test_the_launcher_is_no_part_of_the_script() -> None:
