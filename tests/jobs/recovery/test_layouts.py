@@ -77,6 +77,16 @@ def test_fsdp_needs_no_parallel(name: str, launcher: Launcher, tmp_path: Path) -
 
 
 @pytest.mark.slow
+def test_the_console_names_a_memory_checkpoint(launcher: Launcher, tmp_path: Path) -> None:
+    options = ("--memory-checkpoint-every=4", "--inject=kill:rank=1,step=7")
+    job = launcher(
+        "--standalone", "--nproc-per-node=3", *options, layouts_script.__file__, tmp_path
+    )
+    assert job.wait() == 0, job.stderr
+    assert "continue from step 4 (from a memory checkpoint)" in job.stderr, job.stderr
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("num_ranks", [3, 2])
 def test_fsdp_without_parallel_continues_from_disk(num_ranks, launcher, tmp_path) -> None:
     """The first job ends because too few ranks are left. It writes its memory checkpoint."""
