@@ -9,8 +9,8 @@ import pytest
 from tests.simulation.mutants import MAX_SEEDS, MUTANTS, find
 from tests.simulation.run import run
 
-MIN_MUTATIONS = 16
-MIN_CHECKERS = 6
+MIN_MUTATIONS = 52
+MIN_CHECKERS = 16
 
 find_once = functools.cache(find)
 
