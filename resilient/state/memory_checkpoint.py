@@ -289,7 +289,8 @@ class MemoryCheckpoints:
         self.pace.restart()
         self._sending_s, self._num_bytes_refused = 0.0, 0
         self._next = step if self._role.is_needed else step + self._interval
-        self._due = self._next if every else sys.maxsize
+        # The first agreement only finds the memory, so it does not wait for a long interval.
+        self._due = min(self._next, step + MIN_INTERVAL) if every else sys.maxsize
 
     def keep_best(
         self,

@@ -132,6 +132,17 @@ def test_a_state_that_has_grown_gets_larger_slots():
     assert begin(checkpoints, 4, large)
 
 
+def test_the_first_checkpoint_comes_after_one_interval():
+    checkpoints = MemoryCheckpoints(NodeMemory.create(), 20, print)
+    checkpoints.enter(100, 20, *ALONE)
+    written = [
+        step
+        for step in range(101, 161)
+        if checkpoints.is_due(step) and checkpoints.agree(step, [checkpoints.report(step, 1000)])
+    ]
+    assert written == [120, 140, 160]
+
+
 def test_too_little_memory_is_said_once_and_ends_the_checkpoints(monkeypatch):
     monkeypatch.setattr(memory_checkpoint, "free_memory_bytes", lambda: 10 << 20)
     lines: list[str] = []
