@@ -90,3 +90,23 @@ def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
     page.keyboard.press("Tab")
     page.keyboard.press("Home")
     assert page.inner_text("#curve output") != last_point
+
+
+def test_the_page_shows_the_step_of_the_ranks_while_steps_are_repeated(
+    page, launch, launcher, tmp_path
+):
+    """The only rank dies in step 35. Its replacement repeats the steps from 20 on, and pauses."""
+    end = tmp_path / "end"
+    pause = """
+            while job.generation and job.step == 25 and not os.path.exists(sys.argv[1]):
+                time.sleep(0.05)
+            loss = """
+    script = launcher.script(SCRIPT.replace("\n            loss = ", pause))
+    options = "--dashboard=0", "--memory-checkpoint-every=20", "--inject=kill:rank=0,step=35"
+    job = launch(*options, script=script, arguments=(str(end),), num_ranks=1)
+    job.wait_until(lambda: "recovered in" in job.output(), "the recovery has ended")
+    page.goto(re.findall(r"the job is shown at (\S+)", job.output())[0])
+    figures = re.compile("^Steps25of 40,000.*the last at step 35.*with repeated steps")
+    page.locator("#figures", has_text=figures).wait_for()
+    end.touch()
+    assert job.wait().code == 0
