@@ -155,18 +155,11 @@ class Job:
         return reports[0] if reports else None
 
     def finish(self) -> None:
-        """Wait for the end, step by step. A run may be slow, but it must not stand still."""
-
         def finished() -> bool:
             self._check()
             return all(worker.of(ev.WorkerFinished, self.generation) for worker in self.ranks)
 
-        page = self.ranks[0].page
-        while not finished():
-            step = page.read().step
-            self.agent.wait(
-                lambda step=step: finished() or page.read().step != step, f"the end of step {step}"
-            )
+        self.agent.wait(finished, "the end")
         self.agent.close()
 
 
