@@ -109,12 +109,30 @@ PACKAGES.frameworks := $(FRAMEWORKS) webdataset torchft wandb gymnasium
 PACKAGES.gpu        := $(FRAMEWORKS) $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
 PACKAGES.docs       := mkdocs-material
 
+# The emulator and the GPUs need a CUDA build, even if pip also knows an index with CPU builds.
+CUDA_BUILD = $(GPU_TORCH),!=$(GPU_TORCH)+cpu
+
+CHECK_PYTHON = \
+  $(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info < (3, 14))' 2>/dev/null || \
+    { echo '$(PYTHON) is not Python 3.10 to 3.13: choose one, as in `make PYTHON=python3.13 $(MAKECMDGOALS)`.' >&2; exit 1; }; \
+  $(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || \
+    { echo "$(PYTHON) lacks python3-venv: run \`apt-get install $$($(PYTHON) -V | sed -E 's/P(ython) (3.[0-9]+).*/p\1\2/')-venv\`." >&2; exit 1; }
+
+# pip does not notice that a package is only half installed. So the file .unfinished exists while an
+# environment changes, and the next set-up empties an environment in which it finds this file. That
+# also holds for a target that is up to date, because .run and .dev share an environment.
+.SECONDEXPANSION:
 $(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks $(GPU_VENV)/.gpu .venv-docs/.docs: \
-  pyproject.toml constraints.txt
-	@echo 'setting up $(@D) (once)'
-	@test -x $(@D)/bin/python || $(PYTHON) -m venv $(@D)
-	@sed 's/^torch==.*/torch==$(if $(filter .gpu,$(@F)),$(GPU_TORCH),$(TORCH))/' constraints.txt >$(@D)/constraints.txt
+  pyproject.toml constraints.txt $$(if $$(wildcard $$(@D)/.unfinished),unfinished)
+	@test ! -e $(@D)/.unfinished -a -x $(@D)/bin/python -a -x $(@D)/bin/pip || { $(CHECK_PYTHON); }
+	@if test -e $(@D)/.unfinished; then echo 'setting up $(@D) from the start, because its last set-up did not finish'; \
+	  find $(@D)/ -mindepth 1 ! -name .unfinished -delete; else echo 'setting up $(@D) (once)'; fi
+	@mkdir -p $(@D) && touch $(@D)/.unfinished
+	@test -x $(@D)/bin/python -a -x $(@D)/bin/pip || $(PYTHON) -m venv $(@D)
+	@sed 's/^torch==.*/torch==$(if $(filter .gpu,$(@F)),$(CUDA_BUILD),$(TORCH))/' constraints.txt >$(@D)/constraints.txt
 	@$(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt $(PACKAGES$(@F))
-	@touch $@
+	@rm $(@D)/.unfinished && touch $@
+
+unfinished:
 
 include multinode_tests/schedulers.mk

@@ -1,11 +1,18 @@
-"""The workflow tests the releases of Python and torch that pyproject.toml allows."""
+"""The workflow tests the supported releases, and the Makefile repairs a set-up that has failed.
+
+The tests of the set-up run the real recipes in a copy of the files. Small scripts stand in for the
+programs that would download or compile something.
+"""
 
 from __future__ import annotations
 
 import json
 import os
 import re
+import shutil
+import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -32,3 +39,150 @@ def test_the_torch_of_the_matrix_reaches_the_tests() -> None:
     commands = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
     assert "torch==9.9.9/' constraints.txt >.venv-torch-9.9.9/constraints.txt" in commands
     assert ".venv-torch-9.9.9/bin/python -m pytest" in commands
+
+
+# Each stand-in calls `reach` when it has done half of its work. If STOP names this point, it kills
+# the whole command, so that not even make can clean up.
+PRELUDE = """#!/bin/sh
+reach() { [ "$STOP" != "$1" ] || kill -KILL 0; }
+"""
+PROGRAMS = {
+    # Like the real pip, this one takes a package for installed as soon as a part of it exists.
+    "python3": """
+bin=$(dirname "$0")
+case "$1 $2" in
+"-m venv") mkdir -p "$3/bin"; cp "$0" "$3/bin/python"; reach venv; cp "$0" "$3/bin/pip" ;;
+"-m pip")
+    [ -e "$bin/pip" ] || exit 1
+    for package; do :; done
+    [ ! -e "$bin/$package" ] || exit 0
+    echo half >"$bin/$package"; reach pip
+    [ "$STOP" != "full disk" ] || exit 1
+    echo whole >"$bin/$package" ;;
+*sysconfig*) echo "$bin/../site" ;;
+"-V ") echo Python 3.12.3 ;;
+*) exec "$REAL_PYTHON" -S -c "import sys; sys.modules.update(ensurepip=sys, venv=sys); $PRETEND
+$2" ;;
+esac
+""",
+    "g++": """
+while [ "$1" != -o ]; do shift; done
+echo half >"$2"; reach "$(basename "$2" .part)"; echo whole >"$2"
+""",
+    "apt-get": """
+for option; do case "$option" in *archives=*) touch "${option#*=}/slurm.deb" ;; esac; done
+""",
+    "dpkg": """
+[ "$1" = --extract ] || exit 0
+mkdir -p "$3/usr/sbin"; cd "$3/usr/sbin"
+echo half >slurmd.part; reach dpkg; rm slurmd.part; echo whole >slurmd-wlm
+""",
+    # Like the real micromamba, this one refuses a directory that is no environment.
+    "micromamba": """
+while [ "$1" != --prefix ]; do shift; done
+mkdir "$2" || exit 1; reach micromamba; echo whole >"$2/kubelet"
+""",
+}
+DEV, RUN = ".venv/bin/.[dev]", ".venv/bin/.[demo,etcd]"
+
+
+@pytest.fixture
+def clone(tmp_path: Path) -> Path:
+    for name in ("Makefile", "pyproject.toml", "constraints.txt", "multinode_tests/schedulers.mk"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        shutil.copy2(ROOT / name, tmp_path / name)
+    shutil.copytree(ROOT / "tests/gpu/emulator", tmp_path / "emulator")
+    (tmp_path / "bin").mkdir()
+    for name, script in PROGRAMS.items():
+        (tmp_path / "bin" / name).write_text(PRELUDE + script)
+        (tmp_path / "bin" / name).chmod(0o755)
+    return tmp_path
+
+
+def make(clone: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    path = f"{clone / 'bin'}:{os.environ['PATH']}"
+    return subprocess.run(
+        ["make", *arguments],
+        cwd=clone,
+        env={"PATH": path, "REAL_PYTHON": sys.executable, "PRETEND": "pass", **variables},
+        capture_output=True,
+        text=True,
+        start_new_session=True,
+        check=False,
+    )
+
+
+@pytest.mark.parametrize(
+    ("target", "stop", "result"),
+    [
+        (".venv/.dev", "venv", DEV),
+        (".venv/.dev", "pip", DEV),
+        (".venv/.dev", "full disk", DEV),
+        (".venv-slurm/.programs", "dpkg", ".venv-slurm/usr/sbin/slurmd"),
+        (".venv-kubernetes/.programs", "micromamba", ".venv-kubernetes/kubelet"),
+    ],
+)
+def test_the_same_command_repairs_a_set_up(
+    clone: Path, target: str, stop: str, result: str
+) -> None:
+    expected = 2 if stop == "full disk" else -signal.SIGKILL
+    assert make(clone, target, STOP=stop).returncode == expected
+    assert make(clone, target).returncode == 0
+    assert (clone / result).read_text() == "whole\n"
+    assert make(clone, "--question", target).returncode == 0
+
+
+@pytest.mark.parametrize("library", ["kernels.so", "runtime.so", "nvml.so"])
+def test_the_same_command_repairs_the_emulator(clone: Path, library: str) -> None:
+    (clone / "site/torch").mkdir(parents=True)
+    (clone / "site/torch/version.py").touch()
+    command = "-C", "emulator", "PYTHON=python3"
+    assert make(clone, *command, STOP=library).returncode == -signal.SIGKILL
+    assert make(clone, *command).returncode == 0
+    assert (clone / "site/gpu_emulator" / library).read_text() == "whole\n"
+
+
+def test_the_demo_does_not_trust_what_an_interrupted_set_up_of_the_tests_has_left(
+    clone: Path,
+) -> None:
+    assert make(clone, ".venv/.run").returncode == 0
+    assert make(clone, ".venv/.dev", STOP="pip").returncode == -signal.SIGKILL
+    assert make(clone, ".venv/.run").returncode == 0
+    assert (clone / RUN).exists()
+    assert not (clone / DEV).exists()
+
+
+def test_a_set_up_keeps_the_packages_of_an_intact_environment(clone: Path) -> None:
+    assert make(clone, ".venv/.run").returncode == 0
+    assert make(clone, ".venv/.dev").returncode == 0
+    assert (clone / RUN).exists()
+    assert make(clone, "--question", ".venv/.run", ".venv/.dev").returncode == 0
+
+
+def refusal(clone: Path, pretend: str) -> str | None:
+    """Return the one line with which the set-up refuses a Python, or None if it accepts it."""
+    shutil.rmtree(clone / ".venv", ignore_errors=True)
+    result = make(clone, ".venv/.dev", PRETEND=pretend)
+    if result.returncode == 0:
+        return None
+    assert not (clone / ".venv").exists()
+    line, of_make = (result.stdout + result.stderr).splitlines()
+    assert of_make.startswith("make: ***")
+    return line
+
+
+def test_a_missing_python3_venv_gets_one_line(clone: Path) -> None:
+    line = refusal(clone, "sys.modules['ensurepip'] = None")
+    assert line == "python3 lacks python3-venv: run `apt-get install python3.12-venv`."
+
+
+def test_the_set_up_accepts_only_the_supported_releases_of_python(clone: Path) -> None:
+    project = (ROOT / "pyproject.toml").read_text()
+    ((first, end),) = re.findall(r'requires-python = ">=3\.(\d+),<3\.(\d+)', project)
+    first, last = int(first), int(end) - 1
+    pretend = "sys.version_info = (3, {}, 1)"
+    for minor in (first, last):
+        assert refusal(clone, pretend.format(minor)) is None
+    for minor in (first - 1, last + 1):
+        line = refusal(clone, pretend.format(minor))
+        assert line and f"is not Python 3.{first} to 3.{last}: " in line
