@@ -1,7 +1,7 @@
-"""Marks test cases that only `make test-all` runs, because `make test` must end within minutes.
+"""Marks the cases of a parametrized test for the targets that run them.
 
-`make test` has the main case of each promise. The other cases and the long jobs have the marker
-`slow`.
+`make test` has the main case of each promise. The other cases have the marker `slow`, and run in
+`make test-all`. The long runs have the marker `nightly`, and run only in `make test-nightly`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,16 @@ def slow(*values: Any) -> Any:
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
+def nightly(*values: Any) -> Any:
+    """Return a case of a parametrized test that only `make test-nightly` runs."""
+    return pytest.param(*values, marks=pytest.mark.nightly)
+
+
+def gpu_sample(*values: Any) -> Any:
+    """Return a slow case of a test with `any_device` that `make test-all` runs on GPUs, too."""
+    return pytest.param(*values, marks=[pytest.mark.slow, pytest.mark.gpu_sample])
+
+
 def on_gpus(*values: Any) -> Any:
     """Return a case of a parametrized test that only runs with `--device cuda`."""
     return pytest.param(*values, marks=pytest.mark.gpu)
@@ -38,8 +48,7 @@ def examples(short: int, long: int, *strategies: Any) -> Callable[[Callable[...,
     def decorate(test: Callable[..., None]) -> Any:
         @both_forms("num_examples", short, long)
         def run(num_examples: int) -> None:
-            chosen = settings(max_examples=num_examples, deadline=None)
-            chosen(given(*strategies)(test))()
+            settings(max_examples=num_examples)(given(*strategies)(test))()
 
         run.__name__, run.__doc__ = test.__name__, test.__doc__
         return run

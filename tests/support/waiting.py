@@ -1,31 +1,52 @@
-"""Polling helpers for tests and their training scripts."""
+"""Waits for conditions, in tests and in their training scripts. clock.py measures all limits."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import select
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Protocol, TypeVar
+
+from tests.support.clock import SAMPLE_S, Deadline
 
 T = TypeVar("T")
 WAIT_S = 30.0
 POLL_S = 0.01
+LONGEST_POLL_S = 0.05
 LAST_STEP_PAUSE_S = 15.0
 ENDLESS = 1_000_000
 """A step count so large that the job runs until the test stops it. See `is_last_step`."""
 
 
-def wait_at_most(timeout_s: float, condition: Callable[[], T]) -> T:
-    """Return the value of the condition as soon as it is true, or its value after the timeout."""
-    deadline_s = time.monotonic() + timeout_s
+class Readable(Protocol):
+    def fileno(self) -> int: ...
+
+
+def _pause_s(started_s: float) -> float:
+    """Return the pause before the next look at a condition. A long wait looks less often."""
+    return min(max(POLL_S, (time.monotonic() - started_s) / 20), LONGEST_POLL_S)
+
+
+def wait_at_most(timeout_s: float, condition: Callable[[], T], wakes: Readable | None = None) -> T:
+    """Return the value of the condition as soon as it is true, or its value after the timeout.
+
+    Args:
+        wakes: becomes readable when the condition may have changed, so that no polling is needed.
+            The condition must read from it.
+    """
+    deadline, started_s = Deadline(timeout_s), time.monotonic()
     while True:
-        is_last = time.monotonic() > deadline_s
+        is_last = deadline.has_passed()
         value = condition()
         if value or is_last:
             return value
-        time.sleep(POLL_S)
+        if wakes is None:
+            time.sleep(_pause_s(started_s))
+        else:
+            select.select([wakes], [], [], SAMPLE_S)
 
 
 def wait_until(
@@ -33,16 +54,18 @@ def wait_until(
     what: str,
     seen: Callable[[], object] = lambda: "",
     timeout_s: float = WAIT_S,
+    wakes: Readable | None = None,
 ) -> T:
     """Return the value of the condition as soon as it is true.
 
     Args:
         what: the condition in words, for the error message.
         seen: returns additional details for the error message.
+        wakes: see `wait_at_most`.
     Raises:
         AssertionError: the condition is still false after the timeout.
     """
-    value = wait_at_most(timeout_s, condition)
+    value = wait_at_most(timeout_s, condition, wakes)
     assert value, f"timed out after {timeout_s:g} s while waiting for: {what}; seen: {seen()}"
     return value
 
@@ -51,13 +74,23 @@ async def wait_until_async(
     condition: Callable[[], object], what: str, timeout_s: float = WAIT_S
 ) -> None:
     """Do the same as `wait_until`, while the event loop runs."""
-    deadline_s = time.monotonic() + timeout_s
+    deadline = Deadline(timeout_s)
     while True:
-        is_last = time.monotonic() > deadline_s
+        is_last = deadline.has_passed()
         if condition():
             return
         assert not is_last, f"timed out after {timeout_s:g} s while waiting for: {what}"
         await asyncio.sleep(POLL_S)
+
+
+def wait_at_gate(is_open: Callable[[], object]) -> None:
+    """Let a script wait until the test or another rank lets it go on, as with `path.exists`.
+
+    A gate has no limit. A script cannot see who waits for a processor, but the test can.
+    """
+    started_s = time.monotonic()
+    while not is_open():
+        time.sleep(_pause_s(started_s))
 
 
 def pause(out: Path, seconds: float, steps_left: int) -> None:

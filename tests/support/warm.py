@@ -6,8 +6,12 @@ starts the server. The server imports torch when the first test connects to it.
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import json
+import math
 import os
+import resource
 import select
 import socket
 import subprocess
@@ -15,11 +19,21 @@ import sys
 import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
+
+from tests.support import clock
+from tests.support.waiting import WAIT_S, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 SOCKET_VARIABLE = "RESILIENT_WARM_SERVER"
 """The environment variable with the socket name of the server, for the workers of pytest-xdist."""
-REPLY_TIMEOUT_S = 30.0
+PID_VARIABLE = "RESILIENT_WARM_SERVER_PID"
+MARK_LIMIT = 10
+"""RLIMIT_LOCKS. See `WarmServer.descendants_of`."""
+_numbers = itertools.count()
+
+processor_s = 0.0
+"""The processor time of all ended processes that the server has forked for this process."""
 
 
 def start_server() -> subprocess.Popen[bytes]:
@@ -29,7 +43,7 @@ def start_server() -> subprocess.Popen[bytes]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(f"\0{os.environ[SOCKET_VARIABLE]}")
         listener.listen()
-        return subprocess.Popen(
+        server = subprocess.Popen(
             [
                 sys.executable,
                 "-m",
@@ -46,6 +60,8 @@ def start_server() -> subprocess.Popen[bytes]:
             },
             cwd=ROOT,
         )
+    os.environ[PID_VARIABLE] = str(server.pid)
+    return server
 
 
 class WarmServer:
@@ -53,12 +69,13 @@ class WarmServer:
 
     def __init__(self) -> None:
         self._statuses: dict[int, int] = {}  # the exit status of each exited process, by pid
+        self._marks: dict[int, int] = {}
         self._channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.connect(f"\0{os.environ[SOCKET_VARIABLE]}")
         # The server imports torch before it answers. Only pytest's timeout limits this wait.
         # If the server dies, the connection is closed.
-        self._receive()
-        self._channel.settimeout(REPLY_TIMEOUT_S)
+        clock.follow(int(os.environ[PID_VARIABLE]), with_descendants=False)
+        self._wait_for_answer(math.inf)
 
     def fork(
         self,
@@ -74,21 +91,40 @@ class WarmServer:
         function after `arguments`.
         """
         emulator_settings = {k: v for k, v in os.environ.items() if k.startswith("EMULATOR_")}
-        request = {
+        request: dict[str, Any] = {
             "function": function,
             "arguments": arguments,
             "cwd": str(cwd),
+            "mark": os.getpid() << 32 | next(_numbers),
             "env": {**emulator_settings, **(env or {})},
         }
         socket.send_fds(self._channel, [json.dumps(request).encode()], fds)
-        while "status" in (answer := self._receive()):
+        while "status" in (answer := self._wait_for_answer(WAIT_S)):
             pass
-        self._statuses.pop(answer["pid"], None)
-        return answer["pid"]
+        pid: int = answer["pid"]
+        self._statuses.pop(pid, None)
+        self._marks[pid] = request["mark"]
+        clock.follow(pid)
+        return pid
+
+    def descendants_of(self, pid: int) -> dict[int, str]:
+        """Return the names of the living descendants of a forked process by pid, with its orphans.
+
+        They are recognised by a limit that Linux does not enforce, and that children inherit. A
+        variable would not do, because /proc shows the server's environment for a forked process.
+        """
+        found = {}
+        for other in (int(name) for name in os.listdir("/proc") if name.isdigit()):
+            with contextlib.suppress(OSError):  # the process has ended, or is of another user
+                if other != pid and resource.prlimit(other, MARK_LIMIT)[0] == self._marks[pid]:
+                    head, _, tail = Path(f"/proc/{other}/stat").read_text().rpartition(")")
+                    if tail.split()[0] not in ("Z", "X"):
+                        found[other] = head.partition("(")[2]
+        return found
 
     def status_of(self, pid: int) -> int | None:
         """Return the exit code, or the negative signal number, or None while the process runs."""
-        while select.select([self._channel], [], [], 0)[0]:
+        while self._is_readable():
             self._receive()
         return self._statuses.get(pid)
 
@@ -99,10 +135,19 @@ class WarmServer:
     def close(self) -> None:
         self._channel.close()
 
-    def _receive(self) -> dict[str, int]:
+    def _is_readable(self) -> bool:
+        return bool(select.select([self._channel], [], [], 0)[0])
+
+    def _wait_for_answer(self, timeout_s: float) -> dict[str, Any]:
+        wait_until(self._is_readable, "the warm server answers", timeout_s=timeout_s, wakes=self)
+        return self._receive()
+
+    def _receive(self) -> dict[str, Any]:
+        global processor_s
         data = self._channel.recv(10_000)
         assert data, "the warm server has ended"
-        answer: dict[str, int] = json.loads(data)
+        answer: dict[str, Any] = json.loads(data)
         if "status" in answer:
             self._statuses[answer["pid"]] = answer["status"]
+            processor_s += answer["processor_s"]
         return answer

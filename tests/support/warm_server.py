@@ -13,6 +13,7 @@ import gc
 import importlib
 import json
 import os
+import resource
 import select
 import selectors
 import signal
@@ -25,6 +26,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from resilient_run.zygote.hugepages import collapse_heap
 from resilient_run.zygote.zygote import die_with_parent
+from tests.support.warm import MARK_LIMIT
 
 PRELOADED_MODULES = (
     "torch.distributed.fsdp",
@@ -96,9 +98,10 @@ def serve(listener: socket.socket) -> Call:
             if key.fd in processes:
                 selector.unregister(key.fd)
                 pid, channel = processes.pop(key.fd)
-                _, status = os.waitpid(pid, 0)
+                _, status, usage = os.wait4(pid, 0)
                 os.close(key.fd)
-                _answer(channel, {"pid": pid, "status": os.waitstatus_to_exitcode(status)})
+                status, cost_s = os.waitstatus_to_exitcode(status), usage.ru_utime + usage.ru_stime
+                _answer(channel, {"pid": pid, "status": status, "processor_s": cost_s})
                 continue
             channel = key.fileobj  # type: ignore[assignment]
             try:
@@ -138,6 +141,7 @@ def _set_up_child(request: dict[str, Any], fds: list[int]) -> Call:
         os.dup2(fd, number)
         os.close(fd)
     os.setsid()
+    resource.setrlimit(MARK_LIMIT, (request["mark"], resource.RLIM_INFINITY))
     os.chdir(request["cwd"])
     os.environ.update(request["env"])
     tempfile.tempdir = None  # the import of torch has cached the server's temporary directory

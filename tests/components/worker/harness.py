@@ -26,6 +26,7 @@ from resilient.ipc import startup, wire
 from resilient.ipc.node_memory import NodeMemory
 from resilient.ipc.page import Page
 from resilient.resolver import without_name_servers
+from tests.support.clock import Deadline
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
 
@@ -221,12 +222,11 @@ class Agent:
 
     def wait(self, condition: Callable[[], Any], what: str, timeout_s: float = WAIT_S) -> None:
         """Receive messages until the condition holds. Fail after the timeout."""
-        deadline_s = time.monotonic() + timeout_s
+        deadline = Deadline(timeout_s)
         while not condition():
-            left_s = deadline_s - time.monotonic()
-            if left_s <= 0:
+            if deadline.has_passed():
                 raise AssertionError(f"waited {timeout_s:g} s for {what}\n{self._evidence()}")
-            self._take_in(min(left_s, 0.2))
+            self._take_in(0.2)
 
     def _evidence(self) -> str:
         """Return the last messages of each worker, the end of its log, and its stacks."""
@@ -287,6 +287,6 @@ def run_alone(warm: WarmServer, log: Path, *argv: object, **environment: str) ->
         fds = [output.fileno(), output.fileno()]
         run = "tests.components.worker.harness:run_script"
         pid = warm.fork(run, [list(map(str, argv))], fds, env=environment)
-    wait_until(lambda: warm.status_of(pid) is not None, "it ends", log.read_text)
+    wait_until(lambda: warm.status_of(pid) is not None, "it ends", log.read_text, wakes=warm)
     assert warm.status_of(pid) == 0, log.read_text()
     return log.read_text()

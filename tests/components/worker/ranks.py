@@ -20,6 +20,8 @@ import torch
 import torch._dynamo  # optimizers import this module, so import it once for all ranks
 import torch.distributed as dist
 
+from tests.support.clock import SAMPLE_S, Deadline
+
 _PR_SET_PDEATHSIG = 1
 
 # The ranks are forked from this process, so autograd must not start threads here. Its first
@@ -82,19 +84,19 @@ def _collect(
     outputs = [b""] * len(pids)
     timed_out: list[int] = []
     is_aborted = False
-    deadline_s = time.monotonic() + timeout_s
+    deadline = Deadline(timeout_s)
     with selectors.DefaultSelector() as selector:
         for read_fd in pipes:
             selector.register(read_fd, selectors.EVENT_READ)
         while pipes:
-            events = selector.select(max(0.0, deadline_s - time.monotonic()))
-            if not events:
+            events = selector.select(SAMPLE_S)
+            if deadline.has_passed() and not events:
                 timed_out = sorted(pipes.values())
                 for rank in timed_out:
                     # SIGABRT makes the rank print its stacks, which show why it hangs.
                     os.kill(pids[rank], signal.SIGKILL if is_aborted else signal.SIGABRT)
                 is_aborted = True
-                deadline_s = time.monotonic() + 5
+                deadline = Deadline(5)
             for key, _ in events:
                 data = os.read(key.fd, 1 << 20)
                 outputs[pipes[key.fd]] += data
@@ -110,7 +112,7 @@ def _run_rank(
 ) -> None:
     try:
         store = dist.FileStore(str(store_path), world_size)
-        timeout = timedelta(seconds=30)
+        timeout = timedelta(days=1)  # gloo has only the wall clock, so `_collect` keeps the limit
         dist.init_process_group(
             "gloo", store=store, rank=rank, world_size=world_size, timeout=timeout
         )

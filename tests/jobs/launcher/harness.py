@@ -7,37 +7,34 @@ import os
 import signal
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from tests.support.clock import SAMPLE_S
 from tests.support.waiting import wait_at_most, wait_until
 from tests.support.warm import WarmServer
 
 
 def wait_steps_to_the_end(
-    has_ended: Callable[[], bool], out: Path, seen: Callable[[], object]
+    has_ended: Callable[[], bool], out: Path, seen: Callable[[], object], warm: WarmServer
 ) -> None:
     """Wait for the end of a job that writes to files in the directory `out` in each step.
 
-    The timeout applies to each step, and not to the whole job. So a long job on a busy machine does
-    not time out.
+    The limit applies to each step, so that it does not depend on the length of the job.
     """
 
     def num_bytes() -> int:
         return sum(path.stat().st_size for path in out.iterdir() if path.is_file())
 
-    while not has_ended():
+    while not wait_at_most(SAMPLE_S, has_ended, warm):
         before = num_bytes()
-        wait_until(lambda: has_ended() or num_bytes() > before, "a step", seen)  # noqa: B023
+        wait_until(lambda: has_ended() or num_bytes() > before, "a step", seen, wakes=warm)  # noqa: B023
 
 
 def descendants_of(pid: int) -> dict[int, str]:
-    """Return the names of the living descendants, by pid.
-
-    A mark in the environment would not find them, because /proc shows the environment of the warm
-    server for a forked process.
-    """
+    """Return the names of the living descendants by pid, each before its own children."""
     found = {}
     try:
         text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
@@ -62,14 +59,6 @@ def is_alive(pid: int) -> bool:
     return stat.rpartition(")")[2].split()[0] not in ("Z", "X")
 
 
-def start_of(pid: int) -> str | None:
-    """Return when a process was started. This tells it from a later process with the same pid."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
-    except OSError:
-        return None
-
-
 def children_of(pid: int) -> list[int]:
     text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
     return [int(child) for child in text.split()]
@@ -87,8 +76,12 @@ class Run:
 
     pid: int
     directory: Path
-    status: int | None = None
-    pump: Callable[[], None] = field(default=lambda: None, repr=False)
+    warm: WarmServer = field(repr=False)
+
+    @property
+    def status(self) -> int | None:
+        """The exit code, or the negative signal number, or None while the run goes on."""
+        return self.warm.status_of(self.pid)
 
     @property
     def stdout(self) -> str:
@@ -140,8 +133,8 @@ class Run:
         For `out`, see `wait_steps_to_the_end`.
         """
         if out is not None:
-            wait_steps_to_the_end(self._ended, out, self._seen)
-        wait_until(self._ended, "the run ends", self._seen)
+            wait_steps_to_the_end(self._ended, out, self._seen, self.warm)
+        wait_until(self._ended, "the run ends", self._seen, wakes=self.warm)
         assert self.status is not None
         return self.status
 
@@ -153,7 +146,6 @@ class Run:
         return self.stdout[-2000:] + self.stderr[-4000:]
 
     def _ended(self) -> bool:
-        self.pump()
         return self.status is not None
 
 
@@ -164,8 +156,6 @@ class Launcher:
         self._warm = warm
         self.base = base
         self.runs: list[Run] = []
-        self._seen: dict[int, str] = {}
-        self._starts: dict[int, str | None] = {}
 
     def script(self, text: str, name: str = "script.py") -> Path:
         path = self.base / name
@@ -185,45 +175,25 @@ class Launcher:
         with open(directory / "out.txt", "w") as out, open(directory / "err.txt", "w") as err:
             fds = [out.fileno(), err.fileno() if stderr is None else stderr]
             pid = self._warm.fork("resilient_run.cli:main", [arguments], fds, self.base, env)
-        self.runs.append(Run(pid, directory, pump=self._pump))
+        self.runs.append(Run(pid, directory, self._warm))
         return self.runs[-1]
 
-    def _pump(self) -> None:
-        for run in self.runs:
-            if run.status is None:
-                found = descendants_of(run.pid)
-                self._seen |= found
-                self._starts |= {pid: start_of(pid) for pid in found}
-                run.status = self._warm.status_of(run.pid)
-
     def left(self) -> dict[int, str]:
-        """Return the names of the known descendants of all runs that are still alive, by pid."""
-        own = (pid for pid, start in self._starts.items() if start_of(pid) == start)
-        return {pid: self._seen[pid] for pid in own if is_alive(pid)}
-
-    @property
-    def pids(self) -> list[int]:
-        """The pids of all descendants that were ever seen in a run."""
-        return sorted(self._seen)
-
-    def note_processes(self) -> None:
-        """Record the current descendants of all runs, for `left` and `pids`."""
-        self._pump()
+        """Return the names of the descendants of all runs that are still alive, by pid."""
+        found = (self._warm.descendants_of(run.pid) for run in self.runs)
+        return {pid: name for names in found for pid, name in names.items()}
 
     def clean_up(self) -> dict[int, str]:
         """Kill all runs and their descendants. Return the descendants that outlived their run."""
-        self._pump()
         for run in self.runs:
             if run.status is None:
-                os.kill(run.pid, signal.SIGKILL)
+                with suppress(ProcessLookupError):
+                    run.signal(signal.SIGKILL)
         wait_at_most(5.0, lambda: not self.left())
         left = self.left()
         for pid in left:
-            if is_alive(pid):
+            with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        wait_until(self._all_ended, "every run has ended")
+        for run in self.runs:
+            run.wait()
         return left
-
-    def _all_ended(self) -> bool:
-        self._pump()
-        return all(run.status is not None for run in self.runs)

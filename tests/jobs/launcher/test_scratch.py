@@ -9,7 +9,7 @@ import signal
 import stat
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import pytest
@@ -57,16 +57,16 @@ def temporary() -> Iterator[Path]:
     shutil.rmtree(path)
 
 
-def left_in_shared_memory(launch: Launcher) -> list[str]:
-    mine = tuple(f"torch_{pid}_" for pid in launch.pids)
+def left_in_shared_memory(pids: Collection[int]) -> list[str]:
+    assert pids
+    mine = tuple(f"torch_{pid}_" for pid in pids)
     return [name for name in os.listdir("/dev/shm") if name.startswith(mine)]
 
 
-def wait_data_workers(launch: Launcher, run: Run, temporary: Path, num_ranks: int) -> Path:
+def wait_data_workers(run: Run, temporary: Path, num_ranks: int) -> Path:
     """Wait until data workers of each rank have sent something. Return the job's directory."""
 
     def ranks() -> set[Path]:
-        launch.note_processes()
         return {socket.parent for socket in temporary.glob("resilient-*/*/listener-*")}
 
     run.wait_line("imported", num_ranks)  # this alone takes long where each rank imports torch
@@ -84,19 +84,21 @@ def test_nothing_is_left_of_a_rank_that_was_killed(
     launch.script(text)
     arguments = ("--nproc-per-node", 2, *options, "script.py")
     run = launch(*arguments, env={"TMPDIR": str(temporary)})
-    directory = wait_data_workers(launch, run, temporary, 2)
+    directory = wait_data_workers(run, temporary, 2)
+    pids = launch.left()
     pid = run.pids()[1]
     own = next(path for path in directory.iterdir() if path.name == "1")
     os.kill(pid, signal.SIGKILL)
     if text is MANAGED:
         wait_until(lambda: not own.exists(), "its directory is gone")
         wait_until(lambda: run.ask_status()["recoveries"] == 1, "recovered", run._seen)
+        pids |= launch.left()
         run.signal(signal.SIGTERM)
         assert run.wait() == 75, run.stderr
     else:
         assert run.wait() == 128 + 9, run.stderr
     assert list(temporary.iterdir()) == []
-    assert left_in_shared_memory(launch) == []
+    assert left_in_shared_memory(pids) == []
 
 
 @pytest.mark.parametrize("victim", ["agent", "zygote"])
@@ -105,12 +107,13 @@ def test_nothing_is_left_of_a_job_that_was_killed(
 ) -> None:
     launch.script(MANAGED)
     run = launch("--nproc-per-node", 2, "script.py", env={"TMPDIR": str(temporary)})
-    wait_data_workers(launch, run, temporary, 2)
+    wait_data_workers(run, temporary, 2)
+    pids = launch.left()
     os.kill(run.pid if victim == "agent" else children_of(run.pid)[0], signal.SIGKILL)
     run.wait()
     wait_until(lambda: not launch.left(), "all gone", launch.left)
     wait_until(lambda: not list(temporary.iterdir()), "nothing left", lambda: os.listdir(temporary))
-    assert left_in_shared_memory(launch) == []
+    assert left_in_shared_memory(pids) == []
 
 
 def test_a_path_is_short_enough_for_sockets(

@@ -379,7 +379,6 @@ def test_nothing_is_left_of_a_worker_that_was_killed(launch: Launcher) -> None:
     env = {"TORCHELASTIC_ERROR_FILE": str(failure)}
     run = launch("--nproc-per-node", 2, "script.py", env=env)
     run.wait_line("up", 2)
-    launch.note_processes()
     assert len(launch.left()) == 7  # the zygote, two workers, two children each
     os.kill(run.pids()[1], signal.SIGKILL)
     assert run.wait() == 128 + 9
@@ -395,7 +394,6 @@ def test_nothing_is_left_when_we_are_killed(launch: Launcher, victim: str) -> No
     launch.script(LEAVES_CHILDREN)
     run = launch("--nproc-per-node", 2, "script.py")
     run.wait_line("up", 2)
-    launch.note_processes()
     assert len(launch.left()) == 7
     os.kill(run.pid if victim == "agent" else children_of(run.pid)[0], signal.SIGKILL)
     assert run.wait() == (-9 if victim == "agent" else 70)

@@ -7,51 +7,50 @@ arguments.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.components.rendezvous import etcd_server
-from tests.jobs.launcher.harness import Launcher
-from tests.jobs.recovery.harness import EXACT, Launch, Run
+from tests.jobs.launcher.harness import Launcher, without_state
+from tests.jobs.recovery.harness import EXACT, SCRIPT, Launch, Run, read_journal
+from tests.support.references import References
 from tests.support.warm import WarmServer
 
 
 @pytest.fixture(scope="session")
-def unbroken(warm: WarmServer, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Run]:
-    launcher = Launcher(warm, tmp_path_factory.mktemp("unbroken"))
-    runs: dict[tuple[object, ...], Run] = {}
+def unbroken(warm: WarmServer, references: References) -> Callable[..., Run]:
+    """Return a function that returns an unbroken run. It takes the keywords of `Launch`."""
 
-    def get(*arguments: str, num_ranks: int = 4) -> Run:
-        key = (arguments, num_ranks)
-        if key not in runs:
-            job = Launch(launcher, arguments=arguments, num_ranks=num_ranks)
-            run = job.wait_steps_to_the_end()
-            assert run.code == 0, run.text()
-            assert run.generations == 1, run.text()
-            runs[key] = run
-        return runs[key]
+    def get(
+        *arguments: str,
+        script: Path = SCRIPT,
+        num_ranks: int = 4,
+        options: tuple[str, ...] = (),
+        env: dict[str, str] | None = None,
+    ) -> Run:
+        def make(directory: Path) -> None:
+            launcher = Launcher(warm, directory)
+            keywords = {"script": script, "arguments": arguments, "num_ranks": num_ranks}
+            try:
+                run = Launch(launcher, *options, **keywords, env=env).wait_steps_to_the_end()
+            finally:
+                left = launcher.clean_up()
+            assert (run.code, run.generations, left) == (0, 1, {}), run.text()
+
+        key = (script, arguments, num_ranks, options, sorted((env or {}).items()))
+        out = references(key, make) / "run0"
+        stdout, stderr = (out / "out.txt").read_text(), (out / "err.txt").read_text()
+        return Run(0, stdout, without_state(stderr), out, read_journal(out))
 
     return get
 
 
 @pytest.fixture(scope="session")
-def exact_unbroken(
-    warm: WarmServer, tmp_path_factory: pytest.TempPathFactory
-) -> Callable[..., Run]:
-    """Return a function that returns the unbroken run of exact_script.py on 4 ranks."""
-    launcher = Launcher(warm, tmp_path_factory.mktemp("exact"))
-    runs: dict[tuple[str, ...], Run] = {}
-
-    def get(*arguments: str) -> Run:
-        if arguments not in runs:
-            run = Launch(launcher, script=EXACT, arguments=arguments).wait_steps_to_the_end()
-            assert run.code == 0, run.text()
-            assert run.generations == 1, run.text()
-            runs[arguments] = run
-        return runs[arguments]
-
-    return get
+def exact_unbroken(unbroken: Callable[..., Run]) -> Callable[..., Run]:
+    """Return a function that returns an unbroken run of exact_script.py."""
+    return partial(unbroken, script=EXACT)
 
 
 @pytest.fixture

@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,10 +15,18 @@ import torch
 
 from resilient.control.model import Plan
 from tests.jobs.launcher.harness import Launcher, wait_steps_to_the_end
+from tests.jobs.launcher.harness import Run as Agent
 from tests.support.waiting import wait_until
 
 SCRIPT = Path(__file__).with_name("train_script.py")
 EXACT = Path(__file__).with_name("exact_script.py")
+
+
+def read_journal(directory: Path) -> list[dict]:
+    """Return the complete lines of the journal of the agent that has this directory."""
+    paths = list(directory.glob("logs/*/journal.jsonl"))
+    lines = paths[0].read_bytes().split(b"\n") if paths else [b""]
+    return [json.loads(line) for line in lines[:-1]]
 
 
 @dataclass
@@ -28,7 +35,6 @@ class Run:
 
     Attributes:
         journal: its events as JSON values, in order.
-        wall_s: how long the command took.
     """
 
     code: int
@@ -36,7 +42,14 @@ class Run:
     stderr: str
     out: Path
     journal: list[dict]
-    wall_s: float
+
+    @classmethod
+    def of_agents(cls, agents: Sequence[Agent], out: Path) -> Run:
+        """Return the run of a job on several nodes, whose agents have all ended."""
+        codes = [agent.wait() for agent in agents]
+        stdout, stderr = "".join(a.stdout for a in agents), "".join(a.stderr for a in agents)
+        journal = [line for agent in agents for line in read_journal(agent.directory)]
+        return cls(max(codes), stdout, stderr, out, journal)
 
     def events(self, kind: str) -> list[dict]:
         return [line["event"] for line in self.journal if line.get("event", {}).get("type") == kind]
@@ -50,6 +63,11 @@ class Run:
     @property
     def generations(self) -> int:
         return len(self.effects("PublishPlan"))
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks in the last generation."""
+        return max(self.plans(), key=lambda plan: plan.generation).world_size
 
     def text(self) -> str:
         return f"exit code {self.code}\n--- stdout\n{self.stdout}\n--- stderr\n{self.stderr}"
@@ -69,7 +87,6 @@ class Launch:
     ) -> None:
         self._launcher = launcher
         self.out = launcher.base / f"run{len(launcher.runs)}"
-        self._started_s = time.monotonic()
         self.process = launcher(
             "--standalone",
             f"--nproc-per-node={num_ranks}",
@@ -81,7 +98,6 @@ class Launch:
         )
 
     def ended(self) -> bool:
-        self.process.pump()
         return self.process.status is not None
 
     def wait_until(self, condition: Callable[[], object], what: str) -> None:
@@ -93,30 +109,27 @@ class Launch:
         return self.process.stdout + self.process.stderr
 
     def journal(self) -> list[dict]:
-        paths = list(self.out.glob("logs/*/journal.jsonl"))
-        lines = paths[0].read_bytes().split(b"\n") if paths else [b""]
-        return [json.loads(line) for line in lines[:-1]]
+        return read_journal(self.out)
 
     def wait(self, timeout_s: float = 90) -> Run:
-        wait_until(self.ended, "the job ends", self.output, timeout_s)
+        wait_until(self.ended, "the job ends", self.output, timeout_s, self.process.warm)
         return Run(
             self.process.status,
             self.process.stdout,
             self.process.stderr,
             self.out,
             self.journal(),
-            time.monotonic() - self._started_s,
         )
 
     def wait_steps_to_the_end(self) -> Run:
-        wait_steps_to_the_end(self.ended, self.out, self.output)
+        wait_steps_to_the_end(self.ended, self.out, self.output, self.process.warm)
         return self.wait()
 
     def signal(self, signum: int) -> None:
         os.kill(self.process.pid, signum)
 
     def assert_nothing_left(self) -> None:
-        """Check that all known descendants of the agents of this test have ended."""
+        """Check that all descendants of the agents of this test have ended."""
         wait_until(lambda: not self._launcher.left(), "nothing is left", self._launcher.left)
 
 
@@ -191,13 +204,17 @@ def flatten(state: object, name: str = "") -> dict[str, object]:
 def assert_same_state(run: Run, unbroken: Run, *, tolerance: float | None = None) -> None:
     """Check that both runs end with the same parameters, buffers and optimizer state.
 
-    Without a tolerance, the tensors must be bitwise equal.
+    Each rank of the last generation must have written its state. Without a tolerance, the tensors
+    must be bitwise equal.
     """
-    for rank in sorted(int(p.stem.split("-")[1]) for p in run.out.glob("final-*.pt")):
-        same_rank = rank if (unbroken.out / f"final-{rank}.pt").exists() else 0
+    assert run.out != unbroken.out
+    for rank in range(run.world_size):
+        assert (run.out / f"final-{rank}.pt").exists(), f"rank {rank} has no state\n{run.text()}"
+        same_rank = rank if rank < unbroken.world_size else 0
         got = flatten(final_state(run.out, rank))
         expected = flatten(final_state(unbroken.out, same_rank))
         assert got.keys() == expected.keys()
+        assert any(isinstance(value, torch.Tensor) for value in expected.values())
         for name, value in expected.items():
             if name == ".rank":
                 continue
@@ -220,4 +237,6 @@ def samples_by_step(out: Path) -> dict[int, list[int]]:
 
 
 def assert_same_samples(run: Run, unbroken: Run) -> None:
-    assert samples_by_step(run.out) == samples_by_step(unbroken.out)
+    expected = samples_by_step(unbroken.out)
+    assert expected and all(expected.values()), "the unbroken run has noted no samples"
+    assert samples_by_step(run.out) == expected

@@ -129,7 +129,6 @@ class Nodes:
         return any(self._status(agent) is not None for agent in self.agents)
 
     def _status(self, agent: Run) -> int | None:
-        agent.pump()
         return None if agent.status == -signal.SIGKILL else agent.status
 
     def wait_world(self, size: int) -> None:
@@ -199,14 +198,12 @@ class Nodes:
     def finish(self) -> list[int]:
         """Waits for the end; the exit codes of the nodes that were not killed."""
         (self.out / "hurry").touch()
-        wait_steps_to_the_end(self.ended, self.out, self.seen)
+        wait_steps_to_the_end(self.ended, self.out, self.seen, self.agents[0].warm)
         wait_until(lambda: not self._running(), "the job ends", self.seen)
         codes = [self._status(agent) for agent in self.agents]
         return [code for code in codes if code is not None]
 
     def _running(self) -> list[Run]:
-        for agent in self.agents:
-            agent.pump()
         return [agent for agent in self.agents if agent.status is None]
 
 

@@ -107,7 +107,7 @@ def test_recoveries_between_two_comparisons_keep_the_verified_checkpoint(
     nodes.wait_steps(40)
     assert [agent.wait() for agent in nodes.agents] == [0, 0], nodes.seen()
     assert "2 ranks continue from step 10 (from a memory checkpoint" in nodes.seen()
-    assert_same_state(Run(0, "", "", nodes.out, [], 0), exact_unbroken())
+    assert_same_state(Run.of_agents(nodes.agents, nodes.out), exact_unbroken())
 
 
 @pytest.mark.slow
@@ -131,7 +131,7 @@ def test_a_wrong_rank_on_one_of_two_nodes(launcher, etcd, exact_unbroken, tmp_pa
     nodes.wait_steps(40)
     assert [agent.wait() for agent in nodes.agents] == [0, 0], nodes.seen()
     assert "3 ranks continue from step 10 (from a memory checkpoint" in nodes.seen()
-    assert_same_state(Run(0, "", "", nodes.out, [], 0), exact_unbroken())
+    assert_same_state(Run.of_agents(nodes.agents, nodes.out), exact_unbroken())
 
 
 SAVES_AND_ENDS_EARLY = """

@@ -137,7 +137,7 @@ def test_random_faults(launcher, etcd, exact_unbroken, tmp_path, num_faults, net
     print(dict(done), f"in {nodes.step + 1} steps")
     expected = exact_unbroken("--net", net, "--steps", str(nodes.step + 1))
     assert newest(nodes.lines()) == microbatches_of(expected.out)
-    run = Run(0, "", "", nodes.out, [], 0)
+    run = Run.of_agents(nodes.agents, nodes.out)
     assert_same_state(run, expected)
 
 
@@ -179,7 +179,7 @@ def test_a_scale_up_beside_a_checkpoint_directory(launcher, etcd, exact_unbroken
     assert set(nodes.finish()) == {0}, nodes.seen()
     expected = exact_unbroken("--steps", str(nodes.step + 1))
     assert newest(nodes.lines()) == microbatches_of(expected.out)
-    assert_same_state(Run(0, "", "", nodes.out, [], 0), expected)
+    assert_same_state(Run.of_agents(nodes.agents, nodes.out), expected)
 
 
 REFUSED = """

@@ -108,7 +108,7 @@ def test_a_slot_that_is_not_fit_gets_no_rank_until_it_is_clean(
     assert job.wait() == 0, job.stderr
     expected = exact_unbroken(*ARGUMENTS)
     assert microbatches_of(out) == microbatches_of(expected.out)
-    assert_same_state(Run(0, "", "", out, [], 0), expected)
+    assert_same_state(Run.of_agents([job], out), expected)
 
 
 STUBBORN = """
@@ -179,7 +179,7 @@ def test_a_node_that_is_not_fit_any_more_leaves_and_nothing_is_lost(
     assert nodes.agents[0].wait() == 0, nodes.seen()
     expected = exact_unbroken(*ARGUMENTS)
     assert newest(nodes.lines()) == microbatches_of(expected.out)
-    assert_same_state(Run(0, "", "", nodes.out, [], 0), expected)
+    assert_same_state(Run.of_agents(nodes.agents, nodes.out), expected)
 
 
 @pytest.mark.slow

@@ -208,5 +208,5 @@ def test_exact_on_nodes_that_come_and_go(warm, etcd, reference, tmp_path, varian
     assert len(list(nodes.out.glob("struck-*"))) >= len(faults) // 2, nodes.seen()
     expected = reference(*arguments, num_ranks=4)
     assert newest(nodes.lines()) == microbatches_of(expected.out)
-    assert_same_state(Run(0, "", "", nodes.out, [], 0), expected)
+    assert_same_state(Run.of_agents(nodes.agents, nodes.out), expected)
     assert launcher.clean_up() == {}
