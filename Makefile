@@ -11,11 +11,19 @@ BIN  := $(VENV)/bin
 GPU_TORCH ?= 2.14.1
 HAS_GPU   := $(shell nvidia-smi -L 2>/dev/null | grep -m 1 '^GPU')
 GPU_VENV  := $(if $(HAS_GPU),.venv-gpu,.venv-emulator)
+
+# Each target shows its most expensive tests, and records the times of all in build/tests/TARGET.xml.
+RECORD = --costs=10 --junitxml=build/tests/$@.xml
+PYTEST = $(<D)/bin/python -m pytest $(RECORD)
+# Tests often wait, so more of them run at a time than the machine has cores.
+PARALLEL := -n 4 --dist worksteal
 # Real GPUs run one test at a time, because some tests fill their memory or measure their speed.
-GPU_PYTEST := $(GPU_VENV)/bin/python -m pytest --device cuda $(if $(HAS_GPU),,-n 3 --dist worksteal)
-GPU_PYTEST += --gpu-report=build/gpu-report.txt
-# Tests mostly wait, so three run at a time. One process runs a whole file, whose tests share reference runs.
-XDIST_FLAGS := -n 3 --dist loadfile --no-loadscope-reorder
+GPU_PYTEST = $(GPU_VENV)/bin/python -m pytest $(RECORD) --device cuda \
+  $(if $(HAS_GPU),,-n 3 --dist worksteal) --gpu-report=build/gpu-report.txt tests/gpu tests/jobs/recovery
+# `make test-nightly` clears this condition of the markers.
+BY_DAY := not nightly and
+# This runs all of the following targets, even if one of them fails.
+EACH = $(MAKE) --no-print-directory --keep-going
 
 # One thread per rank is fastest if a job has more ranks than the machine has cores.
 export OMP_NUM_THREADS ?= 1
@@ -38,46 +46,56 @@ lint: $(VENV)/.dev ## run ruff, mypy and import-linter
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
 
-test: lint ## run the linters and the tests that are not slow; TORCH=2.14.1 chooses another torch
-	$(BIN)/python -m pytest $(XDIST_FLAGS) -m 'not slow' --ignore=tests/gpu tests
+test: $(VENV)/.dev ## run the linters and the tests that are not slow; TORCH=2.14.1 chooses another torch
+	+@$(EACH) lint; linted=$$?; $(EACH) test-quick || exit; \
+	  test $$linted = 0 || { echo 'The tests have passed, but `make lint` has failed.'; exit 1; }
+
+test-quick: $(VENV)/.dev
+	$(PYTEST) $(PARALLEL) -m 'not slow and not frameworks' --ignore=tests/gpu tests
 
 ci: SLURM_TESTS := -m 'not slow'
 ci: test test-multinode test-slurm test-gpu ## run what must pass before a change is merged
 
-# `make -k test-all` continues after a part that has failed.
-test-all: test test-slow test-multinode test-slurm test-kubernetes test-ray test-frameworks test-gpu-all ## run all tests
+test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
+	+@$(EACH) lint test-cpu test-frameworks test-gpu-sample
 
-test-slow: $(VENV)/.dev ## run the slow tests on CPUs, with those on several hosts (root)
-	$(BIN)/python -m pytest $(XDIST_FLAGS) --timeout 1800 -m slow --ignore=tests/gpu tests
-	$(BIN)/python -m pytest tests/gpu
-	$(BIN)/python -m pytest -n 3 --dist worksteal --timeout 1800 -m 'slow and not scheduler' multinode_tests
+test-nightly: export RESILIENT_SEED ?= $(shell date -u +%Y%m%d)
+test-nightly: ## run every test with new seeds: also the long runs, the schedulers, and all cases on GPUs
+	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-gpu-all test-slurm test-kubernetes test-ray
+
+test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
+	+$(BIN)/python -m tests.support.busy 8 $(EACH) test
+
+test-cpu: $(VENV)/.dev ## run the quick and the slow tests on CPUs, with those on several hosts (root)
+	$(PYTEST) $(PARALLEL) -m '$(BY_DAY) not scheduler and not frameworks' tests multinode_tests
 
 test-frameworks: $(VENV)-frameworks/.frameworks ## test Hugging Face Trainer, Accelerate and Lightning
-	$(<D)/bin/python -m pytest -n 3 --dist worksteal tests/jobs/recovery/frameworks
-	$(<D)/bin/python -m pytest -m frameworks tests/jobs/equivalence tests/jobs/recovery/test_diloco.py \
-	  tests/jobs/recovery/test_recipes.py
+	$(PYTEST) -n 3 --dist worksteal -m '$(BY_DAY) frameworks' tests/jobs
 
 test-multinode: $(VENV)/.dev ## test several hosts with a real etcd (needs root for network namespaces)
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m 'not slow and not scheduler' multinode_tests
+	$(PYTEST) $(PARALLEL) -m 'not slow and not scheduler' multinode_tests
 
 test-slurm: $(VENV)/.dev .venv-slurm/.programs ## test on a real Slurm (needs root and apt-get)
-	$(BIN)/python -m pytest $(SLURM_TESTS) multinode_tests/test_slurm.py
+	$(PYTEST) $(SLURM_TESTS) multinode_tests/test_slurm.py
 
 test-kubernetes: $(VENV)/.dev .venv-kubernetes/.programs ## test on Kubernetes (root, apt-get, micromamba)
-	$(BIN)/python -m pytest multinode_tests/test_kubernetes.py
+	$(PYTEST) multinode_tests/test_kubernetes.py
 
 test-ray: $(VENV)-ray/.ray ## test on a real Ray cluster (needs root)
-	$(<D)/bin/python -m pytest multinode_tests/test_ray.py
+	$(PYTEST) multinode_tests/test_ray.py
 
 test-security: $(VENV)/.dev ## test the claims of docs/operate/security.md
-	$(BIN)/python -m pytest -m 'security and not slow' tests
+	$(PYTEST) -m 'security and not slow' tests
 
 # Of the tests with frameworks, this runs one for each of them.
 test-gpu: gpu-venv ## test on GPUs, or on emulated ones, and write build/gpu-report.txt
-	$(GPU_PYTEST) -m 'not slow' -k 'not frameworks or fp16' tests/gpu tests/jobs/recovery
+	$(GPU_PYTEST) -m 'not slow' -k 'not frameworks or fp16'
 
-test-gpu-all: gpu-venv ## do the same, including the slow tests
-	$(GPU_PYTEST) --timeout 1800 tests/gpu tests/jobs/recovery
+test-gpu-sample: gpu-venv ## also run the slow GPU tests, and a sample of the slow tests for any device
+	$(GPU_PYTEST) -m 'not nightly and (not slow or gpu or gpu_sample)'
+
+test-gpu-all: gpu-venv ## run all tests that can run on GPUs
+	$(GPU_PYTEST)
 
 gpu-venv: $(GPU_VENV)/.gpu
 	$(if $(HAS_GPU),,@$(MAKE) --silent -j 2 -C tests/gpu/emulator PYTHON=$(abspath $(<D))/bin/python)

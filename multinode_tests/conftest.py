@@ -21,12 +21,6 @@ from multinode_tests.jobs import SCRIPT, Job
 from multinode_tests.nemesis import Nemesis
 from multinode_tests.processes import WarmProcess
 from multinode_tests.scheduled import train_alone
-from tests.conftest import (  # noqa: F401
-    pytest_configure,
-    pytest_sessionfinish,
-    pytest_testnodedown,
-    warm_server,
-)
 from tests.support.warm import WarmServer
 
 

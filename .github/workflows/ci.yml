@@ -43,10 +43,14 @@ jobs:
       - name: Run .ci/run
         run: sudo --preserve-env=TORCH,PIP_NO_CACHE_DIR env "PATH=$PATH" .ci/run
 
-  slow-tests:
+  nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 360
+    env:
+      PIP_NO_CACHE_DIR: "1"
+      # Only the environment of the emulator needs the CUDA libraries.
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
       - uses: actions/checkout@v5
         with:
@@ -54,9 +58,17 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - name: Make room for two environments with CUDA libraries
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Make room for the environments
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      - run: sudo env "PATH=$PATH" make -k test-slow test-frameworks
+      # The seed is the date. The header of each run of pytest says how to repeat it.
+      - run: sudo --preserve-env=PIP_NO_CACHE_DIR,PIP_EXTRA_INDEX_URL env "PATH=$PATH" make test-nightly
+      - name: Keep the outcome and the time of each test
+        if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: nightly
+          path: build/tests
 
   fresh-seeds:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

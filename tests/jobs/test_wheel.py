@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import commands
 from tests.support.warm import ROOT
 
 SCRIPT = """
@@ -54,7 +55,7 @@ for entry in distribution("resilient-run").entry_points:
 @pytest.fixture
 def venv(tmp_path: Path) -> Iterator[Path]:
     """Yield an empty environment. It is removed, because pytest would keep its gigabytes."""
-    subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
+    commands.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
     yield tmp_path / "venv"
     shutil.rmtree(tmp_path / "venv")
 
@@ -64,7 +65,7 @@ def build_wheel(directory: Path) -> Path:
     generated = shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "__pycache__")
     shutil.copytree(ROOT, directory, ignore=generated)
     command = [sys.executable, "-m", "build"]
-    subprocess.run(command, cwd=directory, stdout=subprocess.DEVNULL, check=True)
+    commands.run(command, cwd=directory, stdout=subprocess.DEVNULL, check=True)
     (wheel,) = directory.glob("dist/*.whl")
     return wheel
 
@@ -80,15 +81,12 @@ def files_of_the_product(*directories: Path) -> set[Path]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)  # pip may have to download torch with its CUDA libraries
 def test_the_installed_wheel_survives_a_kill(venv: Path, tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
 
     def run(program: str, *arguments: str | Path) -> str:
         command = [venv / "bin" / program, *arguments]
-        done = subprocess.run(
-            command, cwd=tmp_path, env=environment, capture_output=True, text=True
-        )
+        done = commands.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

@@ -1,18 +1,24 @@
-"""What every run of pytest in this project has: the limit of a test, the seed, and the costs.
+"""The hooks and fixtures that tests/ and multinode_tests/ share. pyproject.toml loads them.
 
-pyproject.toml loads this plugin, for tests/ as well as for multinode_tests/.
+They start the warm server, limit each test, record its cost, and check that no test leaves a
+process behind. If a descendant of pytest is still alive at the end, pytest fails. Each program that
+a test starts also inherits a mark in its environment, which identifies orphaned processes.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import signal
+import tempfile
+import uuid
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
 import hypothesis
+import psutil
 import pytest
 import pytest_timeout
 
@@ -20,7 +26,11 @@ from tests.support import warm
 from tests.support.clock import SAMPLE_S, Deadline
 from tests.support.references import References
 from tests.support.seeds import IS_FIXED, SEED
+from tests.support.waiting import wait_at_most
+from tests.support.warm import WarmServer, start_server
 
+MARK = "RESILIENT_TEST_SESSION"
+LEFTOVER_WAIT_S = 10.0
 SLOW_TIMEOUT_S = 1800
 """The limit of a slow test. pyproject.toml has that of the others."""
 COST = "processor_s"
@@ -51,6 +61,39 @@ def pytest_report_header() -> str:
     return "seed: fixed" if IS_FIXED else f"seed: RESILIENT_SEED={SEED}"
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("device", "cpu") == "cpu":  # multinode_tests has no such option
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    for name in [name for name in os.environ if name.startswith("SLURM_")]:
+        del os.environ[name]  # the tests may run under srun, but their jobs are no steps of it
+    os.environ[MARK] = uuid.uuid4().hex
+    # A background job of a shell ignores SIGINT, and its children would inherit this setting.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    # A test runs several processes on a few cores, so more threads would only slow it down.
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
+    if not hasattr(config, "workerinput"):  # the workers of pytest-xdist share this server
+        tempfile.gettempdir()  # cache the original directory, so that pytest keeps using it
+        # Killed jobs leave temporary files behind, so use a directory that is removed at the end.
+        os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="rt-")
+        config.warm_server = start_server()  # type: ignore[attr-defined]
+
+
+@pytest.fixture(scope="session", name="warm")
+def warm_server() -> Iterator[WarmServer]:
+    server = WarmServer()
+    yield server
+    server.close()
+
+
+@pytest.fixture(scope="session")
+def references() -> References:
+    """Return the cache of reference runs. It ends with the temporary directory of this run."""
+    return References(Path(os.environ["TMPDIR"], "references"))
+
+
+# ---------------------------------------------------------------- the limit of a test
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.get_closest_marker("nightly"):
         item.add_marker("slow")
@@ -78,10 +121,7 @@ def pytest_timeout_set_timer(item: Any, settings: pytest_timeout.Settings) -> bo
     return True
 
 
-@pytest.fixture(scope="session")
-def references() -> References:
-    """Return the cache of reference runs. It ends with the temporary directory of this run."""
-    return References(Path(os.environ["TMPDIR"], "references"))
+# ---------------------------------------------------------------- costs
 
 
 def _processor_s() -> float:
@@ -121,3 +161,56 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
         terminalreporter.section(f"the {kind} with the most of {costs.total():.0f} processor s")
         for name, cost_s in costs.most_common(count):
             terminalreporter.line(f"{cost_s:7.1f} {name}")
+
+
+# ---------------------------------------------------------------- leftover processes
+
+
+@pytest.hookimpl(trylast=True)  # pytest first tears down the fixtures of an interrupted test
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    server = getattr(session.config, "warm_server", None)
+    # Look for leftovers before the server ends, because its children die with it.
+    server_pid = None if server is None else server.pid
+    wait_at_most(LEFTOVER_WAIT_S, lambda: not _leftovers(server_pid))
+    left = _leftovers(server_pid)
+    if server is not None:
+        server.kill()
+        server.wait()
+        shutil.rmtree(os.environ["TMPDIR"], ignore_errors=True)
+    output = getattr(session.config, "workeroutput", None)
+    if output is not None:  # this is a worker of pytest-xdist, and the controller reports for it
+        output["left"] = left
+        return
+    left += getattr(session.config, "left_by_workers", [])
+    if left:
+        reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+        reporter.ensure_newline()
+        for line in left:
+            reporter.write_line(f"left behind by a test: {line}", red=True)
+        session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any) -> None:
+    """Collect the leftover processes that a worker of pytest-xdist has found."""
+    known = getattr(node.config, "left_by_workers", [])
+    node.config.left_by_workers = [*known, *getattr(node, "workeroutput", {}).get("left", [])]
+
+
+def _leftovers(server_pid: int | None) -> list[str]:
+    """Return one line for each living process of this pytest run, except for the warm server."""
+    mark, found = os.environ[MARK], []
+    descendants = set(psutil.Process().children(recursive=True))
+    for process in psutil.process_iter():
+        try:
+            if process.pid in (os.getpid(), server_pid) or process.status() == psutil.STATUS_ZOMBIE:
+                continue
+            if process not in descendants and process.environ().get(MARK) != mark:
+                continue
+            command = " ".join(process.cmdline())
+            if "resource_tracker" in command and process.ppid() == os.getpid():
+                continue  # this helper of multiprocessing exits together with this process
+            found.append(f"pid {process.pid}: {command[:200]}")
+        except psutil.Error:
+            continue  # the process has ended, or belongs to another user
+    return found

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_at_gate
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
@@ -45,7 +45,7 @@ def main(job: resilient.Job) -> None:
         for x in loader:
             step = job.step
             if ARGS.how == "asks" and step == 6:
-                wait_until(job.stop_requested, "the notice arrives")
+                wait_at_gate(job.stop_requested)
             if ARGS.how == "asks" and job.stop_requested():
                 return save(job)
             model(x.to(job.device)).square().mean().backward()
@@ -53,7 +53,7 @@ def main(job: resilient.Job) -> None:
             optimizer.zero_grad()
             if ARGS.gate and step == 5:
                 (ARGS.out / f"waits-{job.rank}").touch()
-                wait_until((ARGS.out / "go").exists, "the test opens the gate")
+                wait_at_gate((ARGS.out / "go").exists)
             if ARGS.how == "stops" and step == 5 and job.rank == 1:
                 job.stop()
             if ARGS.how == "stops in the last batch" and loader.is_last_batch and job.rank == 1:
@@ -61,10 +61,10 @@ def main(job: resilient.Job) -> None:
             if ARGS.how == "returns in the last batch" and loader.is_last_batch:
                 return None
             if ARGS.how.startswith("handles") and ARGS.gate and step == 5:
-                wait_until(lambda: signals, "the handler runs")
+                wait_at_gate(lambda: signals)
                 if signals[0] == signal.SIGTERM:
-                    wait_until(lambda: client.has_stop_notice, "the notice arrives")
-                    wait_until(lambda: not client._forwards_s, "the notice is handled")
+                    wait_at_gate(lambda: client.has_stop_notice)
+                    wait_at_gate(lambda: not client._forwards_s)
                 save(job)
                 assert len(signals) == 1, "the handler has run twice"
                 if ARGS.how == "handles and exits":

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import importlib.util
 import json
+import mmap
 import os
 import random
 import secrets
@@ -11,6 +13,8 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -32,6 +36,7 @@ from resilient_run.checkpoints.upload import MANIFEST, Storage
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import SCRIPT, Launch, assert_same_state, at_gate, open_gate
 from tests.support.forms import NUM_KILLS, slow
+from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
 
 KEEP = 2
@@ -119,39 +124,56 @@ def downloaded_step(url: str, directory: Path) -> int | None:
     return step
 
 
-def killed(function: Callable[[], None], after_s: float) -> bool:
-    """Call the function in another process. Return whether this time was too short for it."""
-    pid = os.fork()
-    if pid == 0:
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)  # ends the process as SIGKILL does
-        signal.setitimer(signal.ITIMER_REAL, after_s)
+def killed(function: Callable[[], None], at_call: int) -> int:
+    """Call the function in another process, which dies at this one of its calls of C functions.
+
+    Each access to a file or a socket is such a call, and their number does not depend on the load
+    of the machine. Return the number of calls, which is less than `at_call` if the function ends.
+    """
+    num_calls = ctypes.c_int64.from_buffer(mmap.mmap(-1, 8))  # shared with the child
+
+    def count(frame: object, event: str, argument: object) -> None:
+        num_calls.value += event == "c_call"
+        if num_calls.value >= at_call:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    if (pid := os.fork()) == 0:
         try:
+            threading.setprofile(count)
+            sys.setprofile(count)
             function()
-        finally:
             os._exit(0)
-    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) != 0
+        finally:
+            os._exit(1)
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) in (0, -signal.SIGKILL)
+    return num_calls.value
 
 
 def test_uploads_that_are_killed(
     url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    disk = tmp_path / "disk"
-    save(disk, 1)
-    began_s = time.monotonic()
-    Storage(url, KEEP).upload(disk)
-    took_s = time.monotonic() - began_s
-    newest, num_killed = 1, 0
-    for step in range(2, 2 + NUM_KILLS):
+    disk, dice = tmp_path / "disk", random.Random(SEED)
+
+    def upload() -> None:
+        Storage(url, KEEP).upload(disk)
+
+    for newest in (1, 2):  # from now on, each upload also removes an old copy
+        save(disk, newest)
+        upload()
+    save(disk, 3)
+    num_calls, num_killed = killed(upload, sys.maxsize), 0
+    for step in range(4, 4 + NUM_KILLS):
         save(disk, step)
-        num_killed += killed(lambda: Storage(url, KEEP).upload(disk), random.uniform(0, took_s))
+        at_call = dice.randint(1, num_calls)
+        num_killed += killed(upload, at_call) >= at_call
         found = downloaded_step(url, tmp_path / f"empty-{step}")
         assert found is not None and newest <= found <= step
         newest = found
     assert num_killed > 0
     assert "skipped" not in capsys.readouterr().out
-    Storage(url, KEEP).upload(disk)
+    upload()
     copies = Storage(url, KEEP).copies()
-    assert copies[0][0] == 1 + NUM_KILLS
+    assert copies[0][0] == 3 + NUM_KILLS
     assert len(copies) == KEEP, "what was left from killed uploads is removed"
 
 
@@ -168,14 +190,16 @@ def test_an_s3_server_that_is_killed(
         began_s = time.monotonic()
         storage.upload(disk)
         took_s = time.monotonic() - began_s
-    num_failed = 0
+    num_failed, dice = 0, random.Random(SEED)
     for step in range(3, 3 + NUM_KILLS):
         save(disk, step)
         with ThreadPoolExecutor() as pool:
             upload = pool.submit(storage.upload, disk)
-            time.sleep(random.uniform(0, 1.5 * took_s))  # the random moment
+            time.sleep(dice.uniform(0, 1.5 * took_s))  # the random moment
             s3.kill()
         num_failed += upload.exception() is not None
+        if not num_failed:  # the measured upload may have waited for a processor
+            took_s /= 2
         s3.start()
         found = downloaded_step(s3.url, tmp_path / f"empty-{step}")
         assert found == step or (found == newest and upload.exception())

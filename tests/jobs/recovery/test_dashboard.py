@@ -46,16 +46,17 @@ def page():
     with playwright.sync_playwright() as driver:
         offline = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
         page = driver.chromium.launch(executable_path=CHROMIUM, args=[offline]).new_page()
+        page.set_default_timeout(0)  # its limits are on the wall clock; that of the test remains
         errors, urls = [], []
         page.on("pageerror", lambda error: errors.append(error))
         page.on("request", lambda request: urls.append(request.url))
         yield page
     assert not errors
-    assert all(url.startswith(("http://127.0.0.1:", "file:")) for url in urls), urls
+    assert urls and all(url.startswith(("http://127.0.0.1:", "file:")) for url in urls), urls
 
 
 def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
-    """The screenshots stay in the directory of this test."""
+    """To see the screenshots, run pytest with `-o tmp_path_retention_policy=all`."""
 
     def wait_for_text(selector: str, text: str | re.Pattern[str]) -> None:
         page.locator(selector, has_text=text).wait_for()

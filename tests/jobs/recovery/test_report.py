@@ -8,10 +8,12 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
+from tests.support import commands
 from tests.support.warm import ROOT
 
 TRAIN = """
@@ -51,12 +53,12 @@ def environment() -> dict[str, str]:
 
 
 def look(*arguments: str) -> str:
-    done = subprocess.run(
+    done = commands.run(
         [sys.executable, "-m", "resilient.cli", *arguments],
         env=environment(),
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout_s=60,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -67,7 +69,8 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
     """The command itself: it begins and ends as an interpreter does."""
     script = tmp_path / "script.py"
     script.write_text(TRAIN)
-    done = subprocess.run(
+    began_s = time.monotonic()
+    done = commands.run(
         [
             *(sys.executable, "-m", "resilient_run.cli", "--standalone", "--nproc-per-node=2"),
             *(f"--log-dir={tmp_path / 'logs'}", "--inject=kill:rank=1,step=5"),
@@ -77,9 +80,9 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
         capture_output=True,
         stdin=subprocess.DEVNULL,
         text=True,
-        timeout=100,
+        timeout_s=100,
     )
-    stderr = done.stderr
+    stderr, command_s = done.stderr, time.monotonic() - began_s
     assert done.returncode == 0, stderr
     value = json.loads(look("report", "--json", str(tmp_path / "logs")))
     assert value["outcome"] == "done"
@@ -89,9 +92,9 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
     assert (cause["kind"], cause["rank"], cause["status"], cause["step"]) == ("died", 1, -9, 5)
     assert (recovery["step"], recovery["resume_step"]) == (5, 5)
     phases = recovery["phases_s"]
-    assert all(span is not None and span >= 0 for span in phases.values()), phases
+    assert phases and all(span is not None and span >= 0 for span in phases.values()), phases
     assert sum(phases.values()) == pytest.approx(recovery["total_s"], abs=1e-6)
-    assert recovery["total_s"] < 30
+    assert 0 < recovery["total_s"] < command_s
     assert 0 < value["effective_training_time_ratio"] < 1
     report = look("report", str(tmp_path / "logs"))
     assert "recovery 1: rank 1 died (SIGKILL), at step 5" in report

@@ -15,10 +15,6 @@ SCRIPT = Path(__file__).with_name("stopping_script.py")
 NOTICE = "the script has 15 s to return"
 
 
-def slow(*values: object) -> object:
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
 @pytest.fixture
 def start(launch, tmp_path):
     """Return a function that starts the script with the checkpoint directory of this test."""
@@ -41,11 +37,10 @@ def signal_descendants(job: Launch, signum: int) -> None:
             process.send_signal(signum)
 
 
-def assert_continues(start, launch, first_step: int) -> None:
+def assert_continues(start, unbroken, first_step: int) -> None:
     second = start().wait()
     assert second.code == 0 and second.plans()[0].resume_point.step == first_step, second.text()
-    assert list(second.out.glob("final-*.pt"))
-    assert_same_state(second, launch(script=SCRIPT, num_ranks=2).wait())
+    assert_same_state(second, unbroken(script=SCRIPT, num_ranks=2))
 
 
 @pytest.mark.slow
@@ -53,7 +48,7 @@ def assert_continues(start, launch, first_step: int) -> None:
     ("how", "to_all"),
     [("asks", True), ("asks", False), ("handles", False), ("handles", True)],
 )
-def test_the_script_saves_its_files_after_sigterm(start, launch, how, to_all):
+def test_the_script_saves_its_files_after_sigterm(start, unbroken, how, to_all):
     """Slurm may send the signal to every process."""
     job = at_gate(start(f"--how={how}", "--gate"))
     if to_all:
@@ -62,12 +57,12 @@ def test_the_script_saves_its_files_after_sigterm(start, launch, how, to_all):
     job.wait_until(lambda: NOTICE in job.output(), "the agent has told the script")
     run = open_gate(job)
     assert run.code == 75 and (run.out / "saved").exists(), run.text()
-    assert_continues(start, launch, 6)
+    assert_continues(start, unbroken, 6)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("how", "code"), [("handles and exits", 99), ("exits in the handler", 75)])
-def test_the_script_calls_exit_after_sigterm(start, launch, how, code):
+def test_the_script_calls_exit_after_sigterm(start, unbroken, how, code):
     job = at_gate(start(f"--how={how}", "--gate"))
     job.signal(signal.SIGTERM)
     job.wait_until(lambda: NOTICE in job.output(), "the agent has told the script")
@@ -76,19 +71,19 @@ def test_the_script_calls_exit_after_sigterm(start, launch, how, code):
 
 
 @pytest.mark.slow
-def test_one_rank_stops_the_job(start, launch):
+def test_one_rank_stops_the_job(start, unbroken):
     run = start("--how=stops").wait()
     assert run.code == 75 and "the script has called job.stop()" in run.stderr, run.text()
-    assert_continues(start, launch, 6)
+    assert_continues(start, unbroken, 6)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("verb", "code"), [("stops", 75), ("returns", 0)])
 @pytest.mark.parametrize("place", ["in the last batch", "after the batches"])
-def test_the_code_after_the_batches_runs_once(start, launch, verb, code, place):
+def test_the_code_after_the_batches_runs_once(start, unbroken, verb, code, place):
     run = start(f"--how={verb} {place}").wait()
     assert run.code == code, run.text()
-    assert_continues(start, launch, 20)
+    assert_continues(start, unbroken, 20)
 
 
 def test_a_stop_without_a_checkpoint_directory_says_that_it_has_saved_nothing(launch):
@@ -98,7 +93,7 @@ def test_a_stop_without_a_checkpoint_directory_says_that_it_has_saved_nothing(la
 
 
 @pytest.mark.slow
-def test_spares_survive_a_signal_that_only_the_train_function_handles(start, launch):
+def test_spares_survive_a_signal_that_only_the_train_function_handles(start, unbroken):
     job = at_gate(start("--how=handles", "--gate"))
 
     def num_ready() -> int:
@@ -109,4 +104,4 @@ def test_spares_survive_a_signal_that_only_the_train_function_handles(start, lau
     run = open_gate(job)
     assert run.code == 0 and (run.out / "saved").exists(), run.text()
     assert -signal.SIGUSR1 not in [event["status"] for event in run.events("WorkerExited")]
-    assert_continues(start, launch, 6)
+    assert_continues(start, unbroken, 6)

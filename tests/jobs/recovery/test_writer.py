@@ -20,6 +20,7 @@ from tests.components.state.writing import scan
 from tests.jobs.launcher.harness import descendants_of, is_alive
 from tests.jobs.recovery.harness import Launch, assert_same_state, at_gate, kill_at_once
 from tests.support.forms import NUM_KILLS
+from tests.support.seeds import SEED
 from tests.support.waiting import WAIT_S, wait_until
 
 
@@ -121,14 +122,16 @@ def test_a_checkpoint_is_given_up_if_each_writer_dies_with_it(launch, tmp_path):
 @pytest.mark.parametrize("victim", ["writer", "agent"])
 def test_kills_at_random_moments_damage_no_checkpoint(launch, unbroken, tmp_path, victim):
     """The job keeps only one checkpoint, and writes one as often as it can."""
-    directory, dice = tmp_path / "checkpoints", random.Random(1)
+    directory, dice = tmp_path / "checkpoints", random.Random(SEED)
     options = (f"--checkpoint-dir={directory}", "--checkpoint-every=1", "--checkpoint-keep=1")
-    job, newest, num_unfinished = None, 0, 0
+    job, newest, num_kills, num_unfinished = None, 0, 0, 0
 
     def has_newer_one() -> bool:
         return next(complete_steps(directory), 0) > newest
 
-    for _ in range(NUM_KILLS):
+    while num_kills < NUM_KILLS or not num_unfinished:  # some kill must interrupt a checkpoint
+        num_kills += 1
+        assert num_kills < 10 * NUM_KILLS, "no kill has interrupted a checkpoint"
         job = job or launch(*options, arguments=("--steps=0", "--pause-s=0.02"), num_ranks=1)
         job.wait_until(has_newer_one, "a new checkpoint")
         writer, pid = writer_of(job), job.process.pid
@@ -147,7 +150,6 @@ def test_kills_at_random_moments_damage_no_checkpoint(launch, unbroken, tmp_path
         num_unfinished += any(directory.glob(".pending-*"))
         if job is not None:
             os.kill(pid, signal.SIGCONT)
-    assert num_unfinished, "no kill has interrupted a checkpoint"
     if job is not None:
         assert len(job.process.effects("PublishPlan")) == 1, "the training has noticed nothing"
         job.signal(signal.SIGKILL)
