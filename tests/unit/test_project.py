@@ -75,7 +75,7 @@ for option; do case "$option" in *archives=*) touch "${option#*=}/slurm.deb" ;; 
     "dpkg": """
 [ "$1" = --extract ] || exit 0
 mkdir -p "$3/usr/sbin"; cd "$3/usr/sbin"
-echo half >slurmd.part; reach dpkg; rm slurmd.part; echo whole >slurmd-wlm
+echo half >slurmd.$$; reach dpkg; rm slurmd.$$; echo whole >slurmd-wlm
 """,
     # Like the real micromamba, this one refuses a directory that is no environment.
     "micromamba": """
@@ -129,6 +129,8 @@ def test_the_same_command_repairs_a_set_up(
     assert make(clone, target, STOP=stop).returncode == expected
     assert make(clone, target).returncode == 0
     assert (clone / result).read_text() == "whole\n"
+    files = filter(Path.is_file, (clone / result).parent.iterdir())
+    assert "half\n" not in [file.read_text() for file in files]
     assert make(clone, "--question", target).returncode == 0
 
 
