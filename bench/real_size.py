@@ -13,6 +13,9 @@ prints a table with these columns:
 * On GPUs, a table has the peak of the memory that torch has allocated. The emulator also counts the
   bytes that all ranks copy to or from the host in the recovery. Its times are never printed.
 
+The kill comes early, and the job has one node. A longer job with FSDP2 makes its memory checkpoints
+less often, above all on several nodes. So it can repeat far more steps than this benchmark shows.
+
 The factors in brackets compare with torchrun, which has the same settings of `malloc`.
 """
 

@@ -53,8 +53,8 @@ SETTINGS = {
     # destructor of the group need.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
     # If the NVSwitches add up the data of a collective (NVLS), an abort causes device errors on
-    # other ranks (Xid 137 and 94), which look like broken hardware. NVIDIA's in-process restart
-    # needs the same setting.
+    # other ranks (Xid 137 and 94), which look like broken hardware. The in-process restart that
+    # NVIDIA's Resiliency Extension had before 0.7.1 needed the same setting.
     "NCCL_NVLS_ENABLE": "0",
     # NCCL must connect the ranks when it creates a communicator. By default, it does so at the
     # first collective of each kind, and the training thread cannot be freed from this wait.

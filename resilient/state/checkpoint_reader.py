@@ -4,7 +4,7 @@
 values of the state are stored in one tensor of MessagePack bytes.
 
 This module unpickles nothing, because a pickle can run any code. `torch.distributed.checkpoint`
-(DCP) can read the checkpoints, too. It needs the pickle `.metadata`, of which this module only
+(DCP) can read a single shard, too. It needs the pickle `.metadata`, of which this module only
 computes the checksum.
 """
 

@@ -12,8 +12,9 @@ Each rank puts its small state into a hidden file next to the checkpoints. The p
 that writes shard 0 is the *publisher*. The publisher adds these files and the other shards to the
 checkpoint. So no other process ever writes to the directory of a checkpoint.
 
-`torch.distributed.checkpoint` (DCP) writes the tensors, so that other tools can read them. It also
-writes the pickle `.metadata`, which `resilient` never unpickles.
+`torch.distributed.checkpoint` (DCP) writes the tensors, so that other tools can read them. Each
+shard is saved by itself, as if its slices were whole tensors. So DCP cannot read a sharded
+checkpoint as a whole. DCP also writes the pickle `.metadata`, which `resilient` never unpickles.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Checkpoints in the memory of the node, for the case that all ranks die at once.
 
-Every few steps, the first rank of each shard on a node copies the committed state into memory that
+At intervals, the first rank of each shard on a node copies the committed state into memory that
 the agent holds (see resilient/ipc/node_memory.py). A thread makes the copy while the next forward
 and backward passes run. `wait_for_copies` waits for the end of the copy before anything changes the
 state. A checkpoint on disk also begins as such a copy. The writer process then writes the copy to
