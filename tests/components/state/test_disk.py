@@ -123,6 +123,17 @@ def test_every_kind_of_tensor_comes_back(tmp_path, through_memory):
     assert os.listdir(tmp_path) == ["step-00000007"]
 
 
+def test_all_files_are_durable_before_a_checkpoint_has_its_name(tmp_path, monkeypatch):
+    """Otherwise a power failure can leave a checkpoint that has its name, but not its content."""
+    final, before, after = step_dir(tmp_path, 3), set(), set()
+    monkeypatch.setattr(
+        os, "fsync", lambda fd: (after if final.exists() else before).add(os.fstat(fd).st_ino)
+    )
+    save(tmp_path, 3)
+    assert not [path for path in (final, *final.iterdir()) if path.stat().st_ino not in before]
+    assert tmp_path.stat().st_ino in after, "the new name is not durable"
+
+
 def test_dcp_itself_reads_it(tmp_path):
     path = save(tmp_path, 4)
     target = {"model.weight": torch.zeros(300, 40)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import itertools
+import threading
 from dataclasses import replace
 
 import pytest
@@ -27,7 +28,7 @@ from resilient.errors import CheckpointMissing, ConfigError
 from resilient.ipc.node_memory import NodeMemory
 from resilient.ipc.page import Page
 from resilient.ipc.wire import SELF
-from resilient.state import checkpoint_writer
+from resilient.state import checkpoint_writer, memory_checkpoint
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.committed import KnownWrites
 from resilient.state.encoding import decode, encode
@@ -309,6 +310,69 @@ def test_the_same_memory_checkpoint_again_and_again():
     assert_same(state_of(run.objects), state_of(unbroken.objects))
 
 
+@pytest.fixture
+def memory():
+    with contextlib.closing(NodeMemory.create()) as memory:
+        yield memory
+
+
+def trained_with(memory, num_steps):
+    """Return a run with a memory checkpoint of each step, and without a copy in progress."""
+    protected = Protected(memory_checkpoints=MemoryCheckpoints(memory, 1, print))
+    run = Run(protected, BUILDS["AdamW"])
+    for _ in range(num_steps):
+        run.train()
+        protected.wait_for_writer()
+    return run
+
+
+def test_the_optimizer_waits_for_the_copy_of_the_last_step(memory, monkeypatch):
+    """The copy is as slow as it can be: it begins only when the training waits for it."""
+    run, may_copy = trained_with(memory, 4), threading.Event()
+
+    class SlowCopy(memory_checkpoint._Copy):
+        def _run(self):
+            may_copy.wait()
+            super()._run()
+
+        def wait_for_copies(self, is_aborted):
+            may_copy.set()
+            super().wait_for_copies(is_aborted)
+
+    monkeypatch.setattr(memory_checkpoint, "_Copy", SlowCopy)
+    expected = state_of(run.train().objects)
+    assert not may_copy.is_set(), "the copy runs beside the forward and the backward pass"
+    run.half_step()
+    may_copy.set()
+    run.protected.wait_for_writer()
+    assert run.protected.state_copies() == (StateCopy(5, "memory"),)
+    again = Run(run.protected, BUILDS["AdamW"], ResumePoint.in_memory(5, (0,)))
+    assert_same(state_of(again.objects), expected)
+
+
+def returned_to(step, memory):
+    """Train five steps, lose the live state, and continue from the memory checkpoint of a step."""
+    run = trained_with(memory, 5)
+    run.half_step()
+    assert run.protected.state_copies() == (StateCopy(5, "memory"),)
+    return Run(run.protected, BUILDS["AdamW"], ResumePoint.in_memory(step, (0,)))
+
+
+def test_the_memory_checkpoints_of_abandoned_steps_are_erased(memory):
+    """The repeated steps may have other results, for example on another number of ranks."""
+    returned_to(4, memory)
+    assert [its.step for its in memory.checkpoints()] == [4]
+
+
+def test_a_restored_optimizer_does_not_follow_the_slot_of_its_checkpoint(memory):
+    """A later checkpoint overwrites this slot."""
+    run = returned_to(5, memory)
+    expected, newest = state_of(run.objects), memory.checkpoints()[0]
+    assert newest.step == 5
+    memory.write_bytes(newest.slot, 0, bytes(newest.num_bytes))
+    assert_same(state_of(run.objects), expected)
+
+
 def test_what_is_held_when():
     protected = Protected()
     assert protected.state_copies() == ()
@@ -411,9 +475,11 @@ def test_an_interrupted_section_leaves_the_state_only_if_it_has_its_bits(write, 
     assert run.protected.state_copies() == ((StateCopy(3, "live"),) if puts_back else ())
 
 
-def test_fused_steps_do_not_move_versions_but_are_seen():
+@pytest.mark.parametrize("name", ["AdamW-fused", "SGD-fused"])
+def test_fused_steps_do_not_move_versions_but_are_seen(name):
+    """AdamW counts its steps in a tensor whose version does move, but SGD leaves no such trace."""
     protected = Protected()
-    run = Run(protected, BUILDS["AdamW-fused"]).train(3)
+    run = Run(protected, BUILDS[name]).train(3)
     run.half_step()
     assert protected.state_copies() == ()
 

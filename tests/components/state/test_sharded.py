@@ -281,6 +281,23 @@ def test_all_shards_get_the_same_learning_rate(tmp_path: Path) -> None:
     assert run_ranks(tmp_path, 2, end_a_section_alone) == [0.1, 0.1]
 
 
+def draw_on_a_new_mesh(rank: int) -> tuple[float, float]:
+    """Return the next random number of a replica, and that after it has become tensor-parallel."""
+    entries, model = Entries(rank), sharded_net()
+    torch.manual_seed(rank)
+    entries.enter((1, 2, 1), model=model)
+    entries.state.commit(1)
+    before = torch.rand(()).item()
+    entries.enter((1, 1, 2), entries.leave(), model=net())
+    return before, torch.rand(()).item()
+
+
+def test_ranks_that_become_tensor_parallel_draw_the_same_numbers(tmp_path: Path) -> None:
+    """Otherwise dropout would give them different copies of the values that they share."""
+    before, after = zip(*run_ranks(tmp_path, 2, draw_on_a_new_mesh), strict=True)
+    assert before[0] != before[1] and after == (before[0], before[0])
+
+
 def change_the_order(rank: int) -> None:
     """The optimizer gets its parameters in another order in each call, as from a set."""
     entries, resume_point, plain = Entries(rank), BEGINNING, net()

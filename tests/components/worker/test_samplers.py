@@ -20,6 +20,7 @@ from torch.utils.data import (
     get_worker_info,
 )
 
+from resilient.data.sampling import Shuffler
 from resilient.errors import ConfigError
 from resilient.state.encoding import pack
 from tests.components.worker.loaders import Hooks, hand_over, joined, make_loader, steps_of
@@ -302,6 +303,15 @@ class Unseeded(RandomSampler):
 def test_a_sampler_that_cannot_repeat_its_order_is_refused_in_the_first_step():
     with pytest.raises(ConfigError, match="Unseeded could not repeat its order"):
         next(iter(make_loader(DATA, 4, sampler=Unseeded(DATA))))
+
+
+def test_a_repeated_draw_leaves_the_global_generators_as_they_are():
+    shuffler = Shuffler(RandomSampler(DATA), None, DATA)
+    drawn, start = shuffler.draw_together()
+    torch.rand(3)  # as dropout does
+    before = torch.get_rng_state()
+    assert shuffler.repeat(start) == drawn
+    assert torch.equal(torch.get_rng_state(), before)
 
 
 class KeepsItsShare(DistributedSampler):
