@@ -1,0 +1,162 @@
+"""Mistakes that are put into the data plane on purpose. `make test` must notice each of them.
+
+A mutant replaces one piece of text in one file of the product. It names its *killer*, the test of
+`make test` that fails because of this mistake. test_mutants.py checks both.
+
+A killer must fail each time, so it forces the order of events and never depends on a race. It must
+also fail at an assertion in its own file. Any mistake can cause a crash or a timeout, so these do
+not show that the test looks at the right thing.
+
+tests/simulation/mutants.py has the mutants of the control plane.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Mutant(NamedTuple):
+    """One mistake, and the test that notices it.
+
+    Attributes:
+        path: the file of the product, relative to the repository.
+        old, new: the right text, which occurs exactly once in this file, and the wrong one.
+        killer: the id of a test, as pytest takes it.
+    """
+
+    path: str
+    old: str
+    new: str
+    killer: str
+
+    def applied_to(self, source: str) -> str:
+        """Return the source of the file with the mistake."""
+        count = source.count(self.old)
+        assert count == 1, f"{self.path} has {self.old!r} {count} times: update the mutant"
+        return source.replace(self.old, self.new)
+
+
+DISK = "tests/components/state/test_disk.py::"
+PROTECT = "tests/components/state/test_protect.py::"
+SHARDED = "tests/components/state/test_sharded.py::"
+EXCHANGE = "tests/components/worker/test_exchange.py::"
+SAMPLERS = "tests/components/worker/test_samplers.py::"
+STEPS = "tests/components/worker/test_steps.py::"
+STREAMS = "tests/components/worker/test_streams.py::"
+
+MUTANTS = {
+    # ------------------------------------------------------------ the state
+    "the optimizer does not wait for the copy": Mutant(
+        "resilient/state/protect.py",
+        old='is about to change."""\n        self.wait_for_copies()',
+        new='is about to change."""',
+        killer=PROTECT + "test_the_optimizer_waits_for_the_copy_of_the_last_step",
+    ),
+    "a step does not mark the state as changed": Mutant(
+        "resilient/state/protect.py",
+        old="live.is_dirty = True\n\n    def _after_step",
+        new="pass\n\n    def _after_step",
+        killer=PROTECT + "test_fused_steps_do_not_move_versions_but_are_seen[SGD-fused]",
+    ),
+    "the checkpoints of abandoned steps stay": Mutant(
+        "resilient/state/protect.py",
+        old="checkpoints.erase_after(step)",
+        new="pass",
+        killer=PROTECT + "test_the_memory_checkpoints_of_abandoned_steps_are_erased",
+    ),
+    "the gradients of an interrupted step stay": Mutant(
+        "resilient/state/protect.py",
+        old="param.grad = None",
+        new="pass",
+        killer=PROTECT + "test_interrupted_and_entered_again[dirty-True-SGD]",
+    ),
+    "a restored optimizer uses the memory of the checkpoint": Mutant(
+        "resilient/state/restore.py",
+        old="if offer and offer.is_in_memory:",
+        new="if False:",
+        killer=PROTECT + "test_a_restored_optimizer_does_not_follow_the_slot_of_its_checkpoint",
+    ),
+    "tensor-parallel ranks keep different generators on a new mesh": Mutant(
+        "resilient/state/restore.py",
+        old="state.restore(snapshot, data, generators_of)",
+        new="state.restore(snapshot, data)",
+        killer=SHARDED + "test_ranks_that_become_tensor_parallel_draw_the_same_numbers",
+    ),
+    "the tensors of a checkpoint get no fsync": Mutant(
+        "resilient/state/checkpoint_writer.py",
+        old="sync_files=True",
+        new="sync_files=False",
+        killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
+    ),
+    "the small files of a checkpoint get no fsync": Mutant(
+        "resilient/state/checkpoint_writer.py",
+        old="os.fsync(file.fileno())",
+        new="pass",
+        killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
+    ),
+    "the directories of a checkpoint get no fsync": Mutant(
+        "resilient/state/checkpoint_writer.py",
+        old="os.fsync(fd)",
+        new="pass",
+        killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
+    ),
+    # ------------------------------------------------------------ steps and epochs
+    "a rank does not record its state before others may commit": Mutant(
+        "resilient/training/steps.py",
+        old="if not self.votes.in_each_step:",
+        new="if False:",
+        killer=STEPS + "test_a_rank_records_its_state_before_its_gradients_leave",
+    ),
+    "the ranks of a mesh do not vote before the optimizer": Mutant(
+        "resilient/training/steps.py",
+        old="self.votes.in_each_step |= self._protected.needs_votes",
+        new="pass",
+        killer=STEPS + "test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer",
+    ),
+    "the optimizer steps after a failed exchange": Mutant(
+        "resilient/training/steps.py",
+        old="_ABORT_WAIT_S)\n            self.check()",
+        new="_ABORT_WAIT_S)",
+        killer=STEPS + "test_a_script_that_catches_the_error_of_an_exchange_cannot_step",
+    ),
+    "the code before the batches changes the modules twice": Mutant(
+        "resilient/training/epochs.py",
+        old="self._protected.rewind_modules()",
+        new="pass",
+        killer=STEPS + "test_the_code_before_the_batches_changes_the_model_only_once",
+    ),
+    # ------------------------------------------------------------ the data
+    "a short round has the wrong weight": Mutant(
+        "resilient/data/indexed.py",
+        old="part.num_samples * unit / ends[-1]",
+        new="part.num_samples",
+        killer=SAMPLERS + "test_each_sample_has_the_weight_that_it_has_under_torchrun[{}-2]",
+    ),
+    "a stream continues without comparing its checksum": Mutant(
+        "resilient/data/stream.py",
+        old="if expected in (None, sums.checksum):",
+        new="if True:",
+        killer=STREAMS
+        + "test_a_source_that_changes_after_its_first_batch_is_an_error_after_a_fault",
+    ),
+    "a repeated draw changes the global generators": Mutant(
+        "resilient/data/sampling.py",
+        old="generators.write(now.generators)",
+        new="pass",
+        killer=SAMPLERS + "test_a_repeated_draw_leaves_the_global_generators_as_they_are",
+    ),
+    # ------------------------------------------------------------ the gradients
+    "the gradients of a mesh are summed": Mutant(
+        "resilient/gradients/allreduce.py",
+        old="torch._foreach_div_(alike, self._group.size())",
+        new="pass",
+        killer=EXCHANGE + "test_weighted_by_samples_whatever_the_world[3-None]",
+    ),
+    "the gradients of padding are multiplied by 0": Mutant(
+        "resilient/gradients/weights.py",
+        old="local * self._factor if self._factor else torch.zeros_like(local)",
+        new="local * self._factor",
+        killer=EXCHANGE
+        + "test_padding_whose_loss_is_not_finite_does_not_reach_the_gradients[3-usual]",
+    ),
+}
