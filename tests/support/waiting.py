@@ -6,7 +6,7 @@ import asyncio
 import os
 import select
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -19,6 +19,8 @@ LONGEST_POLL_S = 0.05
 LAST_STEP_PAUSE_S = 15.0
 ENDLESS = 1_000_000
 """A step count so large that the job runs until the test stops it. See `is_last_step`."""
+ENDLESS_S = 3600
+"""A timeout on the wall clock that no test reaches. A limit on clock.py must enclose the wait."""
 
 
 class Readable(Protocol):
@@ -81,6 +83,19 @@ async def wait_until_async(
             return
         assert not is_last, f"timed out after {timeout_s:g} s while waiting for: {what}"
         await asyncio.sleep(POLL_S)
+
+
+async def wait_for(awaitable: Awaitable[T], timeout_s: float = WAIT_S) -> T:
+    """Do the same as `asyncio.wait_for`, but raise AssertionError after the timeout."""
+    deadline, task = Deadline(timeout_s), asyncio.ensure_future(awaitable)
+    try:
+        while not task.done():
+            assert not deadline.has_passed(), f"timed out after {timeout_s:g} s: {task}"
+            await asyncio.wait([task], timeout=SAMPLE_S)
+        return task.result()
+    finally:
+        if task.cancel():
+            await asyncio.wait([task])
 
 
 def wait_at_gate(is_open: Callable[[], object]) -> None:

@@ -8,9 +8,9 @@ to hold. A test module does
         async def arena(self) -> AsyncIterator[Arena]: ...
 
 and each test gets an arena of its own: a job nobody has been in. Nothing here renews a lease, so
-they have to last longer than a test (`TEST_S`); what ends one is `Arena.end_lease`. The tests only
-rely on what is promised: terms and incarnations grow but need not be consecutive, and between two
-leaders the stream may or may not say that there is none.
+they have to last longer than a test (`ENDLESS_S`); what ends one is `Arena.end_lease`. The tests
+only rely on what is promised: terms and incarnations grow but need not be consecutive, and between
+two leaders the stream may or may not say that there is none.
 """
 
 from __future__ import annotations
@@ -42,6 +42,8 @@ from resilient.control.model import (
     runs_of,
 )
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout, StaleGeneration
+from tests.support.seeds import SEED
+from tests.support.waiting import ENDLESS_S, wait_for
 
 TEST_S = 30.0
 SOON_S = 10.0
@@ -82,7 +84,7 @@ def order(term: int, number: int) -> rdzv.Ordered:
 
 
 async def take(stream: AsyncIterator[rdzv.Change], count: int) -> list[rdzv.Change]:
-    return [await asyncio.wait_for(anext(stream), SOON_S) for _ in range(count)]
+    return [await wait_for(anext(stream), SOON_S) for _ in range(count)]
 
 
 async def until(
@@ -92,8 +94,8 @@ async def until(
     seen: list[rdzv.Change] = []
     while not seen or not is_last(seen[-1]):
         try:
-            seen.append(await asyncio.wait_for(anext(stream), SOON_S))
-        except asyncio.TimeoutError:
+            seen.append(await wait_for(anext(stream), SOON_S))
+        except AssertionError:
             raise AssertionError(f"it did not come; seen: {seen}") from None
     return seen
 
@@ -104,7 +106,7 @@ async def rest(stream: AsyncIterator[rdzv.Change]) -> list[rdzv.Change]:
     async def all_of_it() -> list[rdzv.Change]:
         return [change async for change in stream]
 
-    return await asyncio.wait_for(all_of_it(), SOON_S)
+    return await wait_for(all_of_it(), SOON_S)
 
 
 def is_(change: rdzv.Change) -> Callable[[rdzv.Change], bool]:
@@ -127,7 +129,7 @@ async def following(agent: rdzv.Rendezvous, lease: rdzv.Lease) -> AsyncIterator[
     stream = agent.watch()
     first = asyncio.ensure_future(anext(stream))
     await asyncio.sleep(0)
-    await asyncio.wait_for(first, SOON_S)
+    await wait_for(first, SOON_S)
     mark = await marked(agent, lease, random.random())
     await until(stream, is_(mark))
     return stream
@@ -189,7 +191,7 @@ class Agents:
             self.of.append(agent)
         return self
 
-    def campaign(self, i: int, timeout_s: float | None = SOON_S) -> asyncio.Task[int]:
+    def campaign(self, i: int, timeout_s: float = ENDLESS_S) -> asyncio.Task[int]:
         return asyncio.ensure_future(self.of[i].campaign(self.leases[i], timeout_s=timeout_s))
 
 
@@ -202,7 +204,7 @@ class Conformance:
     def run(self, test: Callable[[Arena], Coroutine[Any, Any, None]]) -> None:
         async def whole() -> None:
             async with self.arena() as arena:
-                await asyncio.wait_for(test(arena), TEST_S)
+                await wait_for(test(arena), TEST_S)
 
         asyncio.run(whole())
 
@@ -295,7 +297,7 @@ class Conformance:
                 agent.report(lease, [(1, EXIT)]),
                 agent.advise(lease, EXIT),
                 agent.forget(lease, 1),
-                agent.campaign(lease, timeout_s=1),
+                agent.campaign(lease, timeout_s=ENDLESS_S),
                 agent.write(lease, term, published(0)),
                 agent.expel(lease, term, "n1", held.incarnation, certain=True),
             ):
@@ -457,7 +459,7 @@ class Conformance:
 
     def test_a_campaign_that_is_cancelled_while_it_is_won_gives_it_back(self) -> None:
         async def test(agents: Agents) -> None:
-            dice = random.Random(0)
+            dice = random.Random(SEED)
             for _ in range(20):
                 term = await agents.campaign(0)
                 given_up = agents.campaign(1)
@@ -899,7 +901,7 @@ class Conformance:
                 other.advise(held, EXIT),
                 agent.write(lease, term, published(0)),
                 agent.write(lease, term, rdzv.Closed("otherwise")),
-                other.campaign(held, timeout_s=SOON_S),
+                other.campaign(held, timeout_s=ENDLESS_S),
             ]
             for call in calls:
                 with pytest.raises(RendezvousClosed):
@@ -926,7 +928,7 @@ class Conformance:
             await agent.close()
             for call in (campaign, watch, agent.keep_alive(lease), anext(agent.watch())):
                 with pytest.raises(RendezvousTimeout):
-                    await asyncio.wait_for(call, SOON_S)
+                    await wait_for(call, SOON_S)
             mark = await marked(other, held, 7.0)
             seen = await until(stream, is_(mark))
             assert not any(isinstance(change, rdzv.NodeGone) for change in seen)

@@ -6,6 +6,7 @@ from typing import Any
 
 from resilient.rendezvous.etcd import messages
 from resilient.rendezvous.etcd.client import EtcdClient, Put
+from tests.support.waiting import ENDLESS_S
 
 _SCHEMA = {
     "DeleteRangeResponse": "deleted:2:int64",
@@ -36,20 +37,20 @@ messages.METHODS.update(
 
 
 class EtcdAdmin(EtcdClient):
-    def put(self, key: bytes, value: bytes, *, lease: int = 0, timeout_s: float) -> int:
+    def put(self, key: bytes, value: bytes, *, lease: int = 0, timeout_s: float = ENDLESS_S) -> int:
         """Write a key, and return the revision."""
         return self.txn([], [Put(key, value, lease)], timeout_s=timeout_s).revision
 
-    def delete(self, key: bytes, *, range_end: bytes = b"", timeout_s: float) -> int:
+    def delete(self, key: bytes, *, range_end: bytes = b"", timeout_s: float = ENDLESS_S) -> int:
         """Delete keys, and return how many there were."""
         request = messages.message("DeleteRangeRequest")(key=key, range_end=range_end)
         return int(self._call("DeleteRange", request, timeout_s).deleted)
 
-    def status(self, *, timeout_s: float) -> Any:
+    def status(self, *, timeout_s: float = ENDLESS_S) -> Any:
         """Return the status of the member that answers: `leader` and `header.member_id`."""
         return self._call("Status", messages.message("StatusRequest")(), timeout_s)
 
-    def call(self, method: str, *, timeout_s: float, **fields: Any) -> None:
+    def call(self, method: str, *, timeout_s: float = ENDLESS_S, **fields: Any) -> None:
         """Call a method that changes the server."""
         request = messages.message(f"{method}Request")(**fields)
         self._call(method, request, timeout_s, is_write=True)

@@ -14,6 +14,7 @@ from resilient.errors import RendezvousTimeout
 from resilient.rendezvous.etcd import client as etcd_client
 from resilient.rendezvous.etcd.backend import EtcdRendezvous
 from tests.components.rendezvous.etcd_admin import EtcdAdmin
+from tests.support.waiting import ENDLESS_S
 
 _ids = itertools.count()
 
@@ -29,7 +30,7 @@ class EtcdArena:
     def __init__(
         self,
         endpoints: list[str],
-        ttl_s: int = 60,
+        ttl_s: int = ENDLESS_S,
         run_id: str = "",
         lost: float = 0,
         seed: int = 0,
@@ -55,14 +56,16 @@ class EtcdArena:
 
     async def end_lease(self, lease: rdzv.Lease) -> None:
         """As etcd does it: the lease ends, and takes its keys along in one revision."""
-        (found,) = self.admin.get(self.root + b"nodes/" + lease.node.encode(), timeout_s=5).kvs
+        (found,) = self.admin.get(
+            self.root + b"nodes/" + lease.node.encode(), timeout_s=ENDLESS_S
+        ).kvs
         assert found.create_revision == lease.incarnation
-        self.admin.revoke(found.lease, timeout_s=5)
+        self.admin.revoke(found.lease, timeout_s=ENDLESS_S)
 
     def values(self) -> dict[str, bytes]:
         """What there is of the job, by what follows its prefix."""
         end = etcd_client.prefix_end(self.root)
-        found = self.admin.get(self.root, range_end=end, timeout_s=5)
+        found = self.admin.get(self.root, range_end=end, timeout_s=ENDLESS_S)
         return {kv.key.removeprefix(self.root).decode(): kv.value for kv in found.kvs}
 
     def names(self) -> list[str]:
@@ -71,7 +74,7 @@ class EtcdArena:
     def wipe(self) -> None:
         """The job's keys are gone, as after a loss of data that nobody's revision shows."""
         end = etcd_client.prefix_end(self.root)
-        self.admin.delete(self.root, range_end=end, timeout_s=5)
+        self.admin.delete(self.root, range_end=end)
 
     async def close(self) -> None:
         for agent in self.agents:

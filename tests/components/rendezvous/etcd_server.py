@@ -19,12 +19,11 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from resilient.rendezvous.etcd.client import Unavailable
@@ -43,6 +42,7 @@ os.execv(sys.argv[1], sys.argv[1:])
 """
 
 
+@cache
 def binaries() -> dict[str, str]:
     """Version ("3.4", "3.5") -> path, of all that are found."""
     found: dict[str, str] = {}
@@ -175,7 +175,6 @@ class EtcdCluster:
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S) -> None:
         """Until every member that runs answers, and knows a leader."""
-        deadline_s = time.monotonic() + timeout_s
         for member in self.members:
             if member.process is None:
                 continue
@@ -185,7 +184,7 @@ class EtcdCluster:
                     partial(_knows_leader, client),
                     f"{member.name} is ready",
                     log.read_text,
-                    deadline_s - time.monotonic(),
+                    timeout_s,
                 )
 
     def signal(self, index: int, signum: int) -> None:
@@ -225,17 +224,24 @@ class EtcdCluster:
             self.kill(index)
 
     def leader(self) -> int:
-        """The index of the member that leads."""
-        for index, member in enumerate(self.members):
-            if member.process is not None:
-                client = EtcdAdmin([member.endpoint], tls=self.client_tls)
-                try:
-                    status = client.status(timeout_s=2)
-                finally:
-                    client.close()
-                if status.leader == status.header.member_id:
-                    return index
-        raise AssertionError("no member leads")
+        """The index of the member that leads. On a busy machine, an election may be going on."""
+
+        def leading() -> list[int]:
+            return [
+                index
+                for index, member in enumerate(self.members)
+                if member.process is not None and self._leads(member)
+            ]
+
+        return wait_until(leading, "a member leads", timeout_s=START_TIMEOUT_S)[0]
+
+    def _leads(self, member: Member) -> bool:
+        with closing(EtcdAdmin([member.endpoint], tls=self.client_tls)) as client:
+            try:
+                status = client.status(timeout_s=2)
+            except Unavailable:
+                return False
+        return bool(status.leader == status.header.member_id)
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
 
@@ -38,7 +38,6 @@ from resilient.ipc.wire import WireError
 from resilient.rendezvous import codec
 from tests.simulation.run import run
 
-unhurried = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 """Without the bounds on wall time that hypothesis has: a busy machine exceeds them."""
 
 
@@ -107,6 +106,7 @@ def test_everything_that_a_simulated_cluster_writes_comes_back(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[Any] = []
+    reported: list[Any] = []
     write, report = JobStore.write, JobStore.report
 
     def note_write(self: Any, lease: Any, term: int, record: Any) -> None:
@@ -115,12 +115,13 @@ def test_everything_that_a_simulated_cluster_writes_comes_back(
 
     def note_report(self: Any, lease: Any, reports: Any) -> None:
         assert codec.decode_reports(codec.encode(reports)) == tuple(reports)
+        reported.extend(reports)
         report(self, lease, reports)
 
     monkeypatch.setattr(JobStore, "write", note_write)
     monkeypatch.setattr(JobStore, "report", note_report)
     run(seed)
-    assert seen
+    assert seen and reported
     for record in seen:
         back = codec.decode(codec.encode(record))
         if isinstance(record, ch.Published) and record.archive is not None:
@@ -205,13 +206,11 @@ _published = st.builds(
 )  # fmt: skip
 
 
-@unhurried
 @given(st.one_of(_closed, _ordered, _published))
 def test_any_record_comes_back(record: Any) -> None:
     assert codec.decode(codec.encode(record)) == record
 
 
-@unhurried
 @given(st.lists(st.tuples(_number, _event), max_size=4).map(tuple))
 def test_any_report_comes_back(reports: Any) -> None:
     assert codec.decode_reports(codec.encode(reports)) == reports
@@ -219,7 +218,7 @@ def test_any_report_comes_back(reports: Any) -> None:
 
 @pytest.mark.parametrize("kind", [*get_args(ev.Event), *get_args(ev.Effect)])
 def test_every_kind_of_event_and_effect_comes_back(kind: Any) -> None:
-    @settings(unhurried, max_examples=10)
+    @settings(max_examples=10)
     @given(_any(kind))
     def comes_back(value: Any) -> None:
         if kind in get_args(ev.Event):
@@ -274,7 +273,7 @@ def test_a_plan_for_the_largest_world_fits_into_one_request() -> None:
 
 
 @pytest.mark.security
-@settings(unhurried, max_examples=300)
+@settings(max_examples=300)
 @given(st.binary(max_size=200), st.sampled_from([b"", b"1", b"2", b"3"]))
 def test_what_is_no_record_is_refused(data: bytes, first: bytes) -> None:
     for decode in (codec.decode, codec.decode_reports):
@@ -283,7 +282,6 @@ def test_what_is_no_record_is_refused(data: bytes, first: bytes) -> None:
 
 
 @pytest.mark.security
-@unhurried
 @given(st.one_of(_closed, _ordered, _published), st.data())
 def test_a_record_that_was_tampered_with_is_one_or_none(record: Any, draw_from: Any) -> None:
     data = bytearray(codec.encode(record))

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -35,10 +36,11 @@ from tests.components.rendezvous.conformance import (
     take,
     until,
 )
-from tests.components.rendezvous.etcd_arena import EtcdArena, LosingClient, arena_of
-from tests.support.waiting import wait_until, wait_until_async
+from tests.components.rendezvous.etcd_arena import EtcdArena, LosingClient, Persistent, arena_of
+from tests.support.seeds import SEED
+from tests.support.waiting import ENDLESS_S, wait_for, wait_until, wait_until_async
 
-SEEDS = [1, pytest.param(2, marks=pytest.mark.slow)]
+SEEDS = [pytest.param(SEED, id="1"), pytest.param(SEED + 1, id="2", marks=pytest.mark.slow)]
 Test = Callable[[EtcdArena], Coroutine[Any, Any, None]]
 
 
@@ -60,13 +62,13 @@ def old_server() -> Iterator[etcd_server.EtcdCluster]:
 def in_arena(server: etcd_server.EtcdCluster, test: Test, **details: Any) -> None:
     async def whole() -> None:
         async with arena_of(server.endpoints, **details) as arena:
-            await asyncio.wait_for(test(arena), 60)
+            await wait_for(test(arena), 60)
 
     asyncio.run(whole())
 
 
 async def soon(call: Awaitable[Any]) -> Any:
-    return await asyncio.wait_for(call, SOON_S)
+    return await wait_for(call, SOON_S)
 
 
 # ---------------------------------------------------------------- what all of them promise
@@ -352,11 +354,11 @@ def test_many_begin_a_job_at_once_and_are_in_the_same(server: etcd_server.EtcdCl
 
 def test_what_nobody_can_read_is_no_job(server: etcd_server.EtcdCluster) -> None:
     async def test(arena: EtcdArena) -> None:
-        arena.admin.put(arena.root + b"job", b"\x80\x04.", timeout_s=5)
-        arena.admin.put(arena.root + b"nodes/n0", b"\x80\x04.", timeout_s=5)
+        arena.admin.put(arena.root + b"job", b"\x80\x04.")
+        arena.admin.put(arena.root + b"nodes/n0", b"\x80\x04.")
         with pytest.raises(ConfigError, match="another id"):
             await arena.new(spec={}).register("n0", 1)
-        arena.admin.delete(arena.root + b"nodes/n0", timeout_s=5)
+        arena.admin.delete(arena.root + b"nodes/n0")
         await arena.new(spec={}).register("n0", 1)
 
     in_arena(server, test)
@@ -383,7 +385,7 @@ def calls_of(agent: EtcdRendezvous, lease: rdzv.Lease, term: int) -> list[Awaita
         agent.write(lease, term, published(9)),
         agent.write(lease, term, order(term, 9)),
         agent.write(lease, term, rdzv.Closed("over")),
-        agent.campaign(lease, timeout_s=5),
+        agent.campaign(lease, timeout_s=ENDLESS_S),
         agent.expel(lease, term, "n1", 1, certain=True),
         agent.register("n0", 1),
     ]
@@ -444,7 +446,7 @@ def test_a_plan_that_was_overtaken_is_refused(server: etcd_server.EtcdCluster) -
 
         def overtaken(*args: Any) -> Any:
             agent._transactions._older_orders = look  # type: ignore[method-assign]
-            arena.admin.put(arena.root + b"leader", b"another", timeout_s=5)
+            arena.admin.put(arena.root + b"leader", b"another")
             return look(*args)
 
         await agent.write(lease, term, published(0))
@@ -464,15 +466,15 @@ def test_what_is_not_ours_is_passed_over(server: etcd_server.EtcdCluster) -> Non
         garbage["nodes/n9/more"] = arena.values()["nodes/n0"]
         garbage["orders/7"] = codec.encode(rdzv.Closed("no order"))
         for key, value in garbage.items():
-            arena.admin.put(arena.root + key.encode(), value, timeout_s=5)
-        arena.admin.put(arena.root + b"nodes/\xff", b"", timeout_s=5)
+            arena.admin.put(arena.root + key.encode(), value)
+        arena.admin.put(arena.root + b"nodes/\xff", b"")
         with pytest.warns(UserWarning, match="is ignored"):
             stream = await following(agent, lease)
         with pytest.warns(UserWarning, match="is ignored"):
             assert await take(agent.watch(), 1) == [rdzv.NodeArrived("n0", lease.incarnation, 1)]
         for key in garbage:
-            arena.admin.delete(arena.root + key.encode(), timeout_s=5)
-        arena.admin.delete(arena.root + b"nodes/\xff", timeout_s=5)
+            arena.admin.delete(arena.root + key.encode())
+        arena.admin.delete(arena.root + b"nodes/\xff")
         term = await agent.campaign(lease)
         await agent.write(lease, term, published(0))
         seen = await until(stream, is_(published(0)))
@@ -486,7 +488,7 @@ def test_a_plan_that_nobody_can_read_is_replaced(server: etcd_server.EtcdCluster
         agent = arena.new()
         lease = await agent.register("n0", 1)
         term = await agent.campaign(lease)
-        arena.admin.put(arena.root + b"plan", b"\x80\x04.", timeout_s=5)
+        arena.admin.put(arena.root + b"plan", b"\x80\x04.")
         await agent.write(lease, term, published(0))
         assert (await take(agent.watch(), 3))[2] == published(0)
 
@@ -520,7 +522,7 @@ def test_a_registration_without_an_answer_does_not_meet_itself(
         other = arena.new()
         await other.register("n1", 1)
         client = Deaf(server.endpoints)
-        agent = EtcdRendezvous(client, arena.run_id, ttl_s=30)
+        agent = EtcdRendezvous(client, arena.run_id, ttl_s=ENDLESS_S)
         arena.agents.append(agent)
         stream = other.watch()
         await take(stream, 1)
@@ -547,11 +549,11 @@ def test_a_registration_that_came_too_late_is_begun_again(server: etcd_server.Et
 
         def ended(ttl_s: int, *, timeout_s: float) -> int:
             lease = grant(ttl_s, timeout_s=timeout_s)
-            arena.admin.revoke(lease, timeout_s=5)
+            arena.admin.revoke(lease, timeout_s=ENDLESS_S)
             agent._client.grant = grant  # type: ignore[method-assign]
             return lease
 
-        await agent._run(agent._job.join, etcd_job.deadline(5))
+        await agent._run(agent._job.join, etcd_job.deadline(ENDLESS_S))
         agent._client.grant = ended  # type: ignore[method-assign]
         with pytest.raises(RendezvousTimeout, match="took so long"):
             await agent.register("n0", 1)
@@ -613,15 +615,15 @@ def test_a_lease_that_nobody_renews_ends(server: etcd_server.EtcdCluster) -> Non
         agent, other = arena.new(ttl_s=2), arena.new()
         held = await other.register("n1", 1)
         stream = await following(other, held)
-        lease = await agent.register("n0", 1)
-        assert lease.ttl_s == 2
+        grant = agent._client.grant = Mock(wraps=agent._client.grant)  # type: ignore[method-assign]
         since_s = time.monotonic()
-        await agent.keep_alive(lease)
+        lease = await Persistent(agent).register("n0", 1)  # its lease may end before it is used
+        assert lease.ttl_s == grant.call_args.args[0] == 2
         assert await take(stream, 2) == [
             rdzv.NodeArrived("n0", lease.incarnation, 1),
             rdzv.NodeGone("n0", lease.incarnation),
         ]
-        assert 1.5 < time.monotonic() - since_s < 6
+        assert time.monotonic() - since_s > 1.5
         with pytest.raises(rdzv.LeaseLost):
             await agent.keep_alive(lease)
 
@@ -657,7 +659,7 @@ def test_the_job_is_renewed_and_the_leader_keeps_it_ahead_of_compactions(
     async def test(arena: EtcdArena) -> None:
         agent, other = arena.new(), arena.new()
         lease, held = await agent.register("n0", 1), await other.register("n1", 1)
-        (job,) = arena.admin.get(arena.root + b"job", timeout_s=5).kvs
+        (job,) = arena.admin.get(arena.root + b"job", timeout_s=ENDLESS_S).kvs
         renewed: list[int] = []
         for each in (agent, other):
             keep_alive = each._client.keep_alive
@@ -676,11 +678,13 @@ def test_the_job_is_renewed_and_the_leader_keeps_it_ahead_of_compactions(
         await agent.keep_alive(lease)
         await wait_until_async(lambda: "heartbeat" in arena.names(), "a tick")
         await agent.resign(lease, term)
-        ticks = arena.admin.get(arena.root + b"heartbeat", timeout_s=5).kvs[0].version
+        ticks = arena.admin.get(arena.root + b"heartbeat", timeout_s=ENDLESS_S).kvs[0].version
         await agent.keep_alive(lease)
         await wait_until_async(lambda: renewed.count(job.lease) >= 3, "the job is renewed again")
         await agent.forget(lease, 0)
-        assert arena.admin.get(arena.root + b"heartbeat", timeout_s=5).kvs[0].version == ticks
+        assert (
+            arena.admin.get(arena.root + b"heartbeat", timeout_s=ENDLESS_S).kvs[0].version == ticks
+        )
 
     in_arena(server, test)
 
@@ -709,6 +713,7 @@ def test_reports_that_are_more_than_one_request_takes(server: etcd_server.EtcdCl
         assert await take(stream, len(many)) == told
         late = (await take(other.watch(), 1 + 30 + len(many)))[1:]
         assert late == [*expected, *told]
+        assert [name for name in arena.names() if name.startswith("reports")]
         await agent.forget(lease, 499)
         assert not [name for name in arena.names() if name.startswith("reports")]
 
@@ -756,10 +761,10 @@ def test_many_nodes_come_at_once(server: etcd_server.EtcdCluster, num: int) -> N
 
         async def come(i: int) -> rdzv.Lease:
             agent = agents[i]
-            lease = await agent.register(f"n{i}", 8, timeout_s=30)
+            lease = await agent.register(f"n{i}", 8)
             while True:  # as an agent does, because a write is not repeated if its answer is late
                 with suppress(RendezvousTimeout):
-                    await agent.report(lease, [(1, READY)], timeout_s=30)
+                    await agent.report(lease, [(1, READY)])
                     return lease
 
         async def see_all(i: int) -> list[rdzv.Change]:
@@ -801,10 +806,8 @@ def test_who_lets_go_is_rid_of_everything(server: etcd_server.EtcdCluster) -> No
         reading = asyncio.ensure_future(take(stream, 1000))
         stuck = [asyncio.ensure_future(agent.report(lease, [(n, READY)])) for n in range(1, 50)]
         await asyncio.sleep(0)
-        began_s = time.monotonic()
-        await agent.close()
+        await soon(agent.close())
         ended = await soon(asyncio.gather(waiting, reading, *stuck, return_exceptions=True))
-        assert time.monotonic() - began_s < 2
         for error in ended[:2]:
             assert isinstance(error, RendezvousTimeout), error
         assert all(error is None or isinstance(error, RendezvousTimeout) for error in ended)

@@ -7,10 +7,11 @@ import itertools
 import math
 import signal
 import threading
-import time
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,8 +25,10 @@ from tests.components.rendezvous.certificates import Authority
 from tests.components.rendezvous.etcd_admin import EtcdAdmin
 from tests.support import waiting
 from tests.support.forms import slow
+from tests.support.waiting import ENDLESS_S
 
-VERSIONS = sorted(etcd_server.binaries())
+ATTEMPT_S = ec.ATTEMPT_S
+"""The real value. conftest.py makes it endless."""
 _keys = itertools.count()
 
 
@@ -78,8 +81,10 @@ class Watching:
 
     def end(self) -> None:
         self.watch.cancel()
-        self.thread.join(10)
-        assert not self.thread.is_alive()
+        self.wait_ended()
+
+    def wait_ended(self) -> None:
+        wait_until(lambda: not self.thread.is_alive(), "the watch ends", timeout_s=10)
 
 
 wait_until = partial(waiting.wait_until, timeout_s=20.0)
@@ -89,8 +94,8 @@ wait_until = partial(waiting.wait_until, timeout_s=20.0)
 
 
 def test_keys_and_transactions(client: EtcdAdmin, key: bytes) -> None:
-    assert client.get(key, timeout_s=5).kvs == ()
-    first = client.put(key + b"a", b"1", timeout_s=5)
+    assert client.get(key, timeout_s=ENDLESS_S).kvs == ()
+    first = client.put(key + b"a", b"1")
     done = client.txn(
         [
             ec.value_is(key + b"a", b"1"),
@@ -100,7 +105,7 @@ def test_keys_and_transactions(client: EtcdAdmin, key: bytes) -> None:
             ec.range_is_empty(key + b"x", key + b"z"),
         ],
         [ec.Put(key + b"b", b"2"), ec.Delete(key + b"a"), ec.Get(key, ec.prefix_end(key))],
-        timeout_s=5,
+        timeout_s=ENDLESS_S,
     )
     assert done.succeeded and done.revision > first
     put, deleted, ranged = done.responses
@@ -112,11 +117,11 @@ def test_keys_and_transactions(client: EtcdAdmin, key: bytes) -> None:
         ec.range_is_empty(key, ec.prefix_end(key)),
         ec.modified_at(key + b"b", first),
     ):
-        other = client.txn([compare], [ec.Put(key, b"")], [ec.Get(key + b"b")], timeout_s=5)
+        other = client.txn([compare], [ec.Put(key, b"")], [ec.Get(key + b"b")], timeout_s=ENDLESS_S)
         assert not other.succeeded
         (found,) = other.responses
         assert isinstance(found, ec.Ranged) and found.kvs[0].value == b"2"
-    assert client.delete(key, range_end=ec.prefix_end(key), timeout_s=5) == 1
+    assert client.delete(key, range_end=ec.prefix_end(key)) == 1
 
 
 def test_a_large_range_comes_whole(client: EtcdAdmin, key: bytes) -> None:
@@ -124,36 +129,36 @@ def test_a_large_range_comes_whole(client: EtcdAdmin, key: bytes) -> None:
     for first in range(0, num_keys, 100):
         numbers = range(first, min(first + 100, num_keys))
         puts = [ec.Put(key + b"%06d" % i, b"x" * 1000) for i in numbers]
-        client.txn([], puts, timeout_s=10)
-    found = client.get(key, range_end=ec.prefix_end(key), timeout_s=10)
+        client.txn([], puts, timeout_s=ENDLESS_S)
+    found = client.get(key, range_end=ec.prefix_end(key), timeout_s=ENDLESS_S)
     assert len(found.kvs) == num_keys
 
 
 def test_leases(client: EtcdAdmin, key: bytes) -> None:
-    lease = client.grant(30, timeout_s=5)
-    client.put(key, b"x", lease=lease, timeout_s=5)
-    assert 20 < client.keep_alive(lease, timeout_s=5) <= 30
+    lease = client.grant(ENDLESS_S, timeout_s=ENDLESS_S)
+    client.put(key, b"x", lease=lease)
+    assert ENDLESS_S - 10 < client.keep_alive(lease, timeout_s=ENDLESS_S) <= ENDLESS_S
     for _ in range(2):
-        client.revoke(lease, timeout_s=5)
-    assert client.get(key, timeout_s=5).kvs == ()
+        client.revoke(lease, timeout_s=ENDLESS_S)
+    assert client.get(key, timeout_s=ENDLESS_S).kvs == ()
     with pytest.raises(ec.LeaseNotFound):
-        client.keep_alive(lease, timeout_s=5)
+        client.keep_alive(lease, timeout_s=ENDLESS_S)
     with pytest.raises(ec.LeaseNotFound):
-        client.put(key, b"x", lease=lease, timeout_s=5)
+        client.put(key, b"x", lease=lease)
 
 
 def test_what_is_too_large_is_refused(client: EtcdAdmin, key: bytes) -> None:
     with pytest.raises(ec.EtcdError, match=r"too large|larger than max"):
-        client.put(key, b"x" * 3_000_000, timeout_s=5)
+        client.put(key, b"x" * 3_000_000)
 
 
 # ---------------------------------------------------------------- watches
 
 
 def test_a_watch_tells_transactions_whole(client: EtcdAdmin, key: bytes) -> None:
-    start = client.put(key + b"a", b"1", timeout_s=5)
+    start = client.put(key + b"a", b"1")
     watching = Watching(client.watch(key, range_end=ec.prefix_end(key), start_revision=start))
-    client.txn([], [ec.Delete(key + b"a"), ec.Put(key + b"b", b"2")], timeout_s=5)
+    client.txn([], [ec.Delete(key + b"a"), ec.Put(key + b"b", b"2")], timeout_s=ENDLESS_S)
     wait_until(lambda: len(watching.values) == 3, "three events")
     assert watching.values == [b"1", None, b"2"]
     revisions = {e.mod_revision for events in watching.batches for e in events if e.value != b"1"}
@@ -162,9 +167,9 @@ def test_a_watch_tells_transactions_whole(client: EtcdAdmin, key: bytes) -> None
 
 
 def test_a_watch_can_leave_out_the_puts(client: EtcdAdmin, key: bytes) -> None:
-    start = client.put(key, b"1", timeout_s=5)
+    start = client.put(key, b"1")
     watching = Watching(client.watch(key, start_revision=start, puts=False))
-    client.delete(key, timeout_s=5)
+    client.delete(key)
     wait_until(lambda: watching.values, "an event")
     assert watching.values == [None]
     watching.end()
@@ -178,14 +183,14 @@ def test_a_flood_of_events_comes_in_few_messages(
     values = [b"%d" % number for number in range(30)]
 
     async def read() -> list[stream.Events]:
-        revision = client.put(key, b"before", timeout_s=5)
+        revision = client.put(key, b"before")
         batches = stream.events_in_bulk(client, key, b"", revision)
         seen = []
         for value in values[:3]:
-            client.put(key, value, timeout_s=5)
+            client.put(key, value)
             seen.append(await anext(batches))
         for value in values[3:]:
-            client.put(key, value, timeout_s=5)
+            client.put(key, value)
         seen.append(await anext(batches))
         await batches.aclose()
         return seen
@@ -194,9 +199,9 @@ def test_a_flood_of_events_comes_in_few_messages(
 
 
 def test_a_watch_of_what_is_compacted_says_so(client: EtcdAdmin, key: bytes) -> None:
-    old = client.put(key, b"1", timeout_s=5)
-    new = client.put(key, b"2", timeout_s=5)
-    client.call("Compaction", revision=new, timeout_s=5)
+    old = client.put(key, b"1")
+    new = client.put(key, b"2")
+    client.call("Compaction", revision=new)
     watching = Watching(client.watch(key, start_revision=old))
     wait_until(lambda: watching.error, "an error")
     assert isinstance(watching.error, ec.EtcdCompacted)
@@ -207,15 +212,17 @@ def test_a_watch_of_what_is_compacted_says_so(client: EtcdAdmin, key: bytes) -> 
 # ---------------------------------------------------------------- etcd fails
 
 
-def test_nobody_answers() -> None:
+def test_nobody_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For the client, each of its pauses takes 100 s."""
+    pauses_s: list[float] = []
+    clock = SimpleNamespace(monotonic=lambda: 100.0 * len(pauses_s), sleep=pauses_s.append)
+    monkeypatch.setattr(ec, "time", clock)
     port = etcd_server.free_port()
     client = ec.EtcdClient([f"127.0.0.1:{port}"])
-    began_s, used_s = time.monotonic(), time.process_time()
-    with pytest.raises(ec.Unavailable, match=rf"127\.0\.0\.1:{port} \(connection refused\)"):
-        client.get(b"x", timeout_s=1.5)
-    took_s = time.monotonic() - began_s
-    assert 1.4 < took_s < 3.0
-    assert time.process_time() - used_s < took_s / 2, "it must not burn a core while it waits"
+    told = rf"127\.0\.0\.1:{port} \(connection refused\), tried for 1000.0 s"
+    with pytest.raises(ec.Unavailable, match=told):
+        client.get(b"x", timeout_s=1000)
+    assert min(pauses_s[-4:]) >= 0.25, "it must not burn a core while it waits"
     client.close()
 
 
@@ -228,36 +235,38 @@ def test_a_name_that_does_not_resolve() -> None:
 
 def test_close_ends_what_is_in_flight(client: EtcdAdmin, key: bytes) -> None:
     watching = Watching(client.watch(key, start_revision=0))
-    client.put(key, b"x", timeout_s=5)
+    client.put(key, b"x")
     client.close()
-    watching.thread.join(10)
-    assert not watching.thread.is_alive()
+    watching.wait_ended()
     with pytest.raises(ec.Unavailable):
-        client.get(key, timeout_s=5)
+        client.get(key, timeout_s=ENDLESS_S)
 
 
 @pytest.mark.parametrize("how", ["kill", slow("freeze")])
-def test_the_leader_of_three_is_lost(binary: str, how: str, key: bytes) -> None:
+def test_the_leader_of_three_is_lost(
+    binary: str, how: str, key: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Nobody gets an error, and the watch loses nothing and repeats nothing."""
     with etcd_server.etcd_cluster(3, binary=binary) as cluster:
         leader = cluster.leader()
         client = cluster.client()
         client._current = leader  # the worst case: what is in use is what is lost
-        start = client.put(key, b"-1", timeout_s=10)
+
+        def put(number: int) -> int:
+            with suppress(ec.OutcomeUnknown):
+                return client.put(key, b"%d" % number)
+            return 0
+
+        start = wait_until(partial(put, -1), "a first write")
         watching = Watching(client.watch(key, start_revision=start))
         wait_until(lambda: watching.values == [b"-1"], "the watch is there")
+        monkeypatch.setattr(ec, "ATTEMPT_S", ATTEMPT_S)
         if how == "kill":
             cluster.kill(leader)
         else:
             cluster.signal(leader, signal.SIGSTOP)
-        began_s = time.monotonic()
         for number in range(30):
-            while True:
-                try:
-                    client.put(key, b"%d" % number, timeout_s=15)
-                    break
-                except ec.OutcomeUnknown:
-                    assert time.monotonic() - began_s < 40
+            wait_until(partial(put, number), f"write {number}", timeout_s=40)
         last = b"29"
         wait_until(lambda: watching.values[-1:] == [last], "the last event")
         seen = [int(value) for value in watching.values if value is not None]
@@ -284,7 +293,7 @@ def test_a_watch_that_is_being_made_moves_on_too(
             client._move_on(first)
         return log_in(endpoint, attempt_s)
 
-    start = client.put(key, b"1", timeout_s=5)
+    start = client.put(key, b"1")
     client._log_in = moving  # type: ignore[method-assign]
     watching = Watching(client.watch(key, start_revision=start))
     wait_until(lambda: watching.watch.endpoint_index == 1 - first, "it has moved on")
@@ -297,7 +306,7 @@ def test_a_watch_that_is_being_made_moves_on_too(
 def test_a_watch_that_cannot_log_in_tries_the_next_endpoint(
     server: etcd_server.EtcdCluster, client: EtcdAdmin, key: bytes
 ) -> None:
-    start = client.put(key, b"1", timeout_s=5)  # another test compacts the older revisions
+    start = client.put(key, b"1")  # another test compacts the older revisions
     nobody = f"127.0.0.1:{etcd_server.free_port()}"
     user = EtcdAdmin([nobody, server.endpoint], user="root", password="x")
     user._current = 0
@@ -312,13 +321,13 @@ def test_a_watch_that_cannot_log_in_tries_the_next_endpoint(
 def test_a_watch_goes_on_after_etcd_was_started_again(binary: str, key: bytes) -> None:
     with etcd_server.etcd_cluster(binary=binary) as cluster:
         client = cluster.client()
-        start = client.put(key, b"1", timeout_s=5)
+        start = client.put(key, b"1")
         watching = Watching(client.watch(key, start_revision=start))
         wait_until(lambda: watching.values == [b"1"], "the watch is there")
         cluster.kill()
         cluster.start()
         cluster.wait_ready()
-        client.put(key, b"2", timeout_s=10)
+        client.put(key, b"2")
         wait_until(lambda: watching.values == [b"1", b"2"], "the watch goes on")
         watching.end()
         client.close()
@@ -328,12 +337,12 @@ def test_etcd_that_comes_back_empty_is_told(binary: str, key: bytes) -> None:
     with etcd_server.etcd_cluster(binary=binary) as cluster:
         client = cluster.client()
         for _ in range(5):
-            client.put(key, b"1", timeout_s=5)
+            client.put(key, b"1")
         cluster.kill()
         cluster.start(empty=True)
         cluster.wait_ready()
         with pytest.raises(ec.WentBack, match="lost data"):
-            client.get(key, timeout_s=10)
+            client.get(key, timeout_s=ENDLESS_S)
         client.close()
 
 
@@ -362,10 +371,10 @@ def secure(
 def test_certificates(secure: tuple[etcd_server.EtcdCluster, Authority], key: bytes) -> None:
     cluster, _ = secure
     client = cluster.client()
-    start = client.put(key, b"1", timeout_s=5)
+    start = client.put(key, b"1")
     watching = Watching(client.watch(key, start_revision=start))
-    lease = client.grant(10, timeout_s=5)
-    client.keep_alive(lease, timeout_s=5)
+    lease = client.grant(ENDLESS_S, timeout_s=ENDLESS_S)
+    client.keep_alive(lease, timeout_s=ENDLESS_S)
     wait_until(lambda: watching.values == [b"1"], "an event")
     watching.end()
     client.close()
@@ -379,7 +388,7 @@ def test_certificates_that_are_not_accepted(
     stranger = Authority(tmp_path, "stranger")
     wrong_server = cluster.client(tls=TlsFiles(stranger.file, *authority.sign("node2")))
     with pytest.raises(ec.Unauthenticated, match=f"{cluster.endpoint}.*certificate"):
-        wrong_server.get(b"x", timeout_s=5)
+        wrong_server.get(b"x", timeout_s=ENDLESS_S)
     others = [
         TlsFiles(authority.file, *stranger.sign("node3")),  # signed by nobody we know
         TlsFiles(authority.file),  # none at all
@@ -400,14 +409,14 @@ def test_certificate_files_that_cannot_be_read(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module")
 def guarded(binary: str) -> Iterator[etcd_server.EtcdCluster]:
-    """A server with users, whose tokens live for 2 s."""
-    with etcd_server.etcd_cluster(binary=binary, options=("--auth-token-ttl", "2")) as cluster:
+    """A server with users, whose passwords are cheap to check."""
+    with etcd_server.etcd_cluster(binary=binary, options=("--bcrypt-cost", "4")) as cluster:
         client = cluster.client()
-        client.call("AuthUserAdd", name="root", password="top", timeout_s=5)
-        client.call("AuthRoleAdd", name="root", timeout_s=5)
-        client.call("AuthUserGrantRole", user="root", role="root", timeout_s=5)
-        client.call("AuthUserAdd", name="nobody", password="none", timeout_s=5)
-        client.call("AuthEnable", timeout_s=5)
+        client.call("AuthUserAdd", name="root", password="top")
+        client.call("AuthRoleAdd", name="root")
+        client.call("AuthUserGrantRole", user="root", role="root")
+        client.call("AuthUserAdd", name="nobody", password="none")
+        client.call("AuthEnable")
         client.close()
         yield cluster
 
@@ -415,20 +424,20 @@ def guarded(binary: str) -> Iterator[etcd_server.EtcdCluster]:
 @pytest.mark.slow
 def test_a_token_that_has_expired_is_renewed(guarded: etcd_server.EtcdCluster, key: bytes) -> None:
     client = guarded.client(user="root", password="top")
-    start = client.put(key, b"1", timeout_s=5)
+    start = client.put(key, b"1")
     watching = Watching(client.watch(key, start_revision=start))
-    lease = client.grant(30, timeout_s=5)
+    lease = client.grant(ENDLESS_S, timeout_s=ENDLESS_S)
     wait_until(lambda: watching.values == [b"1"], "the watch is there")
     for call in (
-        lambda: client.put(key, b"2", timeout_s=5),
-        lambda: client.keep_alive(lease, timeout_s=5),
-        lambda: client.get(key, timeout_s=5),
+        lambda: client.put(key, b"2"),
+        lambda: client.keep_alive(lease, timeout_s=ENDLESS_S),
+        lambda: client.get(key, timeout_s=ENDLESS_S),
     ):
         client._token = "expired.1"
         call()
     client._token = "expired.1"
     watching.watch.reconnect()
-    client.put(key, b"3", timeout_s=5)
+    client.put(key, b"3")
     wait_until(lambda: watching.values[-1:] == [b"3"], "the watch goes on with a new token")
     assert watching.values == [b"1", b"2", b"3"]
     watching.end()
@@ -444,8 +453,8 @@ def test_who_may_not_is_told_so(
 ) -> None:
     client = guarded.client(user=user, password=password)
     for call in (
-        lambda: client.put(key, b"x", timeout_s=3),
-        lambda: client.get(key, timeout_s=3),
+        lambda: client.put(key, b"x"),
+        lambda: client.get(key, timeout_s=ENDLESS_S),
     ):
         with pytest.raises(ec.Unauthenticated, match=f"etcd at {guarded.endpoint}"):
             call()

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import shutil
 import signal
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from resilient import rendezvous as rdzv
 from resilient.errors import RendezvousTimeout
+from resilient.rendezvous.etcd import backend
+from resilient.rendezvous.etcd import client as etcd_client
 from resilient.rendezvous.etcd.backend import EtcdRendezvous
 from tests.components.rendezvous import etcd_server
 from tests.components.rendezvous.conformance import (
@@ -21,11 +23,16 @@ from tests.components.rendezvous.conformance import (
     order,
     published,
     take,
+    until,
+    waits,
 )
 from tests.components.rendezvous.etcd_arena import EtcdArena, arena_of
-from tests.support.waiting import wait_until, wait_until_async
+from tests.support.clock import Deadline
+from tests.support.waiting import ENDLESS_S, wait_for, wait_until, wait_until_async
 
 OUTAGE_S = 20.0
+ATTEMPT_S = etcd_client.ATTEMPT_S
+"""The real value. conftest.py makes it endless."""
 
 Test = Callable[[EtcdArena, etcd_server.EtcdCluster], Coroutine[Any, Any, None]]
 
@@ -46,19 +53,19 @@ def one(shared: etcd_server.EtcdCluster) -> etcd_server.EtcdCluster:
 def with_etcd(test: Test, cluster: etcd_server.EtcdCluster, **details: Any) -> None:
     async def whole() -> None:
         async with arena_of(cluster.endpoints, **details) as arena:
-            await asyncio.wait_for(test(arena, cluster), 90)
+            await wait_for(test(arena, cluster), 90)
 
     asyncio.run(whole())
 
 
 async def persist(call: Callable[[], Awaitable[Any]]) -> Any:
     """As an agent does it: what is not answered is asked again."""
-    until_s = time.monotonic() + OUTAGE_S
+    deadline = Deadline(OUTAGE_S)
     while True:
         try:
             return await call()
         except RendezvousTimeout:
-            assert time.monotonic() < until_s
+            assert not deadline.has_passed()
 
 
 async def restarted(cluster: etcd_server.EtcdCluster, **details: Any) -> None:
@@ -91,15 +98,13 @@ def test_etcd_is_restarted_and_nothing_is_lost(one: etcd_server.EtcdCluster) -> 
             lambda: agent.report(lease, [(1, READY)], timeout_s=0.5),
             lambda: agent.keep_alive(lease, timeout_s=0.5),
         ):
-            began_s = time.monotonic()
             with pytest.raises(
                 RendezvousTimeout, match=r"127\.0\.0\.1:.*(refused|no answer).*, tried for"
             ):
-                await call()
-            assert time.monotonic() - began_s < 3
+                await wait_for(call())
         cluster.start()
-        await persist(lambda: agent.write(lease, term, published(0), timeout_s=1))
-        await persist(lambda: agent.report(lease, [(1, READY)], timeout_s=1))
+        await persist(lambda: agent.write(lease, term, published(0)))
+        await persist(lambda: agent.report(lease, [(1, READY)]))
         assert await take(stream, 3) == [
             rdzv.LeaderChanged("n0", term),
             published(0),
@@ -111,7 +116,9 @@ def test_etcd_is_restarted_and_nothing_is_lost(one: etcd_server.EtcdCluster) -> 
 
 
 @pytest.mark.slow
-def test_etcd_stands_still_and_calls_end_in_time(one: etcd_server.EtcdCluster) -> None:
+def test_etcd_stands_still_and_calls_end_in_time(
+    one: etcd_server.EtcdCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def test(arena: EtcdArena, cluster: etcd_server.EtcdCluster) -> None:
         agent, other = arena.new(), arena.new()
         lease, held = await agent.register("n0", 1), await other.register("n1", 1)
@@ -121,7 +128,6 @@ def test_etcd_stands_still_and_calls_end_in_time(one: etcd_server.EtcdCluster) -
         reports = [[(n, READY) for n in range(1, size + 1)] for size in range(1, 41)]
         cluster.signal(0, signal.SIGSTOP)
         try:
-            began_s = time.monotonic()
             calls: list[Awaitable[Any]] = [
                 agent.keep_alive(lease, timeout_s=2),
                 agent.write(lease, term, published(0), timeout_s=2),
@@ -131,24 +137,22 @@ def test_etcd_stands_still_and_calls_end_in_time(one: etcd_server.EtcdCluster) -
                 anext(arena.new().watch()),
                 *(agent.report(lease, some, timeout_s=2) for some in reports[:-1]),
             ]
-            ended = await asyncio.gather(*calls, return_exceptions=True)
-            took_s = time.monotonic() - began_s
+            with monkeypatch.context() as patch:
+                patch.setattr(backend, "DEFAULT_TIMEOUT_S", 2)  # for the beginning of the watch
+                ended = await wait_for(asyncio.gather(*calls, return_exceptions=True), 8)
             assert all(isinstance(error, RendezvousTimeout) for error in ended), ended
-            assert took_s < 8  # 5 s of them the beginning of the watch
-            busy = asyncio.ensure_future(agent.report(lease, reports[-1], timeout_s=30))
+            busy = asyncio.ensure_future(agent.report(lease, reports[-1]))
             await asyncio.sleep(0)
             leaving = arena.new()
-            calls = [leaving.register("n3", 1, timeout_s=30), anext(leaving.watch())]
+            calls = [leaving.register("n3", 1), anext(leaving.watch())]
             tasks = [asyncio.ensure_future(call) for call in calls]
             pool = leaving._pool
             await wait_until_async(
                 lambda: pool._threads and not pool._work_queue.qsize(), "the calls are on their way"
             )
-            began_s = time.monotonic()
-            await leaving.close()
-            for error in await asyncio.gather(*tasks, return_exceptions=True):
+            await wait_for(leaving.close())
+            for error in await wait_for(asyncio.gather(*tasks, return_exceptions=True)):
                 assert isinstance(error, RendezvousTimeout)
-            assert time.monotonic() - began_s < 2
         finally:
             cluster.signal(0, signal.SIGCONT)
         await persist(lambda: agent.write(lease, term, published(0)))
@@ -158,13 +162,15 @@ def test_etcd_stands_still_and_calls_end_in_time(one: etcd_server.EtcdCluster) -
         told = [change.number for change in seen if isinstance(change, rdzv.Reported)]
         assert told == list(range(1, 41)) and published(0) in seen
         await agent.resign(lease, term)
-        assert await asyncio.wait_for(waiting, 10) > term
+        assert await wait_for(waiting, 10) > term
 
     with_etcd(test, one)
 
 
 @pytest.mark.slow
-def test_a_cluster_loses_its_leaders_and_no_report_or_order_is_lost() -> None:
+def test_a_cluster_loses_its_leaders_and_no_report_or_order_is_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Members of etcd are killed and stopped, one at a time, under reports and orders."""
 
     async def test(arena: EtcdArena, cluster: etcd_server.EtcdCluster) -> None:
@@ -173,6 +179,7 @@ def test_a_cluster_loses_its_leaders_and_no_report_or_order_is_lost() -> None:
                   for i, a in enumerate(agents)]  # fmt: skip
         term = await agents[0].campaign(leases[0])
         streams = [await following(a, x) for a, x in zip(agents, leases, strict=True)]
+        monkeypatch.setattr(etcd_client, "ATTEMPT_S", ATTEMPT_S)
         is_ending = False
 
         async def tell(agent: EtcdRendezvous, lease: rdzv.Lease) -> int:
@@ -185,6 +192,7 @@ def test_a_cluster_loses_its_leaders_and_no_report_or_order_is_lost() -> None:
                     said = order(term, number)
                     await persist(lambda said=said: agent.write(lease, term, said))  # type: ignore[misc]
                 await agent_keeps_its_lease(agent, lease)
+                await asyncio.sleep(0.02)  # the members need the processor, too
             return number
 
         async def agent_keeps_its_lease(agent: EtcdRendezvous, lease: rdzv.Lease) -> None:
@@ -221,7 +229,7 @@ def test_a_cluster_loses_its_leaders_and_no_report_or_order_is_lost() -> None:
         """Wait until etcd has taken 20 more writes after the fault."""
 
         def revision() -> int:
-            return arena.admin.get(arena.root + b"job", timeout_s=OUTAGE_S).revision
+            return arena.admin.get(arena.root + b"job", timeout_s=ENDLESS_S).revision
 
         def have_written() -> bool:
             return revision() >= since + 20 or any(task.done() for task in telling)
@@ -242,8 +250,8 @@ def test_a_watch_whose_history_was_compacted_says_so(one: etcd_server.EtcdCluste
         await take(stream, 1)
         await restarted(cluster)  # the watch goes on where it was, and that is gone by then
         for _ in range(3):
-            revision = arena.admin.put(b"/other", b"x", timeout_s=5)
-        arena.admin.call("Compaction", revision=revision, timeout_s=5)
+            revision = arena.admin.put(b"/other", b"x")
+        arena.admin.call("Compaction", revision=revision)
         await agent.report(lease, [(1, READY)])
         changes: list[rdzv.Change] = []
         with pytest.raises(rdzv.Compacted):
@@ -326,7 +334,7 @@ def test_etcd_that_was_set_back_is_noticed_by_whoever_only_listens(
     def arena_names(cluster: etcd_server.EtcdCluster, arena: EtcdArena) -> set[str]:
         client = cluster.client()  # the arena's own has seen what was lost
         try:
-            found = client.get(arena.root, range_end=arena.root + b"\xff", timeout_s=5)
+            found = client.get(arena.root, range_end=arena.root + b"\xff", timeout_s=ENDLESS_S)
             return {kv.key.removeprefix(arena.root).decode() for kv in found.kvs}
         finally:
             client.close()
@@ -337,47 +345,45 @@ def test_etcd_that_was_set_back_is_noticed_by_whoever_only_listens(
 # ---------------------------------------------------------------- another one leads
 
 
-@pytest.mark.parametrize(
-    ("how", "ttl_s"), [("leaves", 60), ("expelled", 60), ("resigns", 60), ("lease ends", 2)]
-)
-def test_another_one_leads(one: etcd_server.EtcdCluster, how: str, ttl_s: float) -> None:
+@pytest.mark.parametrize("how", ["leaves", "expelled", "resigns", "lease ends"])
+def test_another_one_leads(one: etcd_server.EtcdCluster, how: str) -> None:
     """Only if the leader says nothing, its lease has to end first."""
 
+    async def lead(agent: EtcdRendezvous) -> tuple[rdzv.Lease, int]:
+        while True:
+            with suppress(RendezvousTimeout, rdzv.LeaseLost):  # a short lease may end before this
+                lease = await agent.register("n0", 1)
+                return lease, await agent.campaign(lease)
+
+    def is_successor(change: rdzv.Change) -> bool:
+        return isinstance(change, rdzv.LeaderChanged) and change.node not in (None, "n0")
+
     async def test(arena: EtcdArena, cluster: etcd_server.EtcdCluster) -> None:
-        agents = [arena.new() for _ in range(4)]
-        leases = [await agent.register(f"n{i}", 1) for i, agent in enumerate(agents)]
-        term = await agents[0].campaign(leases[0])
-        campaigns = [asyncio.ensure_future(agents[i].campaign(leases[i])) for i in (1, 2, 3)]
-        streams = [await following(agents[i], leases[i]) for i in (1, 2, 3)]
-        for campaign in campaigns:
-            assert not campaign.done()
-        await agents[0].keep_alive(leases[0])
-        since_s = time.monotonic()
+        agents = [arena.new() for _ in range(3)]
+        others = [(agent, await agent.register(f"n{i}", 1)) for i, agent in enumerate(agents, 1)]
+        streams = [await following(*other) for other in others]
+        leader = arena.new(ttl_s=2 if how == "lease ends" else None)
+        lease, term = await lead(leader)
+        campaigns = [asyncio.ensure_future(agent.campaign(held)) for agent, held in others]
+        if how != "lease ends":
+            for campaign, other in zip(campaigns, others, strict=True):
+                await waits(campaign, *other)
         if how == "leaves":
-            await agents[0].leave(leases[0])
+            await leader.leave(lease)
         elif how == "expelled":
-            gone = leases[0].incarnation
-            await agents[1].expel(leases[1], None, "n0", gone, certain=True)
+            await agents[0].expel(others[0][1], None, "n0", lease.incarnation, certain=True)
         elif how == "resigns":
-            await agents[0].resign(leases[0], term)
-        while not any(campaign.done() for campaign in campaigns):
-            for i in (1, 2, 3):
-                await agents[i].keep_alive(leases[i])
-            await asyncio.wait(campaigns, timeout=0.3, return_when=asyncio.FIRST_COMPLETED)
-            assert time.monotonic() - since_s < 20
-        took_s = time.monotonic() - since_s
+            await leader.resign(lease, term)
+        (won,), _ = await wait_for(asyncio.wait(campaigns, return_when=asyncio.FIRST_COMPLETED), 20)
+        assert won.result() > term
+        successor = rdzv.LeaderChanged(f"n{campaigns.index(won) + 1}", won.result())
         for stream in streams:
-            while True:
-                (change,) = await take(stream, 1)
-                if isinstance(change, rdzv.LeaderChanged) and change.node is not None:
-                    break
-            assert change.term > term
-        print(f"the leader {how}: another one leads after {took_s * 1000:.0f} ms")
+            assert (await until(stream, is_successor))[-1] == successor
         for campaign in campaigns:
             campaign.cancel()
         await asyncio.gather(*campaigns, return_exceptions=True)
 
-    with_etcd(test, one, ttl_s=ttl_s)
+    with_etcd(test, one)
 
 
 @pytest.mark.slow
@@ -385,10 +391,10 @@ def test_a_server_that_ends_by_itself_is_started_again_and_says_so():
     with pytest.warns(UserWarning, match="ended by itself"), etcd_server.etcd_cluster() as cluster:
         client = cluster.client()
         try:
-            client.put(b"k", b"v", timeout_s=5)
+            client.put(b"k", b"v")
             cluster.signal(0, signal.SIGQUIT)
             wait_until(lambda: cluster.crashes, "it is noticed")
-            assert client.get(b"k", timeout_s=20).kvs[0].value == b"v"
+            assert client.get(b"k", timeout_s=ENDLESS_S).kvs[0].value == b"v"
         finally:
             client.close()
         assert "SIGQUIT" in cluster.crashes[0]

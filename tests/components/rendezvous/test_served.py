@@ -21,6 +21,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -54,12 +55,14 @@ from tests.components.rendezvous.conformance import (
 )
 from tests.components.rendezvous.etcd_server import free_port
 from tests.components.rendezvous.test_local import end_lease_in
-from tests.support.waiting import wait_until_async
+from tests.support.seeds import SEED
+from tests.support.waiting import ENDLESS_S, wait_for, wait_until_async
+from tests.support.waiting import wait_until as wait_in_thread
 
 ROOT = Path(__file__).parents[3]
 Connected = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 READY = ev.WorkerReady(Worker("n0", 1))
-TTL_S = 60.0
+TTL_S = float(ENDLESS_S)
 """Nobody renews a lease in most of these tests: one lasts longer than a test on a busy machine."""
 
 
@@ -105,7 +108,7 @@ class TestServed(Conformance):
 
 
 def run(test: Coroutine[Any, Any, None], bound_s: float = 60.0) -> None:
-    asyncio.run(asyncio.wait_for(test, bound_s))
+    asyncio.run(wait_for(test, bound_s))
 
 
 def numbers(changes: list[rdzv.Change]) -> list[int]:
@@ -211,13 +214,21 @@ async def proxied() -> AsyncIterator[tuple[ServedArena, Proxy, ServedRendezvous]
 
 
 SERVE = """
-import asyncio, sys
+import asyncio, signal, sys, time
 from resilient.rendezvous.tcp.served import Server
 async def serve():
-    server = Server("127.0.0.1", int(sys.argv[1]), "job", ttl_s=float(sys.argv[2]))
+    loop, ttl_s, thaws = asyncio.get_running_loop(), float(sys.argv[2]), []
+    server = Server("127.0.0.1", int(sys.argv[1]), "job", ttl_s=ttl_s)
+    # For this process, each freeze takes as long as two leases.
+    signal.signal(signal.SIGCONT, lambda *_: thaws.append(2 * ttl_s))
+    loop.time = lambda: time.monotonic() + sum(thaws)
+    def run_for_most_of_a_lease():
+        server._clock_s += 0.6 * ttl_s
+        print(flush=True)
+    loop.add_signal_handler(signal.SIGUSR1, run_for_most_of_a_lease)
     await server.start()
     print(server.port, flush=True)
-    await asyncio.sleep(120)
+    await asyncio.Event().wait()
 asyncio.run(serve())
 """
 
@@ -269,7 +280,7 @@ def test_what_was_asked_is_done_once_however_often_the_connection_breaks() -> No
 
             async def cut() -> None:
                 """Again and again, in the middle of an answer: its request has been carried out."""
-                dice = random.Random(2)
+                dice = random.Random(SEED)
                 while not over.is_set():
                     proxy.cuts_after_bytes = dice.randrange(1, 300)
                     await wait_until(
@@ -278,15 +289,15 @@ def test_what_was_asked_is_done_once_however_often_the_connection_breaks() -> No
                 proxy.cuts_after_bytes = None
 
             cutting = asyncio.ensure_future(cut())
-            term = await client.campaign(lease, timeout_s=20)
+            term = await client.campaign(lease)
             expected: list[rdzv.Change] = []
             for number in range(1, 31):
-                await client.report(lease, [(number, READY)], timeout_s=20)
-                await client.write(lease, term, order(term, number), timeout_s=20)
+                await client.report(lease, [(number, READY)])
+                await client.write(lease, term, order(term, number))
                 expected.append(rdzv.Reported("n0", lease.incarnation, number, READY))
                 expected.append(order(term, number))
                 if number % 5 == 0:
-                    await client.write(lease, term, published(number), timeout_s=20)
+                    await client.write(lease, term, published(number))
                     expected.append(published(number))
             over.set()
             await cutting
@@ -301,7 +312,15 @@ def test_what_was_asked_is_done_once_however_often_the_connection_breaks() -> No
 
 @pytest.fixture
 def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_module, "PING_S", 0.1)
+    """Count the time between two pings in turns of the event loop, in which the server answers."""
+    sleep = asyncio.sleep
+
+    async def in_turns(seconds: float) -> None:
+        is_ping = seconds == client_module.PING_S
+        for turn_s in [0.002] * 50 if is_ping else [seconds]:
+            await sleep(turn_s)
+
+    monkeypatch.setattr(asyncio, "sleep", in_turns)
 
 
 def test_a_connection_that_is_silent_is_given_up(quick_pings: None) -> None:
@@ -310,7 +329,7 @@ def test_a_connection_that_is_silent_is_given_up(quick_pings: None) -> None:
             lease = await client.register("n0", 1)
             stream = await following(client, lease)
             proxy.be_deaf()
-            await client.report(lease, [(1, READY)], timeout_s=20)
+            await client.report(lease, [(1, READY)])
             assert numbers(await take(stream, 1)) == [1]
             assert proxy.num_connections == 2
 
@@ -321,8 +340,9 @@ def test_a_quiet_connection_is_kept(quick_pings: None) -> None:
     async def test() -> None:
         async with proxied() as (_, proxy, client):
             lease = await client.register("n0", 1)
-            num = proxy.num_answers
-            await wait_until(lambda: proxy.num_answers > num + 3, "some pings are answered")
+            # A client that did not hear the answers would have given up before this many.
+            num = proxy.num_answers + client_module.MAX_UNHEARD_PINGS + 2
+            await wait_until(lambda: proxy.num_answers >= num, "some pings are answered")
             await client.keep_alive(lease)
             assert proxy.num_connections == 1
 
@@ -332,9 +352,8 @@ def test_a_quiet_connection_is_kept(quick_pings: None) -> None:
 def test_who_registers_again_for_want_of_an_answer_finds_itself() -> None:
     async def test() -> None:
         async with proxied() as (arena, proxy, client):
-            with pytest.raises(RendezvousTimeout):  # connects
-                await client.campaign(rdzv.Lease("n9", 9, 10.0), timeout_s=0.0)
-            await wait_until(lambda: arena.server.num_clients == 1, "the client is there")
+            with pytest.raises(rdzv.LeaseLost):  # connects
+                await client.keep_alive(rdzv.Lease("n9", 9, 10.0))
             proxy.drops_answers = True
             while arena.server.store.nodes == {}:  # a busy machine may be too late to ask
                 with pytest.raises(RendezvousTimeout):
@@ -368,7 +387,7 @@ def test_a_term_that_was_won_without_hearing_of_it_is_heard_of_or_given_back() -
                 if not gives_up:
                     assert await campaign == term
                     await client.resign(lease, term)
-                later = await other.campaign(held, timeout_s=20)
+                later = await other.campaign(held)
                 assert later > term
                 await other.resign(held, later)
 
@@ -453,8 +472,10 @@ def test_much_comes_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_when_the_server_is_killed_calls_time_out_and_its_successor_has_lost_everything() -> None:
     async def test() -> None:
-        with process(SERVE, 0, 10) as (started, port):
-            agent, late = (ServedRendezvous("127.0.0.1", port, "job") for _ in range(2))
+        with process(SERVE, 0, TTL_S) as (started, port):
+            agent, late = (
+                ServedRendezvous("127.0.0.1", port, "job", ttl_s=TTL_S) for _ in range(2)
+            )
             lease = await agent.register("n0", 1)
             stream = await following(agent, lease)
             with pytest.raises(rdzv.LeaseLost):  # it has been in touch, and holds nothing
@@ -470,12 +491,12 @@ def test_when_the_server_is_killed_calls_time_out_and_its_successor_has_lost_eve
             assert f"127.0.0.1:{port}" in str(caught.value)
             started.wait()
             waiting = asyncio.ensure_future(agent.campaign(lease))
-            with process(SERVE, port, 10):
+            with process(SERVE, port, TTL_S):
                 lost: list[Any] = [waiting, anext(stream), agent.keep_alive(lease)]
                 for ending in lost:
                     with pytest.raises(rdzv.StoreLost):
-                        await asyncio.wait_for(ending, 20)
-                assert await late.register("n1", 1, timeout_s=20)
+                        await wait_for(ending, 20)
+                assert await late.register("n1", 1)
                 for client in (agent, late):
                     await client.close()
 
@@ -484,10 +505,12 @@ def test_when_the_server_is_killed_calls_time_out_and_its_successor_has_lost_eve
 
 def test_who_has_only_looked_on_goes_on_with_the_next_server() -> None:
     async def test() -> None:
-        servers = [Server("127.0.0.1", free_port(), "job")]
+        servers = [Server("127.0.0.1", free_port(), "job", ttl_s=TTL_S)]
         await servers[0].start()
-        servers.append(Server("127.0.0.1", servers[0].port, "job"))
-        first, waiting = (ServedRendezvous("127.0.0.1", servers[0].port, "job") for _ in range(2))
+        servers.append(Server("127.0.0.1", servers[0].port, "job", ttl_s=TTL_S))
+        first, waiting = (
+            ServedRendezvous("127.0.0.1", servers[0].port, "job", ttl_s=TTL_S) for _ in range(2)
+        )
         lease = await first.register("n0", 1)
         term = await first.campaign(lease)
         stream = waiting.watch()
@@ -500,9 +523,7 @@ def test_who_has_only_looked_on_goes_on_with_the_next_server() -> None:
         await take(other, 1)
         await first.leave(lease)
         await first.close()
-        begin_s = time.monotonic()
-        await servers[0].close(wait_s=20)  # who has no lease is not waited for
-        assert time.monotonic() - begin_s < 10
+        await wait_for(servers[0].close(wait_s=ENDLESS_S), 10)  # no lease, so it is not waited for
         with pytest.raises(RendezvousClosed):
             await waiting.register("n1", 1)
         await servers[1].start()
@@ -521,10 +542,12 @@ def test_who_has_only_looked_on_goes_on_with_the_next_server() -> None:
 
 def test_a_stream_does_not_go_on_with_another_server() -> None:
     async def test() -> None:
-        servers = [Server("127.0.0.1", free_port(), "job")]
+        servers = [Server("127.0.0.1", free_port(), "job", ttl_s=TTL_S)]
         await servers[0].start()
-        servers.append(Server("127.0.0.1", servers[0].port, "job"))
-        first, waiting = (ServedRendezvous("127.0.0.1", servers[0].port, "job") for _ in range(2))
+        servers.append(Server("127.0.0.1", servers[0].port, "job", ttl_s=TTL_S))
+        first, waiting = (
+            ServedRendezvous("127.0.0.1", servers[0].port, "job", ttl_s=TTL_S) for _ in range(2)
+        )
         await first.register("n0", 1)
         stream = waiting.watch()
         await take(stream, 1)
@@ -541,46 +564,56 @@ def test_a_stream_does_not_go_on_with_another_server() -> None:
     run(test())
 
 
-@pytest.mark.parametrize("num_freezes", [1, pytest.param(3, marks=pytest.mark.slow)])
-def test_after_a_freeze_of_the_server_only_those_leases_end_that_nobody_renews(
-    num_freezes: int,
-) -> None:
-    ttl_s = 2.0
-    num_renewals = [0] * 4
-
-    async def renew(number: int, client: ServedRendezvous, lease: rdzv.Lease) -> None:
-        while True:
-            with contextlib.suppress(RendezvousTimeout):
-                await client.keep_alive(lease, timeout_s=ttl_s / 2)
-                num_renewals[number] += 1
-            await asyncio.sleep(ttl_s / 10)
-
+def test_after_a_freeze_of_the_server_only_those_leases_end_that_nobody_renews() -> None:
     async def test() -> None:
-        with process(SERVE, 0, ttl_s) as (started, port):
-            clients = [ServedRendezvous("127.0.0.1", port, "job", ttl_s=ttl_s) for _ in range(5)]
+        with process(SERVE, 0, TTL_S) as (started, port):
+            assert started.stdout is not None
+            clients = [ServedRendezvous("127.0.0.1", port, "job", ttl_s=TTL_S) for _ in range(5)]
             leases = [await client.register(f"n{i}", 1) for i, client in enumerate(clients)]
             stream = await following(clients[0], leases[0])
             living = list(zip(clients, leases, strict=True))[:4]
-            renewals = [asyncio.ensure_future(renew(i, *of_one)) for i, of_one in enumerate(living)]
-            for _ in range(num_freezes):
+
+            async def renew() -> None:
+                await asyncio.gather(*(client.keep_alive(lease) for client, lease in living))
+
+            for _ in range(3):
                 started.send_signal(signal.SIGSTOP)
-                await asyncio.sleep(1.2 * ttl_s)  # a freeze is longer than a lease
+                os.waitpid(started.pid, os.WUNTRACED)
+                with pytest.raises(RendezvousTimeout):
+                    await clients[0].keep_alive(leases[0], timeout_s=0.05)
                 started.send_signal(signal.SIGCONT)
-                before = list(num_renewals)
-                await wait_until(
-                    lambda before=before: all(map(int.__gt__, num_renewals, before)),  # type: ignore[misc]
-                    "everybody has renewed its lease",
+                await renew()
+                assert rdzv.NodeArrived("n4", leases[4].incarnation, 1) in await take(
+                    clients[4].watch(), 5
                 )
+            for _ in range(2):
+                started.send_signal(signal.SIGUSR1)
+                started.stdout.readline()
+                await renew()
             seen = await until(stream, lambda change: isinstance(change, rdzv.NodeGone))
             assert seen == [rdzv.NodeGone("n4", leases[4].incarnation)]
-            for client, lease in living:
-                await client.keep_alive(lease)
+            await renew()
             with pytest.raises(rdzv.LeaseLost):
                 await clients[4].keep_alive(leases[4])
-            for task in renewals:
-                task.cancel()
             for client in clients:
                 await client.close()
+
+    run(test())
+
+
+def test_a_lease_that_nobody_renews_ends() -> None:
+    async def test() -> None:
+        server = Server("127.0.0.1", 0, "job", ttl_s=0.5)
+        await server.start()
+        client = ServedRendezvous("127.0.0.1", server.port, "job", ttl_s=0.5)
+        since_s = time.monotonic()
+        lease = await client.register("n0", 1)
+        await wait_until(lambda: not server.store.nodes, "the lease ends")
+        assert time.monotonic() - since_s >= 0.5
+        with pytest.raises(rdzv.LeaseLost):
+            await client.keep_alive(lease)
+        await client.close()
+        await server.close()
 
     run(test())
 
@@ -603,45 +636,43 @@ def test_a_pause_of_the_servers_loop_ends_no_lease() -> None:
 
 def test_the_server_stays_until_the_others_have_left() -> None:
     async def test() -> None:
-        server = Server("127.0.0.1", 0, "job")
+        server = Server("127.0.0.1", 0, "job", ttl_s=TTL_S)
         await server.start()
-        clients = [ServedRendezvous("127.0.0.1", server.port, "job") for _ in range(3)]
+        clients = [ServedRendezvous("127.0.0.1", server.port, "job", ttl_s=TTL_S) for _ in range(3)]
         leases = [await client.register(f"n{i}", 1) for i, client in enumerate(clients)]
         term = await clients[0].campaign(leases[0])
         await clients[0].write(leases[0], term, rdzv.Closed("done"))
         await clients[0].leave(leases[0])
         await clients[0].close()
-        closing = asyncio.ensure_future(server.close(wait_s=20))
+        closing = asyncio.ensure_future(server.close(wait_s=ENDLESS_S))
         for client, lease in zip(clients[1:], leases[1:], strict=True):
             assert (await rest(client.watch()))[-1] == rdzv.Closed("done")
             assert not closing.done()
             await client.leave(lease)
             await client.close()
-        await asyncio.wait_for(closing, 5)
+        await wait_for(closing, 5)
 
     run(test())
 
 
 def test_the_server_stays_no_longer_than_it_was_told_to() -> None:
     async def test() -> None:
-        server = Server("127.0.0.1", 0, "job")
+        server = Server("127.0.0.1", 0, "job", ttl_s=TTL_S)
         await server.start()
-        client = ServedRendezvous("127.0.0.1", server.port, "job")
+        client = ServedRendezvous("127.0.0.1", server.port, "job", ttl_s=TTL_S)
         lease = await client.register("n0", 1)
         stream = client.watch()
         await take(stream, 1)
         term = await client.campaign(lease)
         await client.write(lease, term, rdzv.Closed("done"))
         begin_s = time.monotonic()
-        await server.close(wait_s=0.5)
-        assert 0.4 < time.monotonic() - begin_s < 5
+        await wait_for(server.close(wait_s=0.5), 5)
+        assert time.monotonic() - begin_s > 0.4
         # Who knows that it is over waits for no server that has gone after it.
         assert (await rest(stream))[-1] == rdzv.Closed("done")
-        begin_s = time.monotonic()
-        await client.leave(lease, timeout_s=20)
+        await wait_for(client.leave(lease), 10)
         with pytest.raises(RendezvousClosed):
-            await client.keep_alive(lease, timeout_s=20)
-        assert time.monotonic() - begin_s < 10
+            await wait_for(client.keep_alive(lease), 10)
         await client.close()
 
     run(test())
@@ -653,7 +684,7 @@ def test_the_server_stays_no_longer_than_it_was_told_to() -> None:
 async def ended(reader: asyncio.StreamReader) -> None:
     """The other end has ended the connection, whatever it has said before."""
     with contextlib.suppress(ConnectionError):
-        await asyncio.wait_for(reader.read(), SOON_S)
+        await wait_for(reader.read(), SOON_S)
 
 
 def hello(**changes: Any) -> bytes:
@@ -678,7 +709,7 @@ def test_garbage_at_the_port_disturbs_nobody() -> None:
     def framed(body: bytes) -> bytes:
         return len(body).to_bytes(4, "big") + body
 
-    dice = random.Random(3)
+    dice = random.Random(SEED)
     register = request("register", "x", 1, "", "", "", None, "")
     report = tcp.frame(tcp.Request(2, "report", b"1\x80"))
     write = tcp.frame(tcp.Request(2, "write", b"2zlib?"))
@@ -820,7 +851,7 @@ def test_a_client_with_other_options_is_told_what_differs() -> None:
             await first.register("n0", 1)
             port = arena.server.port
             for other, words in (
-                (ServedRendezvous("127.0.0.1", port, "job", ttl_s=5), ("60 s", "5 s")),
+                (ServedRendezvous("127.0.0.1", port, "job", ttl_s=5), (f"{TTL_S:g} s", "5 s")),
                 (
                     ServedRendezvous("127.0.0.1", port, "job", spec={"--nnodes": "3"}, ttl_s=TTL_S),
                     ("--nnodes", "'2'", "'3'"),
@@ -957,7 +988,7 @@ def test_a_stranger_is_told_nothing(run_id: str, secret: bytes) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(tcp.GREETING + bytes(64) + hello() + tcp.frame(tcp.BeginWatch(1, None)))
         writer.write_eof()
-        answer = await asyncio.wait_for(reader.read(), SOON_S)
+        answer = await wait_for(reader.read(), SOON_S)
         assert len(answer) == len(tcp.GREETING) + 64 and answer.startswith(tcp.GREETING)
         writer.transport.abort()
         assert server.num_clients == 1
@@ -990,9 +1021,9 @@ def test_a_node_tells_nothing_to_a_server_that_does_not_know_the_secret() -> Non
 
 
 async def _complains(port: int, *words: str) -> None:
-    other = ServedRendezvous("127.0.0.1", port, "job")
+    other = ServedRendezvous("127.0.0.1", port, "job", ttl_s=TTL_S)
     with pytest.raises(ConfigError) as caught:
-        await other.register("n1", 1, timeout_s=20)
+        await other.register("n1", 1)
     text = str(caught.value)
     assert all(word in text for word in (f"127.0.0.1:{port}", *words)), text
     assert "\n" not in text
@@ -1071,8 +1102,10 @@ def test_a_service_that_says_nothing_times_out_and_is_described() -> None:
     async def test() -> None:
         with socket.create_server(("127.0.0.1", 0)) as listening:
             other = ServedRendezvous("127.0.0.1", listening.getsockname()[1], "job")
+            other._begin()
+            await wait_until(lambda: "accepts connections" in other._last_problem, "a connection")
             with pytest.raises(RendezvousTimeout) as caught:
-                await other.register("n1", 1, timeout_s=0.5)
+                await other.register("n1", 1, timeout_s=0.05)
             await other.close()
             assert "it accepts connections but does not answer" in str(caught.value)
 
@@ -1083,10 +1116,10 @@ def test_a_balancer_before_a_server_that_is_not_up_yet_is_waited_for() -> None:
     async def test() -> None:
         port = free_port()
         async with Proxy(port) as proxy:  # takes connections, and ends them
-            client = ServedRendezvous("127.0.0.1", proxy.port, "job")
-            registering = asyncio.ensure_future(client.register("n0", 1, timeout_s=20))
+            client = ServedRendezvous("127.0.0.1", proxy.port, "job", ttl_s=TTL_S)
+            registering = asyncio.ensure_future(client.register("n0", 1))
             await wait_until(lambda: proxy.num_connections > 3, "some attempts")
-            server = Server("127.0.0.1", port, "job")
+            server = Server("127.0.0.1", port, "job", ttl_s=TTL_S)
             await server.start()
             await registering
             await client.close()
@@ -1103,19 +1136,17 @@ def test_fifty_guests_see_one_job() -> None:
 
     async def agent(arena: ServedArena, i: int) -> list[rdzv.Change]:
         client = await arena.connect()
-        lease = await client.register(f"n{i}", 8, timeout_s=20)
+        lease = await client.register(f"n{i}", 8)
         stream = client.watch()
         leading = asyncio.ensure_future(lead(client, lease))
-        all_there = rdzv.Reported(f"n{num - 1}", 0, 0, READY)
         seen: list[rdzv.Change] = []
         reported: set[str] = set()
         async for change in stream:
             seen.append(change)
             if isinstance(change, rdzv.LeaderChanged) and not reported:
-                await client.report(lease, [(n, READY) for n in range(1, 6)], timeout_s=20)
+                await client.report(lease, [(n, READY) for n in range(1, 6)])
             if isinstance(change, rdzv.Reported) and change.number == 5:
                 reported.add(change.node)
-        del all_there
         leading.cancel()
         await client.leave(lease)
         return [c for c in seen if isinstance(c, rdzv.Reported | rdzv.Published | rdzv.Closed)]
@@ -1129,8 +1160,8 @@ def test_fifty_guests_see_one_job() -> None:
             if len(nodes) == num:
                 break
         big = rdzv.Published(plan(0, num, 8))
-        await client.write(lease, term, big, timeout_s=20)
-        await client.write(lease, term, rdzv.Closed("done"), timeout_s=20)
+        await client.write(lease, term, big)
+        await client.write(lease, term, rdzv.Closed("done"))
 
     async def test() -> None:
         async with served() as arena:
@@ -1199,7 +1230,7 @@ def test_a_name_is_served_where_other_nodes_find_it(monkeypatch: pytest.MonkeyPa
     async def test() -> None:
         for host in answers:
             port = free_port()
-            serving = await open_served(host, port, "job", is_host=True)
+            serving = await open_served(host, port, "job", is_host=True, ttl_s=TTL_S)
             await serving.register("n0", 1)  # it finds its own server
             assert all([await listens(address, port) for address in own])
             assert await listens("127.0.0.1", port) is (host not in ("plain", "systemd"))
@@ -1230,11 +1261,12 @@ def test_a_name_may_have_addresses_that_lead_nowhere(monkeypatch: pytest.MonkeyP
 
 def test_a_slow_name_server_is_asked_once_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "CONNECT_S", 0.1)
-    asked, answers = threading.Semaphore(0), threading.Event()
+    asked: list[str] = []
+    answers = threading.Event()
 
     def resolve(host: str) -> list[str]:
-        asked.release()
-        assert answers.wait(20)
+        asked.append(host)
+        wait_in_thread(answers.is_set, "the test lets it answer", timeout_s=20)
         return ["127.0.0.1"]
 
     monkeypatch.setattr(dns, "resolve", resolve)
@@ -1242,12 +1274,15 @@ def test_a_slow_name_server_is_asked_once_at_a_time(monkeypatch: pytest.MonkeyPa
     async def test() -> None:
         async with served() as arena:
             client = arena.client(arena.server.port, host="node0.cluster")
+            attempts = client._lookup.wait_addresses = Mock(wraps=client._lookup.wait_addresses)  # type: ignore[method-assign]
             with pytest.raises(RendezvousTimeout) as caught:
-                await client.register("n0", 1, timeout_s=1.0)
+                await client.register("n0", 1, timeout_s=0.1)
             assert "address of the host cannot be found" in str(caught.value)
+            await wait_until(lambda: asked and attempts.call_count > 3, "some attempts")
+            assert asked == ["node0.cluster"]
+            monkeypatch.setattr(client_module, "CONNECT_S", ENDLESS_S)
             answers.set()
-            await client.register("n0", 1, timeout_s=20)
-            assert asked.acquire(timeout=0) and not asked.acquire(timeout=0)
+            await client.register("n0", 1)
 
     run(test())
 
@@ -1270,14 +1305,14 @@ def test_a_name_that_is_none_is_refused_and_one_that_is_unknown_is_waited_for() 
 def test_agents_meet_where_one_of_them_serves(host: str) -> None:
     async def test() -> None:
         port = free_port()
-        first = await open_served(host, port, "job", spec={"--nnodes": "2"})
-        second = await open_served(host, port, "job", spec={"--nnodes": "2"})
-        third = await open_served(host, port, "job", is_host=False)
+        first = await open_served(host, port, "job", spec={"--nnodes": "2"}, ttl_s=TTL_S)
+        second = await open_served(host, port, "job", spec={"--nnodes": "2"}, ttl_s=TTL_S)
+        third = await open_served(host, port, "job", is_host=False, ttl_s=TTL_S)
         lease = await first.register("n0", 1)
         for i, other in enumerate((second, third), 1):
             await other.register(f"n{i}", 1)
         with pytest.raises(ConfigError):  # it is told to, and cannot
-            await open_served(host, port, "job", is_host=True)
+            await open_served(host, port, "job", is_host=True, ttl_s=TTL_S)
         term = await first.campaign(lease)
         await first.write(lease, term, rdzv.Closed("done"))
         await first.leave(lease)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import pickle
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from datetime import datetime, timezone
@@ -14,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.waiting import wait_until
+from tests.support.waiting import ENDLESS_S, wait_until
+from tests.support.warm import WarmServer
 
 pytest.importorskip("grpc")
 
@@ -24,6 +23,7 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStateError,
 )
 
+from resilient.health.threads import in_thread
 from resilient.rendezvous.etcd.client import EtcdClient, OutcomeUnknown
 from resilient.rendezvous.etcd.torchrun import EtcdBackend, create_handler
 from resilient.torch_private.elastic import NodeDesc, RendezvousState
@@ -80,53 +80,61 @@ def etcd(shared_etcd: etcd_server.EtcdCluster) -> Iterator[etcd_server.EtcdClust
 def client(etcd: etcd_server.EtcdCluster) -> Iterator[EtcdClient]:
     client = etcd.client()
     yield client
-    client.delete(KEY.encode(), timeout_s=10)
+    client.delete(KEY.encode())
     client.close()
 
 
 class Agent:
-    """A torchrun with one worker."""
+    """A torchrun with one worker. It is forked, so that only the worker has to import torch."""
 
-    def __init__(self, endpoint: str, script: Path, run_id: str, nnodes: str) -> None:
-        self.output = script.with_name(f"{run_id}-{time.monotonic_ns()}")
-        command = [
-            sys.executable, "-m", "torch.distributed.run", "--nnodes", nnodes,
-            "--rdzv-backend", "etcd3", "--rdzv-endpoint", endpoint, "--rdzv-id", run_id,
-            "--rdzv-conf", "last_call_timeout=1,keep_alive_interval=1", "--max-restarts", "2",
-            "--monitor-interval", "0.1", "--local-addr", "127.0.0.1", str(script),
+    def __init__(self, warm: WarmServer, script: Path, *options: str) -> None:
+        self._warm = warm
+        self.output = script.with_name(f"{script.stem}-{time.monotonic_ns()}")
+        arguments = [
+            "--rdzv-backend", "etcd3", "--max-restarts", "2", "--monitor-interval", "0.1",
+            "--local-addr", "127.0.0.1", *options, str(script),
         ]  # fmt: skip
-        environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
         with self.output.open("ab") as file:
-            self.process = subprocess.Popen(command, stdout=file, stderr=file, env=environment)
+            fds, env = [file.fileno()] * 2, {"GLOO_SOCKET_IFNAME": "lo"}
+            self.pid = warm.fork("torch.distributed.run:main", [arguments], fds, script.parent, env)
+
+    def has_ended(self) -> bool:
+        return self._warm.status_of(self.pid) is not None
 
     def wait(self) -> str:
         """Return what the agent and its worker have written when they have ended well."""
-        assert self.process.wait(WAIT_S) == 0, self.output.read_text()
+        wait_until(self.has_ended, "the end of torchrun", self.output.read_text, WAIT_S, self._warm)
+        assert self._warm.status_of(self.pid) == 0, self.output.read_text()
         return self.output.read_text()
 
     def wait_for(self, text: str) -> None:
         wait_until(
-            lambda: text in self.output.read_text() or self.process.poll() is not None,
+            lambda: text in self.output.read_text() or self.has_ended(),
             repr(text), self.output.read_text, WAIT_S,
         )  # fmt: skip
         assert text in self.output.read_text()
 
 
 @pytest.fixture
-def start(etcd: etcd_server.EtcdCluster, tmp_path: Path) -> Iterator[Callable[..., Agent]]:
+def start(
+    etcd: etcd_server.EtcdCluster, warm: WarmServer, tmp_path: Path
+) -> Iterator[Callable[..., Agent]]:
     agents = []
 
-    def start(run_id: str, nnodes: str, script: str) -> Agent:
+    def start(run_id: str, nnodes: str, script: str, keep_alive_s: int = 5) -> Agent:
         path = tmp_path / f"{run_id}.py"
-        path.write_text(script)
-        agents.append(Agent(etcd.endpoint, path, run_id, nnodes))
+        if not path.exists():  # the worker of another agent may be reading it
+            path.write_text(script)
+        options = f"--rdzv-endpoint={etcd.endpoint}", f"--rdzv-id={run_id}", f"--nnodes={nnodes}"
+        conf = f"--rdzv-conf=last_call_timeout=1,keep_alive_interval={keep_alive_s}"
+        agents.append(Agent(warm, path, *options, conf))
         return agents[-1]
 
     yield start
     for agent in agents:
-        agent.process.terminate()  # torchrun ends its worker, which has a session of its own.
-    for agent in agents:
-        agent.process.wait(WAIT_S)
+        if not agent.has_ended():  # torchrun ends its worker, which has a session of its own.
+            os.kill(agent.pid, signal.SIGTERM)
+    wait_until(lambda: all(its.has_ended() for its in agents), "all agents end", timeout_s=WAIT_S)
 
 
 @pytest.mark.slow
@@ -140,19 +148,19 @@ def test_two_agents_train_after_a_worker_was_killed_beside_another_job(start) ->
 
 @pytest.mark.slow
 def test_a_job_survives_the_node_that_serves_its_stores(start) -> None:
-    agents = [start("c", "1:2", CONNECT) for _ in range(2)]
+    agents = [start("c", "1:2", CONNECT, keep_alive_s=1) for _ in range(2)]
     for agent in agents:
         agent.wait_for("of 2")
     first, second = sorted(agents, key=lambda agent: "rank 0 of 2" not in agent.output.read_text())
     second.output.write_text("")  # It may have trained alone before the other agent came.
-    children = Path(f"/proc/{first.process.pid}/task/{first.process.pid}/children").read_text()
-    for pid in (first.process.pid, *map(int, children.split())):
+    children = Path(f"/proc/{first.pid}/task/{first.pid}/children").read_text()
+    for pid in (first.pid, *map(int, children.split())):
         os.kill(pid, signal.SIGKILL)
     second.wait_for("rank 0 of 1")
 
 
 def test_a_state_is_only_replaced_by_an_agent_that_has_read_it(client, monkeypatch) -> None:
-    backend = EtcdBackend(client, KEY, timeout_s=10)
+    backend = EtcdBackend(client, KEY, timeout_s=ENDLESS_S)
     assert backend.get_state() is None
     agents = [NodeDesc("host", 1, port) for port in (2, 3)]
     state = RendezvousState()
@@ -190,17 +198,17 @@ class Evil:
 @pytest.mark.security
 @pytest.mark.parametrize("kind", ["a pickle", "torch's pickle", "wrong type", "unknown field"])
 def test_a_state_of_another_form_is_refused_and_never_unpickled(client, tmp_path, kind) -> None:
-    backend = EtcdBackend(client, KEY, timeout_s=10)
+    backend = EtcdBackend(client, KEY, timeout_s=ENDLESS_S)
     state = pickle.dumps(RendezvousState())
     _, token, _ = backend.set_state(state)
-    (stored,) = client.get(KEY.encode(), timeout_s=10).kvs
+    (stored,) = client.get(KEY.encode(), timeout_s=ENDLESS_S).kvs
     value = {
         "a pickle": pickle.dumps(Evil(tmp_path / "ran")),
         "torch's pickle": state,
         "wrong type": stored.value.replace(b'"round":0', b'"round":"0"'),
         "unknown field": stored.value.replace(b'"round":0', b'"round":0,"code":0'),
     }[kind]
-    client.put(KEY.encode(), value, timeout_s=10)
+    client.put(KEY.encode(), value)
     for call in (backend.get_state, lambda: backend.set_state(state, token)):
         with pytest.raises(RendezvousStateError, match=f"the key {KEY} in etcd"):
             call()
@@ -220,8 +228,8 @@ def test_an_agent_ends_if_etcd_does_not_answer(etcd, is_frozen) -> None:
     else:
         etcd.kill()
     for handler in (running, starting):
-        began_s = time.monotonic()
+        ending = in_thread(handler.next_rendezvous)
+        wait_until(ending.done, "the agent gives up", timeout_s=20)
         with pytest.raises(RendezvousConnectionError, match=etcd.endpoint):
-            handler.next_rendezvous()
-        assert time.monotonic() - began_s < 20
+            ending.result()
     assert not running.shutdown()
