@@ -1,9 +1,10 @@
 """A decorated script without torch: speaks the worker's side of the wire, and does as files say.
 
 In its directory: `finish` ends the train function; `raise-N` makes rank N raise (its text is the
-class of the error); `hang-N` makes rank N stand still, heedless of aborts; with `disk-full` no
-checkpoint can be written. It prints what it is told. It commits LAST_STEP steps and then goes on
-without, so that all ranks come to the same one.
+class of the error); `hang-N` makes rank N stand still, heedless of aborts; `stop-N` makes rank N
+send itself SIGSTOP after LAST_STEP; with `disk-full` no checkpoint can be written. It prints what
+it is told. It commits LAST_STEP steps and then goes on without, so that all ranks come to the same
+one.
 """
 
 from __future__ import annotations
@@ -85,6 +86,9 @@ def run(start: wire.Start, fds: list[int]) -> None:
                 return
         page.progress()
         if step == LAST_STEP:
+            if os.path.exists(f"stop-{start.rank}"):
+                os.unlink(f"stop-{start.rank}")
+                os.kill(os.getpid(), signal.SIGSTOP)
             continue
         step += 1
         page.keep(step, f"state of rank {start.rank}".encode())

@@ -87,7 +87,8 @@ def test_where_nobody_can_listen() -> None:
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.0.0.9", "localhost"])
 def test_what_the_user_says_is_used(address: str) -> None:
-    assert own_address(["192.0.2.1:1"], address) in ("127.0.0.1", "127.0.0.9", "::1")
+    expected = ("127.0.0.1", "::1") if address == "localhost" else (address,)
+    assert own_address(["192.0.2.1:1"], address) in expected
 
 
 @pytest.mark.parametrize("address", ["192.0.2.1", "0.0.0.0", "::", "224.0.0.1"])

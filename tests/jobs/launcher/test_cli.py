@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ import pytest
 from resilient.errors import ConfigError
 from resilient_run import cli
 from tests.jobs.launcher.harness import Launcher, without_state
+from tests.support import commands
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT
 
@@ -266,8 +266,8 @@ def test_the_command_itself(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text("print('it ran', flush=True)\n")
     environment: dict[str, Any] = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'launcher'}"}
     command = [sys.executable, "-m", "resilient_run", "--log-dir", "logs", "script.py"]
-    done = subprocess.run(
-        command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=60
+    done = commands.run(
+        command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout_s=60
     )
     assert (done.returncode, done.stdout, without_state(done.stderr)) == (0, "it ran\n", "")
 
@@ -283,8 +283,8 @@ def test_started_without_standard_streams(tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'launcher'}"}
     command = [sys.executable, "-m", "resilient_run", "--log-dir", "logs", "script.py"]
     shell = ["sh", "-c", 'exec "$@" 0<&- 1>&- 2>&-', "sh", *command]
-    done = subprocess.run(
-        shell, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=60
+    done = commands.run(
+        shell, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout_s=60
     )
     assert done.returncode == 0
     assert (tmp_path / "streams").read_text() == os.devnull

@@ -64,7 +64,7 @@ def test_prometheus_answers_every_query_of_the_dashboard(launch: Launcher, tmp_p
     def wait_result(query: str) -> Any:
         def ask() -> Any:
             url = f"http://{address}/api/v1/query?query={urllib.parse.quote(query)}"
-            with urllib.request.urlopen(url, timeout=10) as answer:
+            with urllib.request.urlopen(url) as answer:
                 return json.load(answer)["data"]["result"]
 
         return wait_until(ask, f"a result of {query}")

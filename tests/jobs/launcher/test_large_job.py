@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
@@ -16,6 +15,8 @@ from resilient.rendezvous import codec
 from resilient.report.journal import read_journal
 from resilient.report.summary import summarize
 from resilient_run.output.journal import JournalWriter
+from tests.support import commands
+from tests.support.waiting import ENDLESS_S
 
 NUM_SLOTS = 8
 
@@ -59,6 +60,6 @@ def test_the_start_of_a_job_writes_its_plan_once(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_benchmark_of_many_nodes_runs() -> None:
     script = Path(__file__).parents[3] / "bench" / "many_nodes.py"
-    command = [sys.executable, str(script), "--nodes=4", "--timeout=90"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    command = [sys.executable, str(script), "--nodes=4", f"--timeout={ENDLESS_S}"]
+    done = commands.run(command, capture_output=True, text=True, timeout_s=90)
     assert done.returncode == 0 and "| 4 | recovery |" in done.stdout, done.stderr

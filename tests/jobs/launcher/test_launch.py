@@ -5,55 +5,62 @@ from __future__ import annotations
 import os
 import re
 import signal
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
-import psutil
 import pytest
 import torch
 
 from resilient.launching.local import _arguments
 from tests.support.waiting import wait_until
-from tests.support.warm import ROOT
+from tests.support.warm import ROOT, WarmServer
 
-Start = Callable[[str], "subprocess.Popen[str]"]
+WAIT_S = 60.0
+
+
+class Caller:
+    """A program that runs as with `python -c`, but need not import torch again."""
+
+    def __init__(self, warm: WarmServer, directory: Path, program: str) -> None:
+        self.warm, self.directory = warm, directory
+        self.output = (directory / "output").read_text
+        with (directory / "output").open("w") as file:
+            arguments, env = [program, {"__name__": "__main__"}], {"TMPDIR": str(directory)}
+            self.pid = warm.fork("builtins:exec", arguments, [file.fileno()] * 2, directory, env)
+
+    def wait(self) -> int | None:
+        def has_ended() -> bool:
+            return self.warm.status_of(self.pid) is not None
+
+        wait_until(has_ended, "the caller ends", self.output, WAIT_S, self.warm)
+        return self.warm.status_of(self.pid)
+
+    def wait_output(self) -> str:
+        assert self.wait() == 0 and not list(self.directory.glob("resilient-call-*")), self.output()
+        return self.output()
+
+    def job(self) -> dict[int, str]:
+        return self.warm.descendants_of(self.pid)
+
+
+Start = Callable[[str], Caller]
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
-    """Start a program with `python -c`. Its output goes to the file `output`."""
+def start(warm: WarmServer, tmp_path: Path) -> Iterator[Start]:
     callers = []
 
-    def start(program: str) -> subprocess.Popen[str]:
-        path = os.pathsep.join([str(ROOT), str(ROOT / "launcher")])
-        with (tmp_path / "output").open("w") as output:
-            caller = subprocess.Popen(
-                [sys.executable, "-c", program],
-                cwd=tmp_path,
-                env={**os.environ, "PYTHONPATH": path, "TMPDIR": str(tmp_path)},
-                stdout=output,
-                stderr=output,
-                text=True,
-                start_new_session=True,
-            )
-        callers.append(caller)
-        return caller
+    def start(program: str) -> Caller:
+        callers.append(Caller(warm, tmp_path, program))
+        return callers[-1]
 
     yield start
     for caller in callers:
-        if caller.poll() is None:
-            for process in psutil.Process(caller.pid).children():
-                process.kill()
-            caller.kill()
+        for pid in [*caller.job(), *[caller.pid] * (warm.status_of(caller.pid) is None)]:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
         caller.wait()
-
-
-def output_of(caller: subprocess.Popen[str], tmp_path: Path) -> str:
-    code, output = caller.wait(), (tmp_path / "output").read_text()
-    assert code == 0 and not list(tmp_path.glob("resilient-call-*")), output
-    return output
 
 
 @pytest.mark.slow
@@ -61,7 +68,7 @@ def test_the_program_of_the_page_returns_the_model_of_plain_torch(start: Start, 
     program = re.findall(
         r"```python\n(.*?)```", (ROOT / "docs/operate/launch.md").read_text(), re.S
     )[0]
-    output = output_of(start(f"{program}torch.save(net.state_dict(), 'net.pt')"), tmp_path)
+    output = start(f"{program}torch.save(net.state_dict(), 'net.pt')").wait_output()
     assert "recovery 1: rank 0 died" in output, output
     torch.manual_seed(0)
     x, net = torch.randn(1024, 8), torch.nn.Linear(8, 1)
@@ -117,14 +124,11 @@ except resilient.ConfigError as error:
         ("resilient.launch(print)", "managed", "ConfigError .*cannot launch another job"),
     ],
 )
-def test_the_caller_gets_the_first_error(
-    start: Start, tmp_path: Path, statement: str, call: str, expected: str
-):
-    output = output_of(start(FAILING.format(statement, call)), tmp_path)
+def test_the_caller_gets_the_first_error(start: Start, statement: str, call: str, expected: str):
+    output = start(FAILING.format(statement, call)).wait_output()
     assert re.search(f"^raised {expected}", output, re.M), output
 
 
-# The caller does not import torch, which would take a third of the time until the job trains.
 ENDLESS = """
 import pathlib, resilient
 
@@ -152,13 +156,14 @@ resilient.launch(main, nproc=2, checkpoint_dir="checkpoints")
 @pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
 def test_the_job_saves_its_step_and_ends_with_the_caller(start: Start, tmp_path: Path, signum: int):
-    caller, seen = start(ENDLESS), (tmp_path / "output").read_text
-    wait_until((tmp_path / "trains").exists, "the job trains", seen)
-    processes = psutil.Process(caller.pid).children(recursive=True)
+    caller = start(ENDLESS)
+    wait_until((tmp_path / "trains").exists, "the job trains", caller.output)
+    assert len(caller.job()) >= 4, "the agent, the zygote and two ranks"
     os.killpg(caller.pid, signum)  # as a terminal and a notebook do it
     assert caller.wait() == -signum
-    _, alive = psutil.wait_procs(processes, timeout=0 if signum == signal.SIGINT else 60)
-    assert not alive and list(tmp_path.glob("checkpoints/step-*")), seen()
+    if signum == signal.SIGKILL:
+        wait_until(lambda: not caller.job(), "the job ends", caller.output, WAIT_S)
+    assert not caller.job() and list(tmp_path.glob("checkpoints/step-*")), caller.output()
 
 
 def test_keywords_become_options() -> None:

@@ -185,6 +185,7 @@ from resilient.ipc import startup, wire
 agent = socket.socket(fileno=startup.take_handover().socket_fd)
 def ask_for_drain(signum, frame):
     agent.send(wire.encode(ev.DrainRequested(signum)))
+    open("asked", "w").close()
     os._exit(0)
 signal.signal(signal.SIGTERM, ask_for_drain)
 open("up" + os.environ["RANK"], "w").close()
@@ -200,6 +201,7 @@ def test_the_signal_of_a_restart_does_not_stop_the_job(launch: Launcher) -> None
     launch.script(REACHES_MAIN_TOO_LATE)
     run = launch("--nproc-per-node", 2, "--max-restarts", 1, "script.py")
     assert run.wait() == 0, run.stderr
+    assert (launch.base / "asked").exists() and len(run.effects("AnnouncePlan")) == 2
 
 
 @pytest.mark.parametrize(
@@ -301,20 +303,22 @@ def test_descriptors_run_out(launch: Launcher) -> None:
 
 
 def test_a_stopped_rank_is_named_and_replaced(launch: Launcher) -> None:
-    run = launch("--nproc-per-node", 2, "--hang-timeout", 1, "--interrupt-timeout", 9, FAKE)
+    """It is killed at once, and not after the time to come out, which outlasts the test."""
+    (launch.base / "stop-1").touch()
+    endless = ("--interrupt-timeout=250", "--kill-timeout=260", "--rendezvous-timeout=270")
+    run = launch("--nproc-per-node", 2, "--hang-timeout", 1, *endless, FAKE)
     pid = wait_started(run, 0, 2)[1]["pid"]
-    wait_spare(run)
-    wait_step(run, 2)
-    os.kill(pid, signal.SIGSTOP)
-    second = wait_started(run, 1, 2)
-    assert second[1]["pid"] != pid
-    (hung,) = run.events("WorkersHung")
-    assert len(hung["event"]["stopped"]) == 1
+
+    def is_replaced() -> bool:
+        return any(line["rank"] == 1 and line["pid"] != pid for line in lines(run, "start"))
+
+    wait_until(is_replaced, "another process has rank 1", run._seen)
     (exited,) = run.events("WorkerExited")
-    assert exited["now"] - hung["now"] < 4  # killed at once, not after the time to come out
+    stopped = [worker for hung in run.events("WorkersHung") for worker in hung["event"]["stopped"]]
+    assert stopped == [exited["event"]["worker"]]
     (launch.base / "finish").touch()
     assert run.wait() == 0, run.stderr
-    assert "recovery 1: rank 1 is stopped (SIGSTOP), at step" in run.stderr
+    assert re.search(r"recovery \d: rank 1 is stopped \(SIGSTOP\), at step", run.stderr), run.stderr
 
 
 @pytest.mark.slow
@@ -337,15 +341,6 @@ def test_a_job_that_hangs_twice_at_one_place_ends(launch: Launcher) -> None:
     assert "the job hung twice at the same place in step 10" in run.stderr
 
 
-@pytest.mark.slow
-def test_hang_detection_can_be_off(launch: Launcher) -> None:
-    run = launch("--nproc-per-node", 2, "--hang-timeout", "off", FAKE)
-    wait_started(run, 0, 2)
-    (launch.base / "finish").touch()
-    assert run.wait() == 0, run.stderr
-    assert run.events("WorkersHung") == []
-
-
 # ---------------------------------------------------------------- the end, with real workers
 
 RETURNS = """
@@ -361,16 +356,37 @@ print('after', flush=True)
 """
 
 
+def stop_a_finished_rank(run: Run) -> int:
+    """Stop rank 0 of RETURNS while it waits for rank 1, and return its pid."""
+    run.wait_line("in", 2)
+    wait_until(lambda: run.events("WorkerFinished"), "rank 0 finishes", run._seen)
+    os.kill(pid := run.pids()[0], signal.SIGSTOP)
+    return pid
+
+
 @pytest.mark.slow
 def test_a_finished_rank_that_does_not_return_is_noticed(launch: Launcher) -> None:
     launch.script(RETURNS)
     run = launch("--nproc-per-node", 2, "--first-step-timeout", 4, "script.py")
-    run.wait_line("in", 2)
-    wait_until(lambda: run.events("WorkerFinished"), "rank 0 finishes", run._seen)
-    os.kill(run.pids()[0], signal.SIGSTOP)
+    stop_a_finished_rank(run)
     (launch.base / "go").touch()
     assert run.wait() == 128 + 9
     assert ": rank 0 is stopped (SIGSTOP)" in run.stderr, run.stderr
+
+
+@pytest.mark.slow
+def test_hang_detection_can_be_off(launch: Launcher) -> None:
+    """The same hang ends another job in the meantime, which has a much longer limit."""
+    launch.script(RETURNS)
+    options = ("--nproc-per-node=2", "--spares=0")
+    run = launch(*options, "--hang-timeout=off", "--first-step-timeout=0.3", "script.py")
+    watched = launch(*options, "--first-step-timeout=3", "script.py")
+    pid, _ = map(stop_a_finished_rank, (run, watched))
+    (launch.base / "go").touch()
+    assert watched.wait() == 128 + 9 and watched.events("WorkersHung")
+    assert run.status is None and run.events("WorkersHung") == []
+    os.kill(pid, signal.SIGCONT)
+    assert run.wait() == 0 and run.stdout.count("after") == 2, run.stderr
 
 
 @pytest.mark.slow
@@ -381,7 +397,8 @@ def test_what_comes_after_main_takes_as_long_as_it_likes(launch: Launcher) -> No
     run = launch("--nproc-per-node", 2, *options, "script.py", env={"AFTER_S": "3.5"})
     assert run.wait() == 0, run.stderr
     assert run.stdout.count("after") == 2
-    assert run.events("WorkersHung") == []
+    finished_s = run.events("WorkerFinished")[-1]["now"]  # on a busy machine, the start may be late
+    assert [hung for hung in run.events("WorkersHung") if hung["now"] >= finished_s] == []
 
 
 IMPORTS = """

@@ -37,7 +37,7 @@ class Nodes:
 def test_ranks_of_a_role(launch: Launcher, script: object) -> None:
     launch.script(PRINT_ROLE)
     (launch.base / "finish").touch()
-    nodes = Nodes(launch, "--nnodes=2", "--rdzv-conf='lunch=1,lease=5'")
+    nodes = Nodes(launch, "--nnodes=2", "--rdzv-conf='lunch=1,lease=60'")
     runs = [
         nodes.start(script, "--role=master"),
         nodes.start(script, "--role=trainer", "--nproc-per-node=2"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,31 +14,35 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.support import commands
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT
 
 SCRIPT = """
 import os
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_at_gate
 reading, writing = os.pipe()
 if os.fork() == 0:              # ends at once, and leaves a child behind
     if os.fork() == 0:
         os.setsid()             # out of the worker's process group: nobody kills it
-        wait_until(lambda: os.getppid() == 1, "a child of process 1")
+        wait_at_gate(lambda: os.getppid() == 1)
         os.write(writing, b"%d" % os.getpid())
         os._exit(0)
     os._exit(0)
 os.wait()
 orphan = f"/proc/{int(os.read(reading, 20))}"  # also there while the orphan is a zombie
-wait_until(lambda: not os.path.exists(orphan), "process 1 buries the orphan", timeout_s=10)
+wait_at_gate(lambda: not os.path.exists(orphan))
 print("no zombies, below process", os.getppid(), flush=True)
 """
 
+UNSHARE = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
+pytestmark = pytest.mark.slow
 
-pytestmark = [
-    pytest.mark.skipif(os.getuid() != 0, reason="a process-number namespace of its own needs root"),
-    pytest.mark.slow,
-]
+
+@pytest.fixture(autouse=True)
+def may_make_namespaces() -> None:
+    if not shutil.which("unshare") or commands.run([*UNSHARE, "true"]).returncode != 0:
+        pytest.skip("a namespace of process numbers needs unshare, and root with CAP_SYS_ADMIN")
 
 
 @contextmanager
@@ -47,8 +52,8 @@ def as_process_1(script_text: str, directory: Path) -> Iterator[subprocess.Popen
     script.write_text(script_text)
     path = os.pathsep.join((str(ROOT), str(ROOT / "launcher")))
     with subprocess.Popen(
-        ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", sys.executable, "-m",
-         "resilient_run.cli", "--standalone", "--log-dir", str(directory / "logs"), str(script)],
+        [*UNSHARE, sys.executable, "-m", "resilient_run.cli", "--standalone",
+         "--log-dir", str(directory / "logs"), str(script)],
         env={**os.environ, "PYTHONPATH": path}, text=True,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
     ) as process:  # fmt: skip
@@ -60,7 +65,7 @@ def as_process_1(script_text: str, directory: Path) -> Iterator[subprocess.Popen
 
 def test_process_1_leaves_no_zombies(tmp_path: Path) -> None:
     with as_process_1(SCRIPT, tmp_path) as process:
-        printed, _ = process.communicate(timeout=60)
+        printed, _ = commands.communicate(process, 60)
     assert process.returncode == 0, printed
     assert "no zombies, below process" in printed
 
@@ -72,5 +77,5 @@ def test_process_1_obeys_sigterm_during_its_imports(tmp_path: Path) -> None:
         maps = Path(f"/proc/{agent.pid}/maps")
         wait_until(lambda: "libtorch" in maps.read_text(), "it imports torch")
         agent.send_signal(signal.SIGTERM)
-        printed, _ = process.communicate(timeout=60)
+        printed, _ = commands.communicate(process, 60)
     assert process.returncode == 143 and "the script runs" not in printed, printed

@@ -18,7 +18,9 @@ from resilient.control.cluster.log import NodeArrived
 from resilient.rendezvous.tcp.protocol import GREETING
 from resilient_run.network import names, peers
 from resilient_run.network.peers import AgentHello, Connection, Listener, Peers, dial, reaches
-from tests.support.waiting import wait_until_async
+from tests.components.timeouts import lift_timeouts
+from tests.support import commands
+from tests.support.waiting import ENDLESS_S, wait_for, wait_until_async
 from tests.support.warm import ROOT
 
 ME = AgentHello("n0", 1)
@@ -31,9 +33,21 @@ from resilient_run.network.peers import AgentHello, Listener
 async def main():
     listener = Listener(lambda: AgentHello("n1", 7), b"of the job")
     print(await listener.start("127.0.0.1"), flush=True)
-    await asyncio.sleep(60)
+    await asyncio.Event().wait()
 asyncio.run(main())
 """
+
+
+@pytest.fixture(autouse=True)
+def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    lift_timeouts(monkeypatch, reaches)
+
+
+@pytest.fixture
+def no_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let no connection time out, and let only its end show that an agent has died."""
+    monkeypatch.setattr(peers, "PING_S", ENDLESS_S)
+    monkeypatch.setattr(peers, "FORGET_S", ENDLESS_S)
 
 
 @contextmanager
@@ -71,16 +85,14 @@ class Watcher:
         self.answered = self.peers._on_answer = Mock(wraps=self.peers._on_answer)
 
     async def next(self, timeout_s: float = SOON_S) -> tuple[str, str]:
-        return await asyncio.wait_for(self.told.get(), timeout_s)
+        return await wait_for(self.told.get(), timeout_s)
 
     async def connected(self) -> None:
         """A connection is there, and its first ping was answered."""
         await wait_until_async(lambda: self.answered.called, "an answer")
 
 
-def test_an_agent_that_is_killed_is_dead_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "PING_S", 1000.0)  # the end of the connection says so, and no ping
-
+def test_an_agent_that_is_killed_is_dead_at_once(no_pings: None) -> None:
     async def test() -> None:
         with other_agent() as (process, node):
             watcher = Watcher()
@@ -116,9 +128,14 @@ def test_one_that_stands_still_is_silent_and_not_dead() -> None:
             watcher.peers.watch([node])
             await watcher.connected()
             process.send_signal(signal.SIGSTOP)
-            await wait_until_async(lambda: len(watcher.silences) > 1, "two missed pings", SOON_S)
-            (first, num_peers), (second, _) = watcher.silences[:2]
-            assert num_peers == 1 and 0 < first[node] < second[node] and watcher.told.empty()
+
+            def grows() -> bool:
+                """On a busy machine, a ping may also have been missed before the stop."""
+                seconds = [silent_s[node] for silent_s, _ in watcher.silences[-2:]]
+                return len(seconds) == 2 and 0 < seconds[0] < seconds[1]
+
+            await wait_until_async(grows, "two missed pings", SOON_S)
+            assert watcher.silences[-1][1] == 1 and watcher.told.empty()
             process.send_signal(signal.SIGCONT)
             (peer,) = watcher.peers._peers.values()
             await wait_until_async(lambda: not peer.silent_s, "it is heard", SOON_S)
@@ -129,7 +146,7 @@ def test_one_that_stands_still_is_silent_and_not_dead() -> None:
     asyncio.run(test())
 
 
-def test_a_connection_that_is_reset_is_no_death() -> None:
+def test_a_connection_that_is_reset_is_no_death(no_pings: None) -> None:
     """As by a firewall between two agents that live."""
 
     async def test() -> None:
@@ -192,7 +209,7 @@ def test_an_agent_that_does_not_know_yet_that_it_is_registered() -> None:
             watcher = Watcher()
             watcher.peers.watch([NodeArrived("n1", 7, 1, address)])
             await watcher.connected()
-            await reaches("n1", address, ME, KEY)
+            assert await reaches("n1", address, ME, KEY)
             assert watcher.told.empty()
             watcher.peers.close()
             listener.close()
@@ -293,7 +310,7 @@ def test_garbage_that_is_sent_to_a_listener_harms_nobody() -> None:
     asyncio.run(test())
 
 
-def test_two_hundred_agents_are_watched_and_let_go() -> None:
+def test_two_hundred_agents_are_watched_and_let_go(no_pings: None) -> None:
     async def test() -> None:
         listeners = [Listener(lambda i=i: AgentHello(f"n{i}", i), KEY) for i in range(1, 201)]  # type: ignore[misc]
         nodes = [
@@ -317,7 +334,9 @@ def test_two_hundred_agents_are_watched_and_let_go() -> None:
     asyncio.run(test())
 
 
-def test_a_peer_is_let_go_while_its_answer_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_is_let_go_while_its_answer_arrives(
+    no_pings: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Between the arrival of an answer and its use, the event loop takes several steps."""
     readers = []
     connect = asyncio.open_connection
@@ -342,7 +361,7 @@ def test_a_peer_is_let_go_while_its_answer_arrives(monkeypatch: pytest.MonkeyPat
             for _ in range(num_steps):
                 await asyncio.sleep(0)
             watcher.peers.close()
-            await asyncio.wait([peer.task], timeout=SOON_S)
+            await wait_for(asyncio.wait([peer.task]), SOON_S)
             assert peer.task.cancelled(), num_steps
         listener.close()
 
@@ -414,16 +433,16 @@ def test_who_is_watched_no_more_is_let_go() -> None:
 
 
 def test_a_peer_that_has_lost_its_power_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("resilient_run.network.peers.FORGET_S", 0.2)
-
     async def test() -> None:
         listener = Listener(lambda: AgentHello("n1", 7), KEY)
         address = await listener.start("127.0.0.1")
-        answer = await dial("n1", address, ME, KEY, SOON_S)
+        answer = await dial("n1", address, ME, KEY, ENDLESS_S)
         assert isinstance(answer, Connection)
-        assert answer.ping()
-        assert await answer.reader.read(1) == b"."
-        assert await asyncio.wait_for(answer.reader.read(1), SOON_S) == b""  # and no ping more
+        for _ in range(2):
+            assert answer.ping()
+            assert await answer.reader.read(1) == b"."
+            monkeypatch.setattr(peers, "FORGET_S", 0.2)  # for the wait after the next ping
+        assert await wait_for(answer.reader.read(1), SOON_S) == b""  # and no ping more
         assert not listener._open
         answer.close()
         listener.close()
@@ -444,7 +463,7 @@ def test_there_may_be_more_agents_than_files() -> None:
     )
     path = os.pathsep.join((str(ROOT), str(ROOT / "launcher")))
     for soft, hard in ((64, 5000), (300, 300)):
-        done = subprocess.run(
+        done = commands.run(
             ["prlimit", f"--nofile={soft}:{hard}", sys.executable, "-c", code],
             check=True, capture_output=True, text=True, env={**os.environ, "PYTHONPATH": path},
         )  # fmt: skip

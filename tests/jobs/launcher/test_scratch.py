@@ -11,13 +11,14 @@ import tempfile
 import time
 from collections.abc import Collection, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from resilient_run.zygote import scratch
 from tests.jobs.launcher.harness import Launcher, Run, children_of
 from tests.support.forms import slow
-from tests.support.waiting import wait_until
+from tests.support.waiting import ENDLESS_S, wait_until
 
 MANAGED = """
 import time, torch, resilient
@@ -76,7 +77,9 @@ def wait_data_workers(run: Run, temporary: Path, num_ranks: int) -> Path:
     return directory
 
 
-@pytest.mark.parametrize("options", [(), slow(("--start-method", "spawn"))], ids=["fork", "spawn"])
+@pytest.mark.parametrize(
+    "options", [(), slow(("--start-method=spawn", "--spares=0"))], ids=["fork", "spawn"]
+)
 @pytest.mark.parametrize("text", [MANAGED, UNMODIFIED], ids=["managed", "unmodified"])
 def test_nothing_is_left_of_a_rank_that_was_killed(
     launch: Launcher, temporary: Path, text: str, options: tuple[str, ...]
@@ -128,7 +131,13 @@ def test_a_path_is_short_enough_for_sockets(
 
 
 @pytest.mark.security
-def test_the_next_job_removes_what_killed_jobs_left(temporary: Path) -> None:
+def test_the_next_job_removes_what_killed_jobs_left(
+    temporary: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = time.time()
+    monkeypatch.setattr(
+        scratch, "time", SimpleNamespace(time=lambda: now_s, monotonic=time.monotonic)
+    )
     elsewhere = temporary / "elsewhere"
     elsewhere.mkdir()
 
@@ -137,7 +146,7 @@ def test_the_next_job_removes_what_killed_jobs_left(temporary: Path) -> None:
         path.mkdir()
         (path / "0").mkdir()
         (path / "link").symlink_to(elsewhere)
-        made_s = time.time() - age_s
+        made_s = now_s - age_s
         os.utime(path, (made_s, made_s))
         return path
 
@@ -159,7 +168,9 @@ def test_the_next_job_removes_what_killed_jobs_left(temporary: Path) -> None:
     os.close(lock)
 
 
-def test_shared_memory_that_a_killed_process_had_just_made(temporary: Path) -> None:
+def test_shared_memory_that_a_killed_process_had_just_made(
+    temporary: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The moment between making a file and unlinking it, as torch does, cannot be hit at will."""
     directory = temporary / "job"
     own = directory / "3"
@@ -177,6 +188,7 @@ def test_shared_memory_that_a_killed_process_had_just_made(temporary: Path) -> N
         assert file.exists() and own.exists()  # it may still be needed
     finally:
         os.kill(pid, signal.SIGKILL)
+    monkeypatch.setattr(scratch, "_WAIT_DEAD_S", ENDLESS_S)
     scratch.remove(str(directory))
     os.waitpid(pid, 0)
     assert not file.exists() and not directory.exists()

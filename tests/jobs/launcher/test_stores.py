@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import socket
 import threading
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import timedelta
+from typing import Any
 
 import pytest
 import torch.distributed as dist
 
 from resilient.errors import ConfigError
+from resilient.health.threads import in_thread
 from resilient_run.agent.stores import Stores
 from resilient_run.network.addresses import listen
 from tests.components.rendezvous.etcd_server import free_port
+from tests.support.waiting import ENDLESS_S, wait_until
 
 SOON_S = 10.0
 
@@ -41,8 +43,15 @@ def close() -> Iterator[list[Stores]]:
         stores.close_before(1000)
 
 
+def soon(call: Callable[..., Any], *arguments: object) -> Any:
+    """Return the result of a call of torch, whose own timeout would run on the wall clock."""
+    future = in_thread(call, *arguments)
+    wait_until(future.done, f"the end of {call}", timeout_s=SOON_S)
+    return future.result()
+
+
 def client(host: str, port: int) -> dist.TCPStore:
-    return dist.TCPStore(host, port, is_master=False, timeout=timedelta(seconds=SOON_S))
+    return soon(lambda: dist.TCPStore(host, port, timeout=timedelta(seconds=ENDLESS_S)))
 
 
 @pytest.mark.security
@@ -53,7 +62,7 @@ def test_a_store_listens_on_the_address_alone(close: list[Stores], host: str) ->
     told, port = stores.open(0)
     assert told == host
     client(told, port).set("a", "1")
-    assert client(told, port).get("a") == b"1"
+    assert soon(client(told, port).get, "a") == b"1"
     other = "127.0.0.2" if host == "127.0.0.1" else "127.0.0.1"
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((other, port))
@@ -102,21 +111,15 @@ def test_letting_go_frees_whoever_is_blocked(close: list[Stores], host: str) -> 
     stores = Stores(host)
     close.append(stores)
     blocked, other = client(*stores.open(0)), client(*stores.open(1))
-    errors: list[BaseException] = []
     is_waiting = threading.Event()
 
     def wait() -> None:
         is_waiting.set()
-        try:
-            blocked.wait(["never"], timedelta(seconds=10 * SOON_S))
-        except RuntimeError as error:
-            errors.append(error)
+        blocked.wait(["never"])
 
-    thread = threading.Thread(target=wait)
-    thread.start()
+    waiting = in_thread(wait)
     is_waiting.wait()
-    let_go_s = time.monotonic()
     stores.close_before(1)
-    thread.join(SOON_S)
-    assert errors and time.monotonic() - let_go_s < SOON_S
+    assert isinstance(soon(waiting.exception), RuntimeError)
     other.set("a", "1")  # that one is of a generation that is not over
+    assert soon(other.get, "a") == b"1"

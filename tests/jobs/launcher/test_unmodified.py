@@ -7,13 +7,12 @@ import os
 import re
 import signal
 import socket
-import time
 
 import pytest
 
 from tests.jobs.launcher.harness import Launcher, children_of
 from tests.support.forms import slow
-from tests.support.waiting import wait_until
+from tests.support.waiting import ENDLESS_S, wait_until
 
 PRINT_ENVIRONMENT = """
 import json, os, random, sys, threading
@@ -156,14 +155,14 @@ def test_exit_code_is_that_of_the_root_cause(
     launch: Launcher, ending: str, status: int, runs_exit_handlers: bool
 ) -> None:
     launch.script(
-        "import atexit, os, sys, threading, time\n"
+        "import atexit, os, signal, sys, threading, time\n"
         "if os.environ['RANK'] == '1':\n"
         "    atexit.register(lambda: print('bye'))\n"
         f"    {ending}\n"
         f"elif {status}:\n"
-        "    time.sleep(60)\n"
+        "    signal.pause()\n"  # until SIGTERM, because the time until SIGKILL is endless
     )
-    run = launch("--nproc-per-node", 2, "script.py")
+    run = launch("--nproc-per-node", 2, "--shutdown-timeout", ENDLESS_S, "script.py")
     assert run.wait() == status, run.stderr
     assert ("bye" in run.stdout) is runs_exit_handlers
     if status:
@@ -233,7 +232,7 @@ with open(os.environ["IMPORTS"], "a") as file:
 """
 IMPORTS_HEAVY = """
 import os, pathlib, sys
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_at_gate
 is_imported = "datasets" in sys.modules
 assert "accelerate" not in sys.modules
 os.environ["HEAVY_MODE"] = "quick"
@@ -248,7 +247,7 @@ def is_successor_idle():
     return len(pids) == 2 and ") S " in pathlib.Path(f"/proc/{pids[1]}/stat").read_text()
 
 if not is_imported:
-    wait_until(is_successor_idle, "the successor of the zygote has imported the package")
+    wait_at_gate(is_successor_idle)  # the successor of the zygote has imported the package
     sys.exit(1)
 """
 
@@ -285,58 +284,66 @@ def test_tee_redirect_and_filter(launch: Launcher) -> None:
 
 IGNORES_SIGTERM = """
 import os, signal, sys, time
-signal.signal(signal.SIGTERM, lambda *_: print('term', flush=True))
-print('up', flush=True)
+signal.signal(signal.SIGTERM, lambda *_: os.write(1, b'term\\n'))
+os.write(1, b'up\\n')
 if len(sys.argv) > 1 and os.environ['RANK'] == '0':
     while not os.path.exists(sys.argv[1]):
         time.sleep(0.01)
     sys.exit(4)
-time.sleep(60)
-time.sleep(60)
+while True:
+    time.sleep(1)
 """
+
+
+ENDLESS_GRACE = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(ENDLESS_S)}
+"""The default of `--shutdown-timeout`, so that a job which does not use the option never ends."""
 
 
 def test_the_grace_time_holds_when_a_peer_fails(launch: Launcher) -> None:
     launch.script(IGNORES_SIGTERM)
-    run = launch("--nproc-per-node", 2, "--shutdown-timeout", 1, "script.py", "go")
+    options = ("--nproc-per-node", 2, "--shutdown-timeout", 1)
+    run = launch(*options, "script.py", "go", env=ENDLESS_GRACE)
     run.wait_line("up", 2)
     (launch.base / "go").touch()
     assert run.wait() == 4
     failed, killed = run.events("WorkerExited")
-    assert 1.0 <= killed["now"] - failed["now"] < 4.0
-    assert "term" in run.stdout
+    assert killed["event"]["status"] == -9 and killed["now"] - failed["now"] >= 1.0
 
 
 def test_asked_to_stop(launch: Launcher) -> None:
     launch.script(IGNORES_SIGTERM)
-    run = launch("--nproc-per-node", 2, "--shutdown-timeout", 1, "script.py")
+    run = launch("--nproc-per-node", 2, "--shutdown-timeout", 1, "script.py", env=ENDLESS_GRACE)
     run.wait_line("up", 2)
     run.signal(signal.SIGTERM)
     assert run.wait() == 143
-    assert run.stdout.count("term") == 2
+    (asked,) = run.events("DrainRequested")
+    exits = run.events("WorkerExited")
+    assert [(its["event"]["status"], its["now"] - asked["now"] >= 1.0) for its in exits] == [
+        (-9, True)
+    ] * 2
 
 
-def test_asked_to_stop_twice(launch: Launcher) -> None:
-    launch.script(IGNORES_SIGTERM.replace("SIGTERM", "SIGINT"))
-    run = launch("--nproc-per-node", 2, "script.py")
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM], ids=lambda its: its.name)
+def test_asked_to_stop_twice(launch: Launcher, signum: signal.Signals) -> None:
+    launch.script(IGNORES_SIGTERM.replace("SIGTERM", signum.name))
+    run = launch("--nproc-per-node", 2, "script.py", env=ENDLESS_GRACE)
     run.wait_line("up", 2)
-    run.signal(signal.SIGINT)
+    run.signal(signum)
     run.wait_line("term", 2)
-    asked_s = time.monotonic()
+    assert run.stdout.count("term") == 2
     # The same signal within half a second counts once, so the second may need a second attempt.
-    wait_until(lambda: run.events("DrainRequested")[1:] or run.signal(signal.SIGINT), "forced")
-    assert run.wait() == 130
-    assert time.monotonic() - asked_s < 10
+    wait_until(lambda: run.events("DrainRequested")[1:] or run.signal(signum), "forced")
+    assert run.wait() == 128 + signum
 
 
 def test_user_signals_are_passed_on(launch: Launcher) -> None:
     launch.script(
         "import os, signal\n"
-        "from tests.support.waiting import wait_until\n"
+        "from tests.support.waiting import wait_at_gate\n"
         "received = []\n"
         "signal.signal(signal.SIGUSR1, lambda *_: received.append(True))\n"
         "os.write(1, b'up\\n')\n"
-        "wait_until(lambda: received, 'SIGUSR1 arrives')\n"
+        "wait_at_gate(lambda: received)\n"
         "os.write(1, b'usr1 ' + os.environb[b'RANK'] + b'\\n')\n"
     )
     run = launch("--nproc-per-node", 2, "script.py")

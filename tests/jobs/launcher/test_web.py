@@ -27,20 +27,26 @@ from resilient_run.output.metrics import Metrics
 from resilient_run.rendezvous_options import RendezvousOptions
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.launcher.test_managed import FAKE, wait_spare, wait_started, wait_step
-from tests.support.waiting import wait_until, wait_until_async
+from tests.support.waiting import ENDLESS_S, wait_until, wait_until_async
+from tests.support.warm import WarmServer
 
 ANY: Any = None
 OPTIONS = Options(ANY, ANY, 1, ANY, ANY, "id", dashboard=("127.0.0.1", 0))
 
 
-def test_the_page_and_the_metrics_agree_with_the_journal(launch: Launcher) -> None:
+def test_the_page_and_the_metrics_agree_with_the_journal(
+    launch: Launcher, warm: WarmServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fork, main = warm.fork, "tests.jobs.launcher.lingering:main"
+    monkeypatch.setattr(warm, "fork", lambda _, *rest, **more: fork(main, *rest, **more))
     run = launch("--nproc-per-node", 2, "--dashboard", 0, "--metrics", 0, FAKE)
     first = wait_started(run, 0, 2)
+    wait_until(lambda: "/metrics\n" in run.stderr, "the addresses", run._seen)
     (address,) = re.findall(r"the job is shown at (http://127.0.0.1:\d+)/\n", run.stderr)
     assert f"metrics for Prometheus are at {address}/metrics\n" in run.stderr
 
     def ask(path: str) -> str:
-        with urllib.request.urlopen(address + path, timeout=10) as answer:
+        with urllib.request.urlopen(address + path) as answer:
             text: str = answer.read().decode()
             return text
 
@@ -53,11 +59,13 @@ def test_the_page_and_the_metrics_agree_with_the_journal(launch: Launcher) -> No
     wait_step(run, 10)
     os.kill(first[1]["pid"], signal.SIGKILL)
     wait_started(run, 1, 2)
-    now = job()["now"]
-    assert now["states"] == {"0": "training", "1": "training"} and now["steps"]["0"] == 10
+    training = {"0": "training", "1": "training"}
+    wait_until(lambda: job()["now"]["states"] == training, "both ranks train", job)
+    assert job()["now"]["steps"]["0"] == 10
     (launch.base / "finish").touch()
     past = wait_until(lambda: (past := job()["past"]) and past["outcome"] and past, "the outcome")
     lines = re.findall(r"^resilient_(\w+){(.*?)} (.*)$", ask("/metrics"), re.MULTILINE)
+    (launch.base / "read").touch()
     assert run.wait() == 0, run.stderr
 
     summary = summarize(read_journal(str(run.logs / "journal.jsonl")))
@@ -122,6 +130,7 @@ def test_the_server_answers_local_readers_only_and_cannot_be_held_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(web, "MAX_CONNECTIONS", 3)
+    monkeypatch.setattr(web, "CONNECTION_TIMEOUT_S", ENDLESS_S)
     said: list[str] = []
     server = web.Web(OPTIONS, str(tmp_path / "journal.jsonl"), dict, said.append)
 
