@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import ast
 import functools
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import torch
+
+from tests.support import commands
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -144,11 +145,11 @@ def test_class_names_are_unique() -> None:
 
 def modules_loaded_by(statement: str) -> set[str]:
     code = f"import sys\n{statement}\nprint('\\n'.join(sys.modules))"
-    done = subprocess.run(
+    done = commands.run(
         [sys.executable, "-c", code],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout_s=60,
         check=True,
         cwd=ROOT,
         env={"PYTHONPATH": f"{ROOT}:{ROOT / 'launcher'}", "PATH": "/usr/bin:/bin"},

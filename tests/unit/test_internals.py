@@ -55,7 +55,7 @@ def test_a_wrong_file_or_name_is_found() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_every_file_and_name_exists(page: Path) -> None:
-    assert missing_in(page.read_text()) == []
+    assert ".py`" in page.read_text() and missing_in(page.read_text()) == []
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)

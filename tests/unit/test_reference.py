@@ -11,7 +11,9 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 
 def test_the_generated_pages_are_up_to_date() -> None:
-    for path, text in runpy.run_path(str(DOCS / "site/reference.py"))["pages"]().items():
+    pages = runpy.run_path(str(DOCS / "site/reference.py"))["pages"]()
+    assert pages
+    for path, text in pages.items():
         assert path.read_text() == text, "run python docs/site/reference.py"
 
 

@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
-from resilient.health import gpu
+from resilient.health import custom_checks, gpu, host
 from resilient.health.gpu import Gpus
+from tests.components.timeouts import lift_timeouts
+from tests.support.waiting import ENDLESS_S
 
 H100 = {
     "uuid": "GPU-a", "name": "NVIDIA H100", "ecc": [1, 0], "remapped": [0, 0, 0, 0],
@@ -20,6 +22,14 @@ H100 = {
     "temperature": [40, 90], "utilization": 97, "mig": [0, 0],
 }  # fmt: skip
 PLAIN = {"uuid": "GPU-b", "name": "NVIDIA T400"}  # supports hardly anything
+
+
+@pytest.fixture(autouse=True)
+def endless_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let no timer of a check run out, unless a test is about this timer and sets it."""
+    lift_timeouts(monkeypatch, Gpus.read, Gpus.checks, host.read_host, custom_checks.start)
+    for name in ("TIMEOUT_S", "HANG_S", "SETUP_S"):
+        monkeypatch.setattr(gpu, name, ENDLESS_S)
 
 
 @pytest.fixture

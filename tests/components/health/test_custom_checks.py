@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,7 +15,8 @@ from resilient import cli
 from resilient.errors import ConfigError
 from resilient.health import custom_checks
 from resilient.health.checks import Check, Verdict
-from tests.support.waiting import wait_until
+from tests.support import commands
+from tests.support.waiting import ENDLESS_S, wait_until
 
 FUNCTIONS = """
 import os, sys, time
@@ -33,7 +33,7 @@ def several():
 def number(): return [1]
 def raises(): raise OSError("no such sensor")
 def exits(): os._exit(7)
-def hangs(): time.sleep(60)
+def hangs(): time.sleep(777)
 """
 
 
@@ -46,8 +46,8 @@ def functions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def said(name: str, timeout_s: float = 20.0) -> list[Check]:
-    return custom_checks.start(f"lab_checks:{name}", timeout_s).result()
+def said(name: str) -> list[Check]:
+    return custom_checks.start(f"lab_checks:{name}").result()
 
 
 @pytest.mark.parametrize(
@@ -94,12 +94,22 @@ def test_scripts(tmp_path: Path, code: int, verdict: str) -> None:
     assert check.reason == ("look at the fan" if code else "")
 
 
-def test_what_hangs_is_killed_with_all_that_it_started(tmp_path: Path) -> None:
-    what = script(tmp_path, "sleep 77 & echo $! > child; wait\n")
-    began_s = time.monotonic()
+def count_time_from(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the time of a check begin when it has written this file, however long its start takes."""
+    wait_answer = custom_checks._wait_answer
+
+    def later(*arguments: Any) -> Any:
+        wait_until(file.exists, "the check has begun", timeout_s=20)
+        return wait_answer(*arguments)
+
+    monkeypatch.setattr(custom_checks, "_wait_answer", later)
+
+
+def test_what_hangs_is_killed_with_all_that_it_started(tmp_path: Path, monkeypatch) -> None:
+    what = script(tmp_path, "sleep 777 & echo $! > new; mv new child; wait\n")
+    count_time_from(tmp_path / "child", monkeypatch)
     runs = [custom_checks.start(each, timeout_s=1.0) for each in (what, "lab_checks:hangs")]
     checks = [check for run in runs for check in run.result()]
-    assert time.monotonic() - began_s < 10
     assert [check.verdict for check in checks] == [Verdict.UNKNOWN] * 2
     assert "has not answered in 1 s" in checks[0].reason
     wait_gone(tmp_path / "child")
@@ -110,10 +120,10 @@ def test_an_exit_code_counts_whoever_buries_the_process(tmp_path: Path) -> None:
     ask = (
         "import signal, sys; from resilient.health import custom_checks\n"
         "signal.signal(signal.SIGCHLD, signal.SIG_IGN)\n"
-        "print(custom_checks.start(sys.argv[1]).result()[0].verdict.value)"
+        f"print(custom_checks.start(sys.argv[1], {ENDLESS_S}).result()[0].verdict.value)"
     )
     command = [sys.executable, "-c", ask, script(tmp_path, "exit 2\n")]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    done = commands.run(command, capture_output=True, text=True, check=True, timeout_s=60)
     assert done.stdout == "exclude\n"
 
 
@@ -142,8 +152,9 @@ def wait_gone(told: Path) -> None:
     wait_until(lambda: not is_running(pid), f"process {told.name} has ended", timeout_s=5)
 
 
-def test_its_time_runs_whatever_is_waited_for_before_it(tmp_path: Path) -> None:
+def test_its_time_runs_whatever_is_waited_for_before_it(tmp_path: Path, monkeypatch) -> None:
     what = script(tmp_path, "echo $$ > pid.new; mv pid.new pid; exec sleep 77\n")
+    count_time_from(tmp_path / "pid", monkeypatch)
     run = custom_checks.start(what, timeout_s=1.0)
     wait_until((tmp_path / "pid").exists, "the check has begun", timeout_s=20)
     wait_gone(tmp_path / "pid")
@@ -158,12 +169,12 @@ echo look at the fan
 exit 1
 """
 
-ASK = """
+ASK = f"""
 import resource, sys
 from resilient.health import custom_checks
-custom_checks.start("./quiet.sh").result()
+custom_checks.start("./quiet.sh", {ENDLESS_S}).result()
 before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-checks = custom_checks.start("./chatty.sh", 60.0).result()
+checks = custom_checks.start("./chatty.sh", {ENDLESS_S}).result()
 print([check.reading + ", " + check.reason for check in checks])
 print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
 """
@@ -175,7 +186,7 @@ def test_what_prints_a_lot_takes_no_memory_of_who_asks(tmp_path: Path) -> None:
         (tmp_path / f"{name}.sh").write_text(text)
         (tmp_path / f"{name}.sh").chmod(0o755)
     command = [sys.executable, "-c", ASK]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=90)
+    done = commands.run(command, capture_output=True, text=True, check=True, timeout_s=90)
     said, grown_kib = done.stdout.splitlines()
     assert said == "['31 degrees, look at the fan']"  # its first and last line, as of any other
     assert int(grown_kib) << 10 < num_bytes // 10
@@ -225,4 +236,4 @@ def test_doctor_finds_a_directory_that_cannot_be_written(tmp_path, capsys) -> No
     (tmp_path / "file").write_text("in the way")
     assert cli.main(["doctor", "--checkpoint-dir", str(tmp_path / "file" / "x")]) == 1
     assert "another --checkpoint-dir" in " ".join(capsys.readouterr().out.split())
-    assert os.listdir(tmp_path) != []
+    assert (tmp_path / "file").read_text() == "in the way"

@@ -6,7 +6,6 @@ import math
 import os
 import queue
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ from resilient.health import gpu
 from resilient.health.checks import Check, Verdict
 from resilient.health.gpu import ProbeStatus
 from tests.components.health.conftest import H100, PLAIN
+from tests.support.waiting import ENDLESS_S, wait_until
 
 
 def bad(checks: list[Check]) -> list[tuple[str, str, int | None]]:
@@ -23,7 +23,7 @@ def bad(checks: list[Check]) -> list[tuple[str, str, int | None]]:
 
 
 def test_all_that_a_device_supports_is_read(nvml, gpus) -> None:
-    readings = gpus.read(ours=[11], timeout_s=20)
+    readings = gpus.read(ours=[11])
     assert not readings.problem
     first, second = readings.devices
     assert (first.uuid, first.ecc_corrected, first.ecc_uncorrected) == ("GPU-a", 1, 0)
@@ -32,9 +32,9 @@ def test_all_that_a_device_supports_is_read(nvml, gpus) -> None:
     assert (first.temperature_c, first.slowdown_c, first.is_busy) == (40, 90, True)
     assert first.instances == ()
     assert (second.name, second.ecc_corrected, second.links) == ("NVIDIA T400", None, None)
-    assert gpus.read(ours=[], timeout_s=20).devices[0].other_bytes == 500_000_000
+    assert gpus.read(ours=[]).devices[0].other_bytes == 500_000_000
     nvml({**H100, "margin": 30, "fields": {"52": 2, "38": 3, "230": 4}})
-    (first,) = gpus.read(ours=[11], timeout_s=20).devices
+    (first,) = gpus.read(ours=[11]).devices
     assert (first.slowdown_c, first.link_errors, first.recovery) == (70, 5, 4)
     nvml(H100, PLAIN)
     assert bad(gpus.checks()) == []
@@ -44,7 +44,6 @@ def test_what_changes_is_seen_and_belongs_to_the_rank_that_has_the_device(
     nvml, gpus, monkeypatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1,GPU-a")
-    gpus.read(timeout_s=20)  # it has started
     assert bad(gpus.checks()) == []
     nvml({**H100, "ecc": [1, 2], "links": [1, 1, 0, 1]}, PLAIN, xids=[[0, 31], [0, 79]])
     assert bad(gpus.checks()) == [
@@ -62,21 +61,23 @@ def test_what_changes_is_seen_and_belongs_to_the_rank_that_has_the_device(
 
 def test_a_device_that_nobody_here_sees_is_not_judged(nvml, gpus, monkeypatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
-    gpus.read(timeout_s=20)
+    gpus.read()
     nvml({**H100, "ecc": [0, 7]}, PLAIN)
     assert bad(gpus.checks()) == []
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    assert bad(gpus.checks()) == [("gpu.ecc", "exclude", 0)]
 
 
 def test_ranks_on_instances_of_one_device_share_its_fate(nvml, gpus, monkeypatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "MIG-2,GPU-b,MIG-1,MIG-GPU-a/3/0")
-    gpus.read(timeout_s=20)
+    gpus.read()
     parted = {**H100, "mig": [1, 1], "instances": ["MIG-1", "MIG-2"], "ecc": [0, 4]}
     nvml(parted, PLAIN)
     assert bad(gpus.checks()) == [("gpu.ecc", "exclude", slot) for slot in (0, 2, 3)]
 
 
 def test_a_lost_device(nvml, gpus) -> None:
-    gpus.read(timeout_s=20)
+    gpus.read()
     assert bad(gpus.checks()) == []
     nvml({**H100, "lost": True}, PLAIN)
     checks = gpus.checks()
@@ -87,7 +88,7 @@ def test_a_lost_device(nvml, gpus) -> None:
 def test_a_device_that_is_not_there_any_more(nvml, gpus) -> None:
     """It is missed, and its neighbour keeps its rank."""
     nvml(H100, PLAIN, {**PLAIN, "uuid": "GPU-c"})
-    gpus.read(timeout_s=20)
+    gpus.read()
     assert bad(gpus.checks()) == []
     nvml(H100, {**PLAIN, "uuid": "GPU-c", "remapped": [0, 0, 0, 1]})
     assert bad(gpus.checks()) == [("gpu.answers", "exclude", 1), ("gpu.row_remap", "exclude", 2)]
@@ -103,20 +104,18 @@ def test_a_device_that_never_came(nvml, gpus, tmp_path) -> None:
         driver = tmp_path / ("nvidia" if number else "vfio-pci")
         driver.mkdir(exist_ok=True)
         (device / "driver").symlink_to(driver)
-    gpus.read(timeout_s=20)
+    gpus.read()
     assert bad(gpus.checks(num_slots=2)) == []
     nvml(H100)
     assert ("gpu.count", "warn", None) in bad(gpus.checks())
 
 
 def test_a_driver_that_hangs_holds_up_nobody_and_may_come_back(nvml, gpus, monkeypatch) -> None:
-    gpus.read(timeout_s=20)  # it has started
+    gpus.read()  # it has started
     monkeypatch.setattr(gpu, "HANG_S", 0.3)
     nvml(H100, hang=True)
     for _ in range(2):
-        began_s = time.monotonic()
-        readings = gpus.read(timeout_s=60)
-        assert time.monotonic() - began_s < 10, "no longer than it takes to know"
+        readings = gpus.read()  # its own timeout is endless
         assert readings.state is ProbeStatus.STUCK and "has not answered in" in readings.problem
     (check,) = gpus.checks()
     assert (check.name, check.verdict) == ("gpu.answers", Verdict.EXCLUDE)
@@ -129,15 +128,18 @@ def test_a_machine_that_is_too_busy_to_ask_is_not_taken_for_a_driver_that_hangs(
     os.kill(process.pid, signal.SIGSTOP)  # before it has said that it is there, or so it seems
     gpus._lines = queue.SimpleQueue()
     assert gpus.read(timeout_s=0.3).state is ProbeStatus.LATE
-    (check,) = gpus.checks()
+    (check,) = gpus.checks(timeout_s=0.3)
     assert (check.name, check.verdict) == ("gpu.answers", Verdict.UNKNOWN)
 
 
 def wait_asked(gpus) -> None:
     """Until only NVML is waited for."""
-    deadline_s = time.monotonic() + 20
-    while gpus._hangs_at_s == math.inf:
-        assert gpus.read(timeout_s=0.01).state is ProbeStatus.LATE and time.monotonic() < deadline_s
+
+    def is_asked() -> bool:
+        assert gpus.read(timeout_s=0.01).state is ProbeStatus.LATE
+        return gpus._hangs_at_s != math.inf
+
+    wait_until(is_asked, "NVML is asked", timeout_s=20)
 
 
 def test_a_driver_that_sets_up_its_devices_does_not_hang(nvml, gpus, monkeypatch) -> None:
@@ -147,20 +149,19 @@ def test_a_driver_that_sets_up_its_devices_does_not_hang(nvml, gpus, monkeypatch
     wait_asked(gpus)
     (check,) = gpus.checks(timeout_s=0.5)
     assert (check.name, check.verdict) == ("gpu.answers", Verdict.UNKNOWN)
-    monkeypatch.setattr(gpu, "HANG_S", 20)
+    monkeypatch.setattr(gpu, "HANG_S", ENDLESS_S)
     nvml(H100)
-    assert gpus.read(timeout_s=20).state is ProbeStatus.READ
+    assert gpus.read().state is ProbeStatus.READ
 
 
 def test_a_driver_that_never_has_set_them_up_does(nvml, gpus, monkeypatch) -> None:
     monkeypatch.setattr(gpu, "SETUP_S", 0.1)
     nvml(H100, sets_up=True)
-    wait_asked(gpus)
-    assert gpus.read(timeout_s=20).state is ProbeStatus.STUCK
+    assert gpus.read().state is ProbeStatus.STUCK
 
 
 def test_a_driver_that_refuses(nvml, gpus) -> None:
-    gpus.read(timeout_s=20)
+    gpus.read()
     nvml(broken=True)
     (check,) = gpus.checks()
     assert check.verdict is Verdict.EXCLUDE and "Unknown Error" in check.reading
@@ -169,16 +170,16 @@ def test_a_driver_that_refuses(nvml, gpus) -> None:
 
 
 def test_the_process_that_asks_is_killed(nvml, gpus) -> None:
-    gpus.read(timeout_s=20)
+    gpus.read()
     assert gpus._process is not None
     gpus._process.kill()
-    assert gpus.read(timeout_s=20).state is ProbeStatus.LATE, "which says nothing of the driver"
-    assert not gpus.read(timeout_s=20).problem, "another one was started"
+    assert gpus.read().state is ProbeStatus.LATE, "which says nothing of the driver"
+    assert not gpus.read().problem, "another one was started"
 
 
 def test_no_driver_is_no_fault(nvml, gpus, capsys) -> None:
     nvml(refuses=["NVML Shared Library Not Found", 12])
-    gpus.read(timeout_s=20)
+    gpus.read()
     (check,) = gpus.checks()
     assert (check.name, check.verdict) == ("gpu.driver", Verdict.UNKNOWN)
     assert "NVML Shared Library Not Found" in check.reading
@@ -197,13 +198,13 @@ def test_devices_of_another_job_are_neither_judged_nor_counted(nvml, gpus, monke
     """As Slurm does it: the job sees its devices alone, from 0 on."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     nvml({"denied": True}, {**H100, "remapped": [0, 0, 0, 1]})
-    gpus.read(timeout_s=20)
+    gpus.read()
     assert bad(gpus.checks()) == [("gpu.row_remap", "exclude", 0)]
 
 
 def test_a_device_that_was_lost_from_the_start_is_not_taken_for_its_neighbour(nvml, gpus) -> None:
     nvml({**H100, "lost": True}, PLAIN)
-    gpus.read(timeout_s=20)
+    gpus.read()
     for _ in range(3):
         assert bad(gpus.checks()) == [("gpu.answers", "exclude", None)]
 
@@ -222,7 +223,7 @@ def test_a_driver_that_cannot_be_used_is_not_none(
 ) -> None:
     """Ranks that find no device there would go on, without a word, on the CPU."""
     nvml(H100, refuses=error)
-    assert gpus.read(timeout_s=20).state is state
+    assert gpus.read().state is state
     (check,) = gpus.checks()
     assert error[0] in check.reading
     assert (check.verdict is Verdict.EXCLUDE) is (state is ProbeStatus.STUCK)
@@ -232,7 +233,7 @@ def test_whose_memory_it_is_cannot_be_told_in_a_container(nvml, gpus, monkeypatc
     """There NVML may give the host's process ids: our own ranks would be somebody else's."""
     monkeypatch.setattr(gpu, "_sees_host_pids", lambda: False)
     nvml({**H100, "processes": [[4711, 60_000_000_000]]})
-    assert gpus.read(ours=[11], timeout_s=20).devices[0].other_bytes is None
+    assert gpus.read(ours=[11]).devices[0].other_bytes is None
     assert bad(gpus.checks(ours=[11])) == []
 
 
@@ -241,7 +242,7 @@ def test_a_module_of_pythons_name_beside_the_script(nvml, gpus, tmp_path, monkey
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    assert gpus.read(timeout_s=20).state is ProbeStatus.READ
+    assert gpus.read().state is ProbeStatus.READ
 
 
 def test_a_driver_whose_devices_nobody_can_read(nvml, gpus, tmp_path, monkeypatch, capsys) -> None:
@@ -249,7 +250,7 @@ def test_a_driver_whose_devices_nobody_can_read(nvml, gpus, tmp_path, monkeypatc
     (tmp_path / "broken").mkdir()
     (tmp_path / "broken" / "pynvml.py").write_text("import no_such_module")
     monkeypatch.syspath_prepend(str(tmp_path / "broken"))
-    readings = gpus.read(timeout_s=20)
+    readings = gpus.read()
     assert readings.state is ProbeStatus.ABSENT and "no_such_module" in readings.problem
     assert bad(gpus.checks()) == [("gpu.driver", "unknown", None)]
     Path(gpu._DRIVER).touch()

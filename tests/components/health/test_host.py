@@ -110,7 +110,7 @@ def test_the_kernel_tells_whom_it_killed_for_memory() -> None:
         eater.stdin.write(b"\n")
         eater.stdin.close()
         try:
-            assert eater.wait(30) == -9
+            assert wait_until(eater.poll, "the kernel kills it") == -9
         finally:
             eater.kill()
             eater.wait()

@@ -46,7 +46,7 @@ class FailoverInputs(Health):
 @pytest.fixture
 def health(nvml):
     found = FailoverInputs()
-    found._gpus.read(timeout_s=20)  # it has started
+    found._gpus.read()  # it has started
     yield found
     found.stop()
 

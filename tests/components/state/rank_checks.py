@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import resource
-from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -28,7 +27,7 @@ from resilient.state.snapshot import StateSnapshot
 from resilient.state.transfer import Link, copy_parts
 from resilient.torch_private import gloo
 from tests.components.state.passes import Passes
-from tests.support.waiting import wait_until
+from tests.support.waiting import ENDLESS_S, wait_at_gate
 
 DTYPES = [
     torch.float32,
@@ -351,12 +350,10 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
     assert passes.num_allocated == pytest.approx(2 * (rank == 2), abs=0.03)  # and the metadata
 
 
-_wait = partial(wait_until, timeout_s=20)
-
-
 def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     """Rank 1 stops in the middle of leaving its generators, twice at once: one goes on when all
     but them is written, the other when the checkpoint is published and what was left is removed."""
+    checkpoint_writer.STALE_TIMEOUT_S = checkpoint_writer.RANKS_TIMEOUT_S = ENDLESS_S
     notes: list[str] = []
     target = directory / "checkpoints"
     final = target / "step-00000002"
@@ -370,10 +367,12 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
         if place == own:
             began.append(place)
             if len(began) == 1:
-                _wait(lambda: list(target.glob(".pending-*/.metadata")), "rank 0 writes its part")
+                wait_at_gate(
+                    lambda: list(target.glob(".pending-*/.metadata"))
+                )  # rank 0 writes its part
                 assert not final.exists(), "published without rank 1"
             else:
-                _wait(lambda: final.exists() and not own.exists(), "rank 0 publishes")
+                wait_at_gate(lambda: final.exists() and not own.exists())  # rank 0 publishes
         in_place(source, place)
 
     os.replace = late
@@ -382,7 +381,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     objects["optimizer"].zero_grad()
     mine = protected.rank_state.by_step[2]
     protected.persist(2, str(target))
-    _wait(lambda: rank != 1 or began, "the thread that writes begins")
+    wait_at_gate(lambda: rank != 1 or began)  # the thread that writes begins
     protected.state_copies()
     everyones: list[Any] = [None] * world_size
     dist.all_gather_object(everyones, (mine, notes))

@@ -41,6 +41,8 @@ from resilient.state.snapshot import SECTIONS, StateSnapshot
 from resilient.stderr import say
 from tests.components.state.rank_checks import _bits, _odd_tensors
 from tests.components.state.writing import scan, writer_of
+from tests.support.seeds import SEED
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[3]
 
@@ -360,7 +362,9 @@ UNPICKLES_OWN_DATA = {
 def test_nothing_in_the_product_unpickles_files():
     """A name is enough to fail, called or not: it could be called under another name."""
     for directory in ("resilient", "launcher"):
-        for path in sorted((ROOT / directory).rglob("*.py")):
+        paths = sorted((ROOT / directory).rglob("*.py"))
+        assert paths
+        for path in paths:
             name, nodes = str(path.relative_to(ROOT)), ast.walk(ast.parse(path.read_text()))
             found = [f"{node.lineno}: {what}" for node in nodes if (what := _unpickles(node))]
             assert len(found) == UNPICKLES_OWN_DATA.get(name, 0), (name, found)
@@ -415,8 +419,8 @@ if start == 0:  # the zygote of the test: forks a writer for each line it is sen
         start = int(line)
         pid = os.fork()
         if pid == 0:
+            os.write(1, b"%d\\n" % os.getpid())
             break
-        os.write(1, b"%d\\n" % pid)  # in one piece, since the writer writes there, too
         os.waitpid(pid, 0)
         os.write(1, b"gone\\n")
     else:
@@ -433,8 +437,10 @@ for step in range(start, start + 10_000):
 
 
 def _line(stream, timeout_s: float = 60) -> str:
-    ready, _, _ = select.select([stream], [], [], timeout_s)
-    assert ready, f"the writer said nothing for {timeout_s} s"
+    def is_readable() -> bool:
+        return bool(select.select([stream], [], [], 0)[0])
+
+    wait_until(is_readable, "a line of the writer", timeout_s=timeout_s, wakes=stream)
     data = b""
     while not data.endswith(b"\n"):
         byte = os.read(stream.fileno(), 1)
@@ -446,7 +452,7 @@ def _line(stream, timeout_s: float = 60) -> str:
 @pytest.mark.slow
 def test_killed_at_any_time_one_is_always_whole(tmp_path):
     """Each writer is killed at a random time: the newest ever announced, or newer, loads."""
-    dice = random.Random(1)
+    dice = random.Random(SEED)
     process = subprocess.Popen(
         [sys.executable, "-c", WRITER, str(tmp_path), "0"],
         stdin=subprocess.PIPE,
@@ -482,7 +488,7 @@ def test_killed_at_any_time_one_is_always_whole(tmp_path):
             assert len([n for n in os.listdir(tmp_path) if n.startswith("step-")]) <= 3
     finally:
         process.stdin.close()
-        process.wait(30)
+        wait_until(lambda: process.poll() is not None, "the end of the writers")
         process.stdout.close()
     assert unfinished > num_kills // 5, "the kills came between two checkpoints, not inside one"
 
@@ -687,11 +693,12 @@ def test_a_rank_that_died_is_no_news_when_a_newer_one_is_there(tmp_path):
 def test_two_writers_of_one_step(tmp_path, monkeypatch):
     """The second publishes first; the first finds it, and its own goes."""
     checkpoint_writer.write_record(tmp_path, 10, 0, b"mine")
-    both = threading.Barrier(2)
+    arrived = []
     publish = checkpoint_writer._publish
 
     def together(pending, final, **options):
-        both.wait(30)
+        arrived.append(pending)
+        wait_until(lambda: len(arrived) == 2, "both writers are there")
         publish(pending, final, **options)
 
     monkeypatch.setattr(checkpoint_writer, "_publish", together)

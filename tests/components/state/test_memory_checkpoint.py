@@ -229,11 +229,11 @@ class Ring:
             memory.enter(self.generation)
         self.ranks = [MemoryCheckpoints(self.memories[node], 2, print) for node in nodes]
         places = [(node, shard) for shard, node in enumerate(nodes)]
-        gathered, barrier = [], threading.Barrier(len(nodes))
+        gathered = []
 
         def gather(data: bytes) -> list[bytes]:
             gathered.append(data)
-            barrier.wait(30)
+            wait_until(lambda: len(gathered) == len(nodes), "all ranks gather")
             return gathered
 
         for number, rank in enumerate(self.ranks):

@@ -163,6 +163,7 @@ def test_what_is_held_is_what_was_committed(name, num_before):
     the script has written to it, and then offers the memory checkpoint."""
     moments = list(Script(Protected(), name).moments())
     expected = Script(Protected(), name).train(num_before + 3).state()
+    assert moments
     for moment in moments:
         memory = NodeMemory.create()
         protected = Protected(memory_checkpoints=MemoryCheckpoints(memory, 1, print))

@@ -625,7 +625,9 @@ def test_disabled_scaler():
     run.optimizer.step()
     protected.commit(1)
     protected.state_copies()
-    Run(protected, build, ResumePoint.in_memory(1, (0,)))
+    trained = run.model.weight.detach().clone()
+    again = Run(protected, build, ResumePoint.in_memory(1, (0,)))
+    assert torch.equal(again.model.weight, trained) and not again.objects["scaler"].is_enabled()
 
 
 def test_tied_weights_and_a_module_given_twice():

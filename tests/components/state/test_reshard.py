@@ -34,6 +34,7 @@ from resilient.state.sharding import exchange, layouts_of, make_states
 from resilient.state.snapshot import local_of
 from resilient.state.transfer import Link
 from tests.components.worker.ranks import run_ranks
+from tests.support.waiting import ENDLESS_S
 
 # ---------------------------------------------------------------- two generations in one process
 
@@ -52,7 +53,7 @@ def join(directory: Path, name: str, members: Sequence[int], process: int) -> in
         store=dist.FileStore(str(directory / name), len(members)),
         rank=members.index(process),
         world_size=len(members),
-        timeout=timedelta(seconds=30),
+        timeout=timedelta(seconds=ENDLESS_S),  # `run_ranks` keeps the limit
     )
     return members.index(process)
 

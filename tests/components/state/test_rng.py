@@ -12,6 +12,7 @@ from resilient.errors import CheckpointCorrupt
 from resilient.state.encoding import encode
 from resilient.state.rng import Generators, RandomState, seed_all
 from tests.components.worker.harness import run_alone
+from tests.support.seeds import SEED
 
 
 def draws():
@@ -74,7 +75,7 @@ def test_every_draw_is_seen(draw):
 
 
 def test_many_draws_against_reading_anew():
-    state, dice = RandomState(), random.Random(1)
+    state, dice = RandomState(), random.Random(SEED)
     kinds = [
         lambda: None,
         random.random,

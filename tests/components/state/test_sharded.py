@@ -159,7 +159,7 @@ def test_optimizer_state_that_is_a_number_follows_its_parameter(
     if disk:  # FSDP2: each rank has written its part of each tensor
         name, exported = read_module(tmp_path / "disk" / "step-00000006")
         assert name == "model" and list(exported) == list(net().state_dict())
-        assert all(map(torch.equal, exported.values(), mine))
+        assert len(exported) == len(mine) and all(map(torch.equal, exported.values(), mine))
 
 
 def save_with_a_buffer_of_each_rank(rank: int, disk: str) -> None:

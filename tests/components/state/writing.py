@@ -15,6 +15,7 @@ from resilient.state.checkpoint_files import step_dir, steps_in
 from resilient.state.checkpoint_reader import problem_of
 from resilient.state.memory_checkpoint import MemoryCheckpoints
 from resilient.state.writer_process import SlotWriter
+from tests.support.waiting import wait_until
 
 
 class Found(NamedTuple):
@@ -45,8 +46,7 @@ def writer_of(
             checkpoints._wait_copied()
         finally:
             ours.shutdown(socket.SHUT_WR)
-            thread.join(60)
-        assert not thread.is_alive()
+            wait_until(lambda: not thread.is_alive(), "the writer ends", timeout_s=60)
         theirs.shutdown(socket.SHUT_WR)
         while line := ours.recv(4096):
             note(line.decode())

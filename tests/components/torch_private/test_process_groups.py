@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from resilient.torch_private import process_groups as groups
+from tests.support.waiting import wait_until
 
 
 def test_groups_are_listed_and_forgotten(default_group: None) -> None:
@@ -77,8 +78,7 @@ def test_single_messages(two_ranks: list[Any]) -> None:
     ]
     for thread in threads:
         thread.start()
-    for thread in threads:
-        thread.join(10)
+    wait_until(lambda: not any(its.is_alive() for its in threads), "both return", timeout_s=10)
     assert len(works) == 2 and not any(map(groups.is_single_message, works))
     for work in works:
         work.wait()

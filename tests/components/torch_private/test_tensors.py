@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 import warnings
 from pathlib import Path
@@ -12,6 +11,7 @@ import torch
 from torch import nn
 
 from resilient.torch_private import tensors
+from tests.support import commands
 
 
 def test_each_write_raises_the_version() -> None:
@@ -148,7 +148,7 @@ assert not torch.are_deterministic_algorithms_enabled()
 assert torch.utils.deterministic.fill_uninitialized_memory
 assert "torch._inductor" not in sys.modules
 """
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+    commands.run([sys.executable, "-c", code], check=True, timeout_s=60)
 
 
 def test_an_assertion_on_the_device() -> None:

@@ -26,7 +26,7 @@ from resilient.data.workers import MAX_DEATHS, Loading, LoadRequest
 from resilient.errors import ConfigError, Interrupted
 from resilient.torch_private.data_loader import data_workers
 from tests.components.worker.loaders import Hooks, hand_over, joined, make_loader, steps_of
-from tests.support import waiting
+from tests.support import commands, waiting
 
 ROOT = Path(__file__).parents[3]
 
@@ -504,12 +504,12 @@ def test_no_descriptors_threads_or_processes_are_left_behind():
 def test_data_workers_die_with_their_rank():
     script = textwrap.dedent(
         """
-        import time
+        import signal
         from tests.components.worker.loaders import make_loader
         loader = make_loader(range(64), 8, num_workers=2, persistent_workers=True)
         next(iter(loader))
         print(*(its.pid for its in loader.source._workers._stream._workers), flush=True)
-        time.sleep(60)
+        signal.pause()
         """
     )
     with subprocess.Popen(
@@ -564,11 +564,11 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
         print(*(its.pid for its in loader.source._workers._stream._workers), flush=True)
         """
     )
-    done = subprocess.run(
+    done = commands.run(
         [sys.executable, "-c", script],
         capture_output=True,
         text=True,
-        timeout=110,
+        timeout_s=110,
         check=False,
         cwd=ROOT,
     )

@@ -18,6 +18,7 @@ from resilient.errors import ConfigError
 from resilient.ipc.injections import KINDS, POINTS, RAISING, Injection, parse
 from resilient.ipc.page import Page
 from resilient.training.injector import InjectedError, Injector
+from tests.support import commands
 from tests.support.waiting import wait_until
 
 
@@ -108,7 +109,7 @@ def test_a_slow_process_stays_slow() -> None:
     ],
 )
 def test_what_a_process_comes_to(text: str, status: int) -> None:
-    assert start(text).wait(60) == status
+    assert exit_code_of(start(text)) == status
 
 
 def test_a_stopped_process_can_go_on() -> None:
@@ -116,7 +117,7 @@ def test_a_stopped_process_can_go_on() -> None:
     pid, state = os.waitpid(process.pid, os.WUNTRACED)
     assert pid == process.pid and os.WIFSTOPPED(state)
     process.send_signal(signal.SIGCONT)
-    assert process.wait(60) == 7
+    assert exit_code_of(process) == 7
 
 
 def test_other_threads_run_during_a_hang_in_python(tmp_path: Path) -> None:
@@ -133,8 +134,13 @@ def test_other_threads_run_during_a_hang_in_python(tmp_path: Path) -> None:
 
 def test_no_other_thread_runs_during_a_hang_that_holds_the_gil(tmp_path: Path) -> None:
     ticks = tmp_path / "ticks"
-    assert start("hang-holding-the-GIL:seconds=0.5", str(ticks)).wait(60) == 7
+    assert exit_code_of(start("hang-holding-the-GIL:seconds=0.5", str(ticks))) == 7
     assert max(after - before for before, after in pairwise(times_in(ticks))) >= 0.5
+
+
+def exit_code_of(process: subprocess.Popen[bytes]) -> int:
+    commands.communicate(process, 60)
+    return process.returncode
 
 
 def times_in(ticks: Path) -> list[float]:

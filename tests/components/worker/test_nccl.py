@@ -35,6 +35,10 @@ class Communicator:
         self.may_end.wait()
 
 
+def wait_aborted() -> None:
+    wait_until(lambda: nccl.aborts.wait(0), "all aborts end", timeout_s=10)
+
+
 @pytest.fixture
 def there(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Communicator]]:
     found: list[Communicator] = []
@@ -42,7 +46,7 @@ def there(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Communicator]]:
     yield found
     for one in found:
         one.may_end.set()
-    assert nccl.aborts.wait(10)
+    wait_aborted()
 
 
 def test_each_is_aborted_once_and_none_waits_for_another(there: list[Communicator]) -> None:
@@ -52,10 +56,10 @@ def test_each_is_aborted_once_and_none_waits_for_another(there: list[Communicato
     wait_until(lambda: there[1].num_aborts, "the second one is aborted")
     assert not nccl.aborts.wait(0)
     there[0].may_end.set()
-    assert nccl.aborts.wait(10)
+    wait_aborted()
     assert [one.num_aborts for one in there] == [1, 1]
     nccl.aborts.begin()  # those of the next generation, which are others
-    assert nccl.aborts.wait(10)
+    wait_aborted()
     assert [one.num_aborts for one in there] == [2, 2]
 
 
@@ -80,6 +84,7 @@ def test_leaving_waits_for_an_abort_only_so_long(
     with pytest.raises(DeviceFault, match="could not be aborted"):
         groups.leave()
     there[0].may_end.set()
+    wait_aborted()
     groups.leave()
     assert not torch.distributed.is_initialized()
 
@@ -219,7 +224,7 @@ blocked = Blocked()
 state_copies = Protected.state_copies
 
 def held(self):
-    assert blocked.aborted.wait(20), "nobody aborts"
+    blocked.aborted.wait()
     return state_copies(self)
 
 @resilient.train

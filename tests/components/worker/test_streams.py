@@ -6,7 +6,6 @@ import dataclasses
 import gc
 import random
 import signal
-import subprocess
 import sys
 import textwrap
 from collections import Counter, UserDict
@@ -38,6 +37,7 @@ from tests.components.worker.sources import (
     num_items,
 )
 from tests.components.worker.test_data import PATIENT, ROOT, is_running, wait_until
+from tests.support import commands
 from tests.support.forms import slow
 
 torch.set_num_threads(1)
@@ -610,9 +610,9 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
         next(iter(loader))
         """
     )
-    done = subprocess.run(
+    done = commands.run(
         [sys.executable, "-W", "ignore", "-c", script],
-        capture_output=True, text=True, timeout=110, check=False, cwd=ROOT,
+        capture_output=True, text=True, timeout_s=110, check=False, cwd=ROOT,
     )  # fmt: skip
     assert done.returncode == 0 and done.stderr == "", done.stderr
 

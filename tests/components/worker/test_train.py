@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
@@ -14,7 +13,9 @@ from resilient.control import events as ev
 from resilient.control.model import StateCopy
 from resilient.ipc import startup, wire
 from tests.components.worker.harness import Agent, Worker, memory, run_alone
+from tests.support import commands
 from tests.support.forms import slow
+from tests.support.references import References
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
 
@@ -27,10 +28,15 @@ def lines(directory: Path, name: str) -> list[list[str]]:
     return [line.split() for line in path.read_text().splitlines()] if path.exists() else []
 
 
-@pytest.fixture(scope="session")
-def unbroken(tmp_path_factory: pytest.TempPathFactory, warm: WarmServer) -> str:
+@pytest.fixture
+def unbroken(references: References, warm: WarmServer) -> str:
     """Digest of the final parameters of a run in which nothing happens."""
-    directory = tmp_path_factory.mktemp("unbroken")
+    finals = lines(references(TOY, lambda directory: run_unbroken(directory, warm)), "final")
+    assert len(finals) == 4 and len({final[2] for final in finals}) == 1
+    return finals[0][2]
+
+
+def run_unbroken(directory: Path, warm: WarmServer) -> None:
     with Agent(directory, warm) as agent:
         workers = agent.launch(TOY, 4, OUT=str(directory))
         agent.start(0, workers)
@@ -49,9 +55,6 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory, warm: WarmServer) -> str:
             ]
             assert worker.of(ev.WorkerStepped)[0].step == 1
         agent.close()
-    finals = lines(directory, "final")
-    assert len(finals) == 4 and len({final[2] for final in finals}) == 1
-    return finals[0][2]
 
 
 def finish(
@@ -246,12 +249,13 @@ ABORTED_WHILE_CONNECTING = """
 import socket, sys
 import resilient
 from resilient.devices import groups
+from tests.support.waiting import ENDLESS_S
 
 def connect(host, port, check):
     client = sys._getframe(1).f_locals["self"]._client
     with socket.create_connection((host, port)) as connection:
         print("connecting", flush=True)
-        client.wait_abort(0, 60)
+        client.wait_abort(0, ENDLESS_S)
         assert connection.recv(1) == b""
         print("rounds:", client._num_rounds, flush=True)
     check()
@@ -370,9 +374,7 @@ def wait_connected(agent: Agent, ranks: list[Worker]) -> None:
 
 
 @pytest.mark.slow
-def test_nothing_grows_over_many_generations(
-    tmp_path: Path, warm: WarmServer, unbroken: str
-) -> None:
+def test_nothing_grows_over_many_generations(tmp_path: Path, warm: WarmServer) -> None:
     num_generations = 100
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), STEPS="100000", **agent.checkpoints(1000))
@@ -418,4 +420,4 @@ def test_without_any_launcher_one_rank_trains(tmp_path: Path, warm: WarmServer) 
 
 def test_importing_the_package_does_not_import_torch() -> None:
     code = "import sys, resilient; sys.exit('torch' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 0
+    assert commands.run([sys.executable, "-c", code], timeout_s=60).returncode == 0

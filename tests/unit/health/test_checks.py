@@ -22,7 +22,7 @@ def test_recorded_readings_of_hosts(case: dict) -> None:
     before = msgspec.convert(case["before"], Host) if "before" in case else None
     checks = judge(msgspec.convert(case["now"], Host), before)
     found = {check.name: check.verdict.value for check in checks}
-    assert len(found) == len(checks)
+    assert len(found) == len(checks) > 0
     quiet = {"ok", "unknown"} if case["expect"] else {"ok"}
     for name, verdict in found.items():
         if name in case["expect"]:

@@ -32,7 +32,7 @@ def test_recorded_readings_of_gpus(case: dict) -> None:
     before = msgspec.convert(case["before"], Device) if "before" in case else None
     checks = judge(since(msgspec.convert(case["now"], Device), before), slot=3)
     found = {check.name: check.verdict.value for check in checks}
-    assert len(found) == len(checks) and all(check.slot == 3 for check in checks)
+    assert len(found) == len(checks) > 0 and all(check.slot == 3 for check in checks)
     assert case["expect"].items() <= found.items(), found
     assert {verdict for name, verdict in found.items() if name not in case["expect"]} <= {"ok"}
     for check in checks:

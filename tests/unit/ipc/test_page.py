@@ -13,7 +13,9 @@ import pytest
 
 from resilient.ipc import page as pages
 from resilient.ipc.page import Activity, Page, StepTimes
+from tests.support.clock import Deadline
 from tests.support.forms import slow
+from tests.support.seeds import SEED
 
 
 @pytest.fixture
@@ -52,9 +54,9 @@ def kill_a_writer(page: Page, size: int, every: int, rng: random.Random) -> int:
         finally:
             os._exit(1)
     wanted = 2 + rng.randrange(7)
-    deadline_s = time.monotonic() + 20
+    deadline = Deadline(20)
     while page.read().step < wanted:
-        assert time.monotonic() < deadline_s, f"the writer got to {page.read().step} of {wanted}"
+        assert not deadline.has_passed(), f"the writer got to {page.read().step} of {wanted}"
         time.sleep(0.0002)
     time.sleep(rng.uniform(0, 0.002))  # any moment will do
     os.kill(pid, signal.SIGKILL)
@@ -72,9 +74,12 @@ def records_of(page: Page) -> list[list[int]]:
 def test_a_writer_that_is_killed_at_any_moment_leaves_its_last_two_steps(
     size: int, every: int
 ) -> None:
-    rng = random.Random(size + every)
-    torn = 0
-    for _ in range(15):
+    rng = random.Random(SEED + size + every)
+    num_kills, torn, deadline = 0, 0, Deadline(30)
+    # The scheduler decides where a kill falls, so go on until some have fallen into a write.
+    while num_kills < 15 or (size > 100_000 and every == 1 and torn <= 2):
+        assert num_kills < 15 or not deadline.has_passed(), "too few kills fell into a write"
+        num_kills += 1
         page = Page.create("victim")
         try:
             step = kill_a_writer(page, size, every, rng)
@@ -92,8 +97,6 @@ def test_a_writer_that_is_killed_at_any_moment_leaves_its_last_two_steps(
             )
         finally:
             page.close()
-    if size > 100_000 and every == 1:
-        assert torn > 2, "too few kills fell into a write: this test shows nothing"
 
 
 def test_the_times_of_the_newest_steps_can_be_read(page: Page) -> None:

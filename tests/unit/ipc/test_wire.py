@@ -101,7 +101,7 @@ def test_an_agents_message_comes_back_as_it_was(message: wire.Message) -> None:
 
 
 @pytest.mark.security
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(st.binary(max_size=200), st.integers(0, len(FROM_WORKER) - 1), st.data())
 def test_no_bytes_raise_anything_but_a_wire_error(
     noise: bytes, index: int, data: st.DataObject

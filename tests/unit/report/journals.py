@@ -17,6 +17,7 @@ from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import Config, ErrorInfo, Phase, StateCopy, Worker
 from resilient.control.state import JobState
 from resilient.report.journal import VERSION, Header, Record
+from tests.support import commands
 
 NODE = "a"
 ROOT = Path(__file__).resolve().parents[3]
@@ -32,12 +33,12 @@ def code_without_a_reader(arguments: Sequence[str]) -> int:
     read_end, write_end = os.pipe()
     os.close(read_end)
     try:
-        done = subprocess.run(
+        done = commands.run(
             [sys.executable, "-m", "resilient.cli", *arguments],
             env={**os.environ, "PYTHONPATH": str(ROOT)},
             stdout=write_end,
             stderr=subprocess.PIPE,
-            timeout=60,
+            timeout_s=60,
         )
     finally:
         os.close(write_end)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from resilient.report.journal import find_journal
+from tests.support import commands
 
 ROOT = Path(__file__).resolve().parents[3]
 TRAIN = ROOT / "tests" / "jobs" / "recovery" / "train_script.py"
@@ -31,13 +32,13 @@ def run_job(directory: Path) -> Path:
     command += [f"--log-dir={directory / 'logs'}", "--inject=kill:rank=1,step=5"]
     command += [str(TRAIN), "--out", str(directory), "--steps=12"]
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'launcher'}"}
-    done = subprocess.run(
+    done = commands.run(
         command,
         env={**environment, "OMP_NUM_THREADS": "1"},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=JOB_TIMEOUT_S,
+        timeout_s=JOB_TIMEOUT_S,
     )
     assert done.returncode == 0, done.stderr
     return Path(find_journal(str(directory / "logs")))

@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import socket
-import subprocess
 import sys
 import threading
 import time
@@ -22,6 +21,8 @@ from resilient.cli import main
 from resilient.control.model import Config
 from resilient.report import cli
 from resilient.report.journal import find_journal
+from tests.support import commands
+from tests.support.waiting import ENDLESS_S, wait_until
 from tests.unit.report.journals import HEADER, Job, code_without_a_reader, line
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -139,6 +140,11 @@ def test_status_takes_no_job_of_another_user(
     assert "you have started no job" in capsys.readouterr().err
 
 
+@pytest.fixture(autouse=True)
+def patient_status(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cli, "STATUS_TIMEOUT_S", ENDLESS_S)
+
+
 @contextmanager
 def agent(run_dir: Path, answer: bytes, pause_s: float = 0) -> Iterator[None]:
     """Answers one question; if there is a pause, byte by byte until nobody listens."""
@@ -159,7 +165,7 @@ def agent(run_dir: Path, answer: bytes, pause_s: float = 0) -> Iterator[None]:
         thread = threading.Thread(target=run, daemon=True)
         thread.start()
         yield
-        thread.join(timeout=10)
+        wait_until(lambda: not thread.is_alive(), "the agent has answered", timeout_s=10)
 
 
 def test_status_asks_the_agent(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -194,7 +200,8 @@ def test_status_of_an_agent_that_answers_nonsense(
     answer: bytes,
     pause_s: float,
 ) -> None:
-    monkeypatch.setattr(cli, "STATUS_TIMEOUT_S", 0.5)
+    if pause_s:
+        monkeypatch.setattr(cli, "STATUS_TIMEOUT_S", 0.5)
     with agent(run_dir, answer, pause_s):
         assert main(["status", str(run_dir)]) == 0
     assert capsys.readouterr().out.startswith("no agent answers")
@@ -211,4 +218,4 @@ def test_it_starts_at_once() -> None:
     """Looking at a job must not wait for torch."""
     code = "import resilient.cli, sys; sys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    assert subprocess.run([sys.executable, "-c", code], env=environment, timeout=60).returncode == 0
+    assert commands.run([sys.executable, "-c", code], env=environment, timeout_s=60).returncode == 0

@@ -170,7 +170,7 @@ def test_each_element_once_whatever_the_grids(
     piece_bytes: int, few: int, num_examples: int
 ) -> None:
     @given(cases())
-    @settings(max_examples=num_examples, deadline=None)
+    @settings(max_examples=num_examples)
     def run(case) -> None:
         check(*case)
 
@@ -321,8 +321,8 @@ def test_metadata_of_more_elements_than_fit_in_32_bits() -> None:
         boxes = [t.box for t in plan.receives] + [copy.box for copy in plan.copies]
         (wanted,) = (new["w"].grid.box(cell) for cell in new["w"].grid.holders.cells_of(rank))
         assert sum(map(size_of, boxes)) == size_of(wanted)
-    pieces = reshard_plan.cut(((0, 1 << 8), (0, 1 << 14)), 1 << 20)
-    assert all(size_of(piece) <= 1 << 20 for piece in pieces)
+    pieces = list(reshard_plan.cut(((0, 1 << 8), (0, 1 << 14)), 1 << 20))
+    assert sum(map(size_of, pieces)) == 1 << 22 and max(map(size_of, pieces)) <= 1 << 20
 
 
 # ---------------------------------------------------------------- parts
