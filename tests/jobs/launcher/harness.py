@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import signal
 import socket
 from collections.abc import Callable
@@ -117,10 +118,14 @@ class Run:
 
     def ask_status(self) -> dict[str, Any]:
         with socket.socket(socket.AF_UNIX) as client:
-            client.settimeout(10)
             directory_fd = os.open(self.logs, os.O_PATH)
             client.connect(f"/proc/self/fd/{directory_fd}/status.sock")
             os.close(directory_fd)
+
+            def has_answered() -> object:
+                return select.select([client], [], [], 0)[0]
+
+            wait_until(has_answered, "the agent answers", timeout_s=10, wakes=client)
             answer: dict[str, Any] = json.loads(client.makefile().read())
             return answer
 
