@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -17,6 +17,7 @@ from tests.support.waiting import wait_at_most
 from tests.support.warm import WarmServer
 
 _MAINS = {"resilient_run": "resilient_run.cli:main"}
+_COMPARE = command.Checkup._compare
 
 
 class Verdict(NamedTuple):
@@ -25,6 +26,10 @@ class Verdict(NamedTuple):
     code: int
     rows: dict[str, str]
     text: str
+
+
+def _row_of(title: str) -> str:
+    return " ".join(title.split()[:2])
 
 
 @pytest.fixture(name="check")
@@ -44,16 +49,25 @@ def check_fixture(
             pid = warm.fork(
                 function, [arguments], [file.fileno()] * 2, directory, {VARIABLE: trial}
             )
-        if not wait_at_most(timeout_s, lambda: warm.status_of(pid) is not None):
+        if not wait_at_most(timeout_s, lambda: warm.status_of(pid) is not None, warm):
             os.killpg(pid, signal.SIGKILL)
         return warm.status_of(pid)
 
-    def check(*arguments: object) -> Verdict:
+    def check(*arguments: object, only: Collection[str] | None = None) -> Verdict:
+        """Check a script. `only` has the rows whose runs follow the two runs without a fault."""
+
+        def compare(checkup: command.Checkup, title: str, *more: Any) -> None:
+            if only is None or _row_of(title) in only:
+                _COMPARE(checkup, title, *more)
+
+        monkeypatch.setattr(command.Checkup, "_compare", compare)
+        if only is not None and "one rank" not in only:
+            arguments = ("--fixed-size", *arguments)  # this row may have a reference of its own
         code = main(["check", "--timeout=100", *map(str, arguments)])
         captured = capsys.readouterr()
         assert not list(Path.cwd().iterdir())
         table = captured.out.split("\n\n")[1].splitlines()
-        rows = {" ".join(line.split()[:2]): line[30:] for line in table}
+        rows = {_row_of(line): line[30:] for line in table}
         return Verdict(code, rows, " ".join((captured.out + captured.err).split()))
 
     (tmp_path / "work").mkdir()

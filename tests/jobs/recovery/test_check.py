@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from tests.jobs.recovery.checking import check_fixture  # noqa: F401
-from tests.support.forms import slow
+from tests.support import commands
+from tests.support.forms import nightly, slow
 from tests.support.warm import ROOT
 
 SCRIPT = Path(__file__).with_name("check_script.py")
 SHORT = "--steps=12"  # the kills come at the steps 4 and 9, and a rank is lost at step 6
 TWO = "--nproc-per-node=2"
 KILLS_OF_TWO = "rank 0", "rank 1"
+BOTH_FORMS = pytest.mark.parametrize("has_all_runs", [slow(False), nightly(True)])
+"""A whole check has up to nine runs. The short form makes only those that a case is about."""
 
 
 def test_only_the_run_on_fewer_ranks_refutes_a_rate_from_the_world_size(check):
@@ -39,19 +41,18 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
         "PET_CHECKPOINT_DIR": str(work / "checkpoints"),
     }
     command = [sys.executable, "-m", "resilient.cli", "check", TWO, SCRIPT]
-    done = subprocess.run(command, env=environment, cwd=work, capture_output=True, text=True)
+    done = commands.run(command, env=environment, cwd=work, capture_output=True, text=True)
     assert done.returncode == 0 and "All runs match" in done.stdout, done.stdout + done.stderr
     assert done.stdout.count("equal bits") == 4 and "equal within rounding" in done.stdout
     assert not list(work.iterdir()) and not list(temporary.iterdir())
 
 
-@pytest.mark.slow
+@BOTH_FORMS
 @pytest.mark.parametrize(
     ("habits", "results"),
     [
-        ("timer", {"one rank": "equal within rounding"}),
         ("bfloat16", {"one rank": "equal within rounding"}),
-        ("fsdp", {"one rank": "equal within rounding"}),
+        ("fsdp timer", {"rank 0": "equal bits", "one rank": "equal within rounding"}),
         ("shuffles dropout batch-norm", {"one rank": "equal within rounding"}),
         ("sampler", {"plain torch": "equal"}),
         ("augments workers", {"plain torch": "equal rates", "one rank": "equal rates"}),
@@ -61,32 +62,35 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
         ("entropy", {"twice with": "does not repeat", "rank 0": "equal within the noise"}),
     ],
 )
-def test_honest_differences_are_accepted(check, habits, results):
-    code, rows, text = check(SHORT, SCRIPT, *habits.split())
+def test_honest_differences_are_accepted(check, habits, results, has_all_runs):
+    code, rows, text = check(SHORT, SCRIPT, *habits.split(), only=None if has_all_runs else results)
     assert code == 0, text
     assert all(rows[run].startswith(result) for run, result in results.items()), text
 
 
+@BOTH_FORMS
 @pytest.mark.parametrize(
     ("habits", "run", "result", "advice"),
     [
-        slow("unprotected-counter", "rank 0", "at step 4: optimizer.param_groups.0.lr", "State"),
-        slow("unprotected-counter entropy", "rank 2", "at step 9: optimizer.param", "State"),
-        slow("average", "objects without", "DIFFER after a fault: average", "average=average"),
-        slow("average protected", "one rank", "stats.average", "job.first_world_size"),
-        slow("launcher", "plain torch", "at step 3: the gradient of model.", "bug in resilient"),
-        slow("mean-of-all-ranks", "one rank", "at step 6: the gradient of", "must be a mean"),
-        slow("mean-of-all-ranks dropout batch-norm", "one rank", "at step 6", "must be a mean"),
-        slow("own-batches", "one rank", "at step 6: the samples, and", "Let job.loader()"),
-        slow("own-batches random-batches", "one rank", "10 samples instead of 15", "job.loader()"),
-        slow("negatives", "one rank", "FAILS", "--fixed-size"),
+        ("unprotected-counter", "rank 0", "at step 4: optimizer.param_groups.0.lr", "State"),
+        ("unprotected-counter entropy", "rank 2", "at step 9: optimizer.param", "State"),
+        ("average", "objects without", "DIFFER after a fault: average", "average=average"),
+        ("average protected", "one rank", "stats.average", "job.first_world_size"),
+        ("launcher", "plain torch", "at step 3: the gradient of model.", "bug in resilient"),
+        ("mean-of-all-ranks", "one rank", "at step 6: the gradient of", "must be a mean"),
+        ("mean-of-all-ranks dropout batch-norm", "one rank", "at step 6", "must be a mean"),
+        ("own-batches", "one rank", "at step 6: the samples, and", "Let job.loader()"),
+        ("own-batches random-batches", "one rank", "10 samples instead of 15", "job.loader()"),
+        ("negatives", "one rank", "FAILS", "--fixed-size"),
     ],
 )
-def test_wrong_scripts_are_found(check, habits, run, result, advice):
-    code, rows, text = check(SHORT, SCRIPT, *habits.split())
+def test_wrong_scripts_are_found(check, habits, run, result, advice, has_all_runs):
+    """What differs only on fewer ranks must have the right bits after a kill."""
+    kills = ("rank 0", "rank 2")[: 1 + has_all_runs] if run == "one rank" else ()
+    only = None if has_all_runs else (run, *kills)
+    code, rows, text = check(SHORT, SCRIPT, *habits.split(), only=only)
     assert code == 1 and result in rows[run] and advice in text, text
-    if run == "one rank":
-        assert rows["rank 0"] == rows["rank 2"] == "equal bits", text
+    assert all(rows[kill] == "equal bits" for kill in kills), text
 
 
 @pytest.mark.slow
