@@ -1,4 +1,4 @@
-"""A compiled model with dropout. With --kill, rank 1 dies in step 3, when the file `go` exists.
+"""A model with dropout. With --kill, rank 1 dies in step 3, when the file `go` exists.
 
 Each call of the train function notes in calls.jsonl how many graphs it has compiled.
 """
@@ -7,7 +7,6 @@ import argparse
 import json
 import os
 import signal
-import time
 from pathlib import Path
 
 import torch
@@ -17,10 +16,12 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
+from tests.support.waiting import wait_at_gate
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path)
 parser.add_argument("--kill", action="store_true")
+parser.add_argument("--compile", action="store_true")
 parser.add_argument("--habit", default="")
 args = parser.parse_args()
 args.out.mkdir(exist_ok=True)
@@ -57,7 +58,7 @@ def train(job):
         model = DDP(net)
         forward = torch.compile(model, backend=backend)
     else:
-        model = forward = DDP(torch.compile(net, backend=backend))
+        model = forward = DDP(torch.compile(net, backend=backend) if args.compile else net)
     optimizer = torch.optim.AdamW(model.parameters())
     if args.habit == "stream":
         loader = job.loader(lambda shard, num_shards, epoch: iter(data[shard::num_shards]), 4)
@@ -67,8 +68,7 @@ def train(job):
     for _ in job.epochs(1):
         for x in loader:
             if args.kill and job.step == 3 and job.rank == 1 and job.generation == 0:
-                while not (args.out / "go").exists():
-                    time.sleep(0.01)
+                wait_at_gate((args.out / "go").exists)
                 os.kill(os.getpid(), signal.SIGKILL)
             job.log(**{"rehearsed" if job.is_rehearsal else "trained": 1})
             forward(x + offset).square().mean().backward()
