@@ -18,7 +18,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from tests.support.waiting import wait_at_most
+from tests.support.waiting import wait_at_gate
 
 WIDTH, HIDDEN, BATCH_SIZE, NUM_STEPS = 12, 24, 4, 14
 
@@ -79,15 +79,15 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
     if kind.startswith("late-"):  # once the ranks without a fault have committed this step
         healthy = set(map(str, range(job.world_size))) - {rank for _, _, rank, _ in FAULTS}
         others = [ARGS.out / f"begun-{rank}" for rank in healthy]
-        wait_at_most(60, lambda: all(f"{job.step + 1}\n" in o.read_text() for o in others))
+        wait_at_gate(lambda: all(f"{job.step + 1}\n" in o.read_text() for o in others))
     if kind in ("raise", "collective"):  # once every rank has committed the step before
         begun = [ARGS.out / f"begun-{rank}" for rank in range(job.world_size)]
         line = f"{job.step}\n"
-        wait_at_most(60, lambda: all(path.exists() and line in path.read_text() for path in begun))
+        wait_at_gate(lambda: all(path.exists() and line in path.read_text() for path in begun))
     if kind.endswith("kill"):
         os.kill(os.getpid(), signal.SIGKILL)
     elif kind == "stall":  # until the generation has ended; what comes next finds that out
-        wait_at_most(60, lambda: job._call.context.client.is_aborted(job.generation))
+        wait_at_gate(lambda: job._call.context.client.is_aborted(job.generation))
         return
     elif kind == "collective":
         # A peer's collective is broken at its side: a rank that is interrupted goes the same way.

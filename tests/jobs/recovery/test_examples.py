@@ -19,9 +19,9 @@ from resilient.report.metrics import curve_of
 from tests.components.rendezvous.etcd_server import free_port
 from tests.components.worker.harness import run_alone
 from tests.gpu import emulator
-from tests.jobs.launcher.harness import Launcher
-from tests.jobs.recovery.harness import Launch
-from tests.support.forms import slow
+from tests.jobs.recovery.harness import Launch, Run
+from tests.support.commands import communicate
+from tests.support.forms import gpu_sample, slow
 from tests.support.warm import ROOT, WarmServer
 
 pytestmark = pytest.mark.any_device
@@ -149,7 +149,7 @@ def test_the_quick_start(launch: Callable[..., Launch], tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["script", "diloco", slow("parallel")])
+@pytest.mark.parametrize("page", ["script", "diloco", "parallel"])
 def test_the_program_of_a_page_loses_a_rank(
     launch: Callable[..., Launch], tmp_path: Path, page: str
 ) -> None:
@@ -184,6 +184,8 @@ def test_the_command_that_a_page_begins_with(tmp_path: Path, page: str, printed:
     text = blocks_of(f"docs/{page}.md")[0].replace("29400", str(free_port()))
     output = run_command(text, tmp_path, 100)
     assert printed in output, output
+    if "train.py" in text:  # the exit code of a shell is only that of its last command
+        assert "epoch 2: accuracy" in output, output
 
 
 def run_command(text: str, tmp_path: Path, timeout_s: float) -> str:
@@ -208,7 +210,7 @@ def run_command(text: str, tmp_path: Path, timeout_s: float) -> str:
         start_new_session=True,
     )
     try:
-        output, _ = done.communicate(timeout=timeout_s)
+        output, _ = communicate(done, timeout_s)
     finally:
         with suppress(ProcessLookupError):
             os.killpg(done.pid, signal.SIGKILL)
@@ -228,28 +230,21 @@ MESHES = {
 }
 
 
-@pytest.fixture(scope="module")
-def unbroken_losses(warm: WarmServer, tmp_path_factory: pytest.TempPathFactory) -> dict[int, float]:
-    launcher = Launcher(warm, tmp_path_factory.mktemp("unbroken"))
-    return gpt_losses(Launch(launcher, script=GPT, arguments=SMALL, num_ranks=1))[0]
-
-
-def gpt_losses(job: Launch) -> tuple[dict[int, float], str]:
-    """By step; and what was printed."""
-    run = job.wait()
+def losses_of(run: Run) -> dict[int, float]:
     assert run.code == 0, run.text()
-    return dict(curve_of(str(run.out / "logs"), "loss").points()), run.stderr
+    return dict(curve_of(str(run.out / "logs"), "loss").points())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", MESHES)
-def test_char_gpt_loses_a_rank_of_any_mesh(launch, unbroken_losses, name) -> None:
+@pytest.mark.parametrize(
+    "name", [gpu_sample(name) if name.startswith("fsdp") else slow(name) for name in MESHES]
+)
+def test_char_gpt_loses_a_rank_of_any_mesh(launch, unbroken, name) -> None:
     """The losses are those of one rank that nothing happened to, within float32's reassociation."""
     num_ranks, option, mesh = MESHES[name]
+    unbroken_losses = losses_of(unbroken(*SMALL, script=GPT, num_ranks=1))
     fault = "--inject=kill:rank=1,step=9"
-    losses, printed = gpt_losses(
-        launch(fault, script=GPT, arguments=(*SMALL, option), num_ranks=num_ranks)
-    )
+    run = launch(fault, script=GPT, arguments=(*SMALL, option), num_ranks=num_ranks).wait()
+    losses, printed = losses_of(run), run.stderr
     assert "recovery 1: rank 1 died (SIGKILL)" in printed and mesh in printed, printed
     assert losses.keys() == unbroken_losses.keys() and len(losses) == 24
     for step, loss in losses.items():

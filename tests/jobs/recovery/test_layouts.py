@@ -9,7 +9,7 @@ import torch
 
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery import layouts_script
-from tests.support.forms import slow
+from tests.support.forms import gpu_sample, slow
 
 pytestmark = pytest.mark.any_device
 
@@ -40,7 +40,10 @@ def check_results(out: Path, *, is_streamed: bool = False) -> None:
     assert names == expected.keys()
 
 
-@pytest.mark.parametrize("name", [name if name == "pipeline" else slow(name) for name in LAYOUTS])
+FORMS = {"pipeline": pytest.param, "hsdp": gpu_sample, "pipeline, fsdp": gpu_sample}
+
+
+@pytest.mark.parametrize("name", [FORMS.get(name, slow)(name) for name in LAYOUTS])
 def test_a_layout_loses_a_rank_for_good(name: str, launcher: Launcher, tmp_path: Path) -> None:
     num_ranks, *arguments = LAYOUTS[name]
     job = launcher(
@@ -54,12 +57,14 @@ def test_a_layout_loses_a_rank_for_good(name: str, launcher: Launcher, tmp_path:
 
 
 FAULTS = {
-    "a kill": ("--inject=kill:rank=0,step=6",),
+    "replacements": (
+        "--inject=kill:rank=1,step=0",
+        "--inject=raise:rank=1,step=2",
+        "--inject=kill:rank=0,step=6",
+        *(f"--inject=kill:rank={rank},step=10" for rank in range(3)),
+    ),
     "fewer ranks": ("--replace=no", "--inject=kill:rank=1,step=6"),
     "one rank": ("--replace=no", "--inject=kill:rank=0,step=3", "--inject=kill:rank=1,step=9"),
-    "an error": ("--inject=raise:rank=1,step=6",),
-    "the first step": ("--inject=kill:rank=1,step=0",),
-    "all ranks": tuple(f"--inject=kill:rank={rank},step=6" for rank in range(3)),
 }
 
 
@@ -72,6 +77,7 @@ def test_fsdp_needs_no_parallel(name: str, launcher: Launcher, tmp_path: Path) -
     assert job.wait() == 0, job.stderr
     points = [effect["plan"]["resume_point"] for effect in job.effects("PublishPlan")[1:]]
     assert {point["kind"] for point in points} == {"memory"}, job.stderr
+    assert "did not happen" not in job.stderr, job.stderr
     assert "the memory of rank" not in job.stderr  # no rank has the whole state
     check_results(tmp_path)
 

@@ -7,13 +7,13 @@ memory checkpoint. test_mesh.py has the tests in which processes die.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
-import torch
 
-from tests.jobs.launcher.harness import Launcher
-from tests.jobs.recovery.harness import Launch, Run, final_state, flatten
+from tests.jobs.recovery.harness import Run, assert_same_state
+from tests.support.forms import gpu_sample, slow
 
 pytestmark = pytest.mark.any_device
 
@@ -21,30 +21,10 @@ SCRIPT = Path(__file__).with_name("shard_script.py")
 NO_COPIES, ALL_COPIES = "--memory-checkpoint-every=0", "--memory-checkpoint-every=1"
 
 
-@pytest.fixture(scope="module")
-def whole(warm, tmp_path_factory) -> Callable[..., Run]:
-    """An unbroken run, one for each set of arguments."""
-    launcher = Launcher(warm, tmp_path_factory.mktemp("whole"))
-    runs: dict[tuple[object, ...], Run] = {}
-
-    def get(*arguments: str, num_ranks: int) -> Run:
-        key = (arguments, num_ranks)
-        if key not in runs:
-            job = Launch(launcher, script=SCRIPT, arguments=arguments, num_ranks=num_ranks)
-            runs[key] = job.wait()
-            assert runs[key].code == 0, runs[key].text()
-        return runs[key]
-
-    return get
-
-
-def same_bits(run: Run, expected: Run, num_ranks: int) -> None:
-    for rank in range(num_ranks):
-        got, wanted = (flatten(final_state(one.out, rank)) for one in (run, expected))
-        assert got.keys() == wanted.keys()
-        for name, value in wanted.items():
-            equal = torch.equal(got[name], value) if torch.is_tensor(value) else got[name] == value
-            assert equal, f"rank {rank}: {name} differs"
+@pytest.fixture
+def whole(unbroken: Callable[..., Run]) -> Callable[..., Run]:
+    """Return a function that returns an unbroken run of the script."""
+    return partial(unbroken, script=SCRIPT)
 
 
 def broken(launch, whole, num_ranks: int, *faults: str, more=(), copies=ALL_COPIES) -> Run:
@@ -57,7 +37,7 @@ def broken(launch, whole, num_ranks: int, *faults: str, more=(), copies=ALL_COPI
     struck = {int(path.name.split("-")[2]) for path in run.out.glob("struck-*")}
     assert struck == set(range(len(faults))), "a fault never struck"
     assert run.generations == 1 + len(faults), run.text()
-    same_bits(run, expected, num_ranks)
+    assert_same_state(run, expected)
     job.assert_nothing_left()
     return run
 
@@ -70,9 +50,8 @@ def resume_points_of(run: Run) -> list[dict]:
 MOMENTS = ["batch", "before", "copied", "middle", "after", "end"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raise", "collective"])
-@pytest.mark.parametrize("num_ranks", [2, 3])
+@pytest.mark.parametrize("num_ranks", [gpu_sample(2), slow(3)])
 def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_ranks, kind):
     """At one moment after the other, two steps apart."""
     # An optimizer's step makes no collective.
@@ -116,6 +95,7 @@ def test_an_average_returns_to_the_older_step(launch, whole):
 
 
 @pytest.mark.slow
+@pytest.mark.gpu_sample
 def test_a_killed_rank_gets_its_shard_from_a_replica(launch, whole):
     faults = ("kill:batch:3:4", "late-kill:after:3:8")
     run = broken(launch, whole, 4, *faults, more=("--replicas=hsdp",), copies=NO_COPIES)
@@ -137,4 +117,5 @@ def test_random_numbers_of_ranks_that_are_behind(launch, whole, replicas):
     assert run.code == 0, run.text()
     assert [resume_point["step"] for resume_point in resume_points_of(run)] == [7], run.text()
     assert "nobody holds its random number generators" not in run.stderr
-    same_bits(run, expected, 4)
+    assert len(list(run.out.glob("struck-*"))) == 2, "a fault never struck"
+    assert_same_state(run, expected)
