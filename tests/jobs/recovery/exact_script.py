@@ -20,9 +20,11 @@ from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from tests.support.waiting import ENDLESS, is_last_step, pause
+from tests.support.step_gate import wait_for_step
+from tests.support.waiting import is_last_step
 
 PIXELS, LEVELS, CLASSES = 64, 17, 10
+NUM_SAMPLES = 597  # an epoch has 12 whole steps and a short one
 
 
 class Digits(torch.utils.data.Dataset):
@@ -30,8 +32,8 @@ class Digits(torch.utils.data.Dataset):
 
     def __init__(self) -> None:
         data = load_digits()
-        self.pictures = torch.from_numpy(data.images).to(torch.int64)
-        self.labels = torch.from_numpy(data.target)
+        self.pictures = torch.from_numpy(data.images[:NUM_SAMPLES]).to(torch.int64)
+        self.labels = torch.from_numpy(data.target[:NUM_SAMPLES])
 
     def __len__(self) -> int:
         return len(self.labels)
@@ -78,9 +80,8 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--net", choices=["transformer", "convolutional"], default="convolutional")
-    parser.add_argument("--steps", type=int, default=40, help="0: until the test says so")
+    parser.add_argument("--steps", type=int, default=20, help="0: until the test says so")
     parser.add_argument("--microbatches", type=int, default=4)
-    parser.add_argument("--pause-s", type=float, default=0.0, help="made longer by this a step")
     parser.add_argument("--num-workers", type=int, default=0)
     parser.add_argument("--plain", action="store_true", help="nothing that is drawn at random")
     parser.add_argument("--inexact", action="store_true", help="without exact=True")
@@ -120,6 +121,7 @@ def main(job: resilient.Job) -> None:
     for _ in job.epochs(max_steps=ARGS.steps or None):
         for pictures, labels, indexes in loader:
             step = job.step
+            wait_for_step(ARGS.out, step, job)
             if told_to_raise:
                 raise RuntimeError(f"told to raise {told_to_raise.pop()}")
             loss = functional.cross_entropy(model(pictures.to(job.device)), labels.to(job.device))
@@ -136,8 +138,6 @@ def main(job: resilient.Job) -> None:
             with torch.no_grad():
                 for old, new in zip(average.parameters(), net.parameters(), strict=True):
                     old.lerp_(new, 0.1)
-            if ARGS.pause_s:
-                pause(ARGS.out, ARGS.pause_s, (ARGS.steps or ENDLESS) - 1 - step)
             if not ARGS.steps and is_last_step(ARGS.out, step):
                 break
         if not ARGS.steps and is_last_step(ARGS.out, job.step - 1):

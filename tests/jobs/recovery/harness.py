@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -68,6 +69,11 @@ class Run:
     def world_size(self) -> int:
         """The number of ranks in the last generation."""
         return max(self.plans(), key=lambda plan: plan.generation).world_size
+
+    @property
+    def missed(self) -> list[str]:
+        """The faults of `--inject` that have not happened in a successful job on one node."""
+        return re.findall(r"--inject (\S+) did not happen", self.stderr)
 
     def text(self) -> str:
         return f"exit code {self.code}\n--- stdout\n{self.stdout}\n--- stderr\n{self.stderr}"
@@ -175,10 +181,10 @@ def launched(
     arguments: tuple[str, ...] = (),
     num_ranks: int = 4,
 ) -> Run:
-    """Run exact_script.py, check that the job succeeds, and return the run."""
+    """Run exact_script.py, check that it succeeds in spite of its faults, and return the run."""
     job = launch(*options, script=EXACT, arguments=arguments, num_ranks=num_ranks)
     run = job.wait()
-    assert run.code == 0, run.text()
+    assert run.code == 0 and not run.missed, run.text()
     return run
 
 

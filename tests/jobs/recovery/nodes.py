@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import random
 import signal
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import pytest
@@ -22,7 +22,10 @@ from tests.jobs.launcher.harness import (
     is_alive,
     wait_steps_to_the_end,
 )
-from tests.support.waiting import wait_until
+from tests.jobs.recovery import harness
+from tests.support.clock import SAMPLE_S
+from tests.support.step_gate import STRIDE, StepGate
+from tests.support.waiting import ENDLESS, wait_at_most, wait_until
 
 SCRIPT = Path(__file__).with_name("exact_script.py")
 
@@ -34,6 +37,8 @@ class Nodes:
         launcher: starts the agents.
         arguments: of the script, without --out.
         environment: of the script.
+        is_gated: the job makes only the steps for which the test waits, and a few more. Its script
+            must call `wait_for_step`, and must not end before `finish`.
     """
 
     def __init__(
@@ -47,6 +52,7 @@ class Nodes:
         script: Path = SCRIPT,
         num_slots: int = 1,
         environment: Mapping[str, str] | None = None,
+        is_gated: bool = False,
     ) -> None:
         self.launcher, self.endpoint, self.out = launcher, endpoint, out
         self.arguments, self.options, self.max_nodes = arguments, tuple(options), max_nodes
@@ -55,6 +61,7 @@ class Nodes:
         self.agents: list[Run] = []
         self._gpus: dict[int, list[int]] = {}  # by the pid of the agent
         out.mkdir()
+        self._gate = StepGate(out, lambda: self.step + 1, ENDLESS) if is_gated else None
 
     def _free_gpus(self) -> list[int]:
         """Return the GPUs of a new node. NCCL would notice if two nodes had the same one."""
@@ -72,7 +79,7 @@ class Nodes:
             f"--nnodes=1:{self.max_nodes}", f"--nproc-per-node={self.num_slots}",
             "--rdzv-backend=etcd3",
             f"--rdzv-endpoint={self.endpoint}", "--rdzv-id=exact",
-            "--rdzv-conf=lease=4,last_call_timeout=20,grow_delay=0", *self.options,
+            "--rdzv-conf=last_call_timeout=20,grow_delay=0", *self.options,
             self.script, "--out", self.out, *self.arguments,
             env={**self.environment, "CUDA_VISIBLE_DEVICES": ",".join(map(str, gpus))},
         )  # fmt: skip
@@ -94,15 +101,6 @@ class Nodes:
 
     # ------------------------------------------------------------ how far it is
 
-    def lines(self) -> list[tuple[int, int, str]]:
-        """(step, generation, loss and samples) of every part that was trained on, as written."""
-        found = []
-        for path in self.out.glob("parts-*.txt"):
-            for line in path.read_text().split("\n")[:-1]:
-                step, generation, rest = line.split(" ", 2)
-                found.append((int(step), int(generation), rest))
-        return found
-
     def newest_lines(self) -> dict[Path, tuple[int, int]]:
         """Return the step and the generation of the last line of each file."""
         found = {}
@@ -119,9 +117,14 @@ class Nodes:
     def step(self) -> int:
         return max((step for step, _ in self.newest_lines().values()), default=-1)
 
+    def _allow(self, num_steps: int) -> None:
+        if self._gate is not None:
+            self._gate.allow(num_steps)
+
     def wait_steps(self, count: int) -> None:
-        """So many more steps."""
+        """Wait for so many more steps."""
         before = self.step
+        self._allow(count + STRIDE)  # the next fault should not always find the ranks at the gate
         wait_until(lambda: self.ended() or self.step >= before + count, "steps", self.seen)
 
     def ended(self) -> bool:
@@ -138,7 +141,16 @@ class Nodes:
             generations = [generation for _, generation in self.newest_lines().values()]
             return self.ended() or generations.count(max(generations, default=0)) == size
 
-        wait_until(is_so, f"a world of {size}", self.seen)
+        self.train_until(is_so, f"a world of {size}")
+
+    def train_until(self, condition: Callable[[], bool], what: str) -> None:
+        """Give the job a few steps at a time, until the condition holds."""
+
+        def holds() -> bool:
+            self._allow(STRIDE)
+            return wait_at_most(SAMPLE_S, condition)
+
+        wait_until(lambda: condition() or holds(), what, self.seen)
 
     # ------------------------------------------------------------ faults
 
@@ -198,28 +210,38 @@ class Nodes:
     def finish(self) -> list[int]:
         """Waits for the end; the exit codes of the nodes that were not killed."""
         (self.out / "hurry").touch()
+        if self._gate is not None:
+            self._gate.open()
         wait_steps_to_the_end(self.ended, self.out, self.seen, self.agents[0].warm)
         wait_until(lambda: not self._running(), "the job ends", self.seen)
         codes = [self._status(agent) for agent in self.agents]
         return [code for code in codes if code is not None]
+
+    def assert_ends_like(self, unbroken: Callable[..., harness.Run], *arguments: str) -> None:
+        """End an endless job with exact=True, and compare it with an unbroken run of its length.
+
+        The result does not depend on the number of ranks, so the unbroken run needs only one.
+        """
+        assert not self.ended(), self.seen()
+        assert set(self.finish()) == {0}, self.seen()
+        expected = unbroken(*arguments, f"--steps={self.step + 1}", script=self.script, num_ranks=1)
+        assert_same_training(harness.Run.of_agents(self.agents, self.out), expected)
 
     def _running(self) -> list[Run]:
         return [agent for agent in self.agents if agent.status is None]
 
 
 def microbatches_of(out: Path) -> dict[int, list[str]]:
-    """By step: what the scripts wrote of their parts."""
-    lines = []
+    """By step: the parts of the newest generation that did it, with the bits of their losses."""
+    found: dict[int, dict[int, list[str]]] = {}
     for path in out.glob("parts-*.txt"):
         for line in path.read_text().split("\n")[:-1]:
             step, generation, rest = line.split(" ", 2)
-            lines.append((int(step), int(generation), rest))
-    return newest(lines)
-
-
-def newest(lines: list[tuple[int, int, str]]) -> dict[int, list[str]]:
-    """By step: the parts of the newest generation that did it, with the bits of their losses."""
-    found: dict[int, dict[int, list[str]]] = {}
-    for step, generation, rest in lines:
-        found.setdefault(step, {}).setdefault(generation, []).append(rest)
+            found.setdefault(int(step), {}).setdefault(int(generation), []).append(rest)
     return {step: sorted(by[max(by)]) for step, by in found.items()}
+
+
+def assert_same_training(run: harness.Run, unbroken: harness.Run) -> None:
+    """Check that both runs have the same microbatches, losses and final state, bit for bit."""
+    assert microbatches_of(run.out) == microbatches_of(unbroken.out) != {}
+    harness.assert_same_state(run, unbroken)

@@ -45,11 +45,12 @@ def test_a_checksum_notices_two_flipped_signs_and_exchanged_rows():
 
 
 @pytest.mark.slow
+@pytest.mark.gpu_sample
 def test_the_majority_names_the_wrong_rank(launch, exact_unbroken):
     """Rank 0 writes the checkpoints. The second flip comes after the last regular comparison."""
-    flips = ("--inject=flip-bit:rank=0,step=14", "--inject=flip-bit:rank=2,step=37")
-    run = launched(launch, "--verify-every=7", "--min-world-size=2", *flips)
-    assert generations(run) == [(14, [1, 2, 3]), (35, [1, 3])], run.text()
+    flips = ("--inject=flip-bit:rank=0,step=6", "--inject=flip-bit:rank=2,step=19")
+    run = launched(launch, "--verify-every=6", "--min-world-size=2", *flips)
+    assert generations(run) == [(6, [1, 2, 3]), (18, [1, 3])], run.text()
     assert "recovery 1: rank 0 had wrong values in " in run.stderr, run.text()
     assert "hung" not in run.stderr and "Traceback" not in run.stderr, run.text()
     assert_same_state(run, exact_unbroken())
@@ -58,39 +59,36 @@ def test_the_majority_names_the_wrong_rank(launch, exact_unbroken):
 @pytest.mark.slow
 def test_without_the_option_the_flipped_bit_changes_the_result(launch, exact_unbroken):
     run, expected = launched(launch, "--inject=flip-bit:rank=2,step=14"), exact_unbroken()
-    with pytest.raises(AssertionError):
+    with pytest.raises(AssertionError, match="differs"):
         assert_same_state(run, expected)
 
 
 @pytest.mark.slow
 def test_two_ranks_recompute_the_step_to_name_the_wrong_one(launch, exact_unbroken):
-    flip = "--inject=flip-bit:rank=0,step=12,at=after-step,times=2"
-    arguments = ("--microbatches", "4")
-    options = ("--verify-every=10", "--min-world-size=1", flip)
-    run = launched(launch, *options, arguments=arguments, num_ranks=2)
-    assert generations(run) == [(10, [0, 1]), (10, [0, 1]), (10, [1])], run.text()
+    flip = "--inject=flip-bit:rank=0,step=7,at=after-step,times=2"
+    run = launched(launch, "--verify-every=5", "--min-world-size=1", flip, num_ranks=2)
+    assert generations(run) == [(5, [0, 1]), (5, [0, 1]), (5, [1])], run.text()
     assert "only one rank" in run.stderr, run.text()
-    assert_same_state(run, exact_unbroken(*arguments))
+    assert_same_state(run, exact_unbroken())
 
 
 @pytest.mark.slow
-def test_an_ordinary_script_repeats_the_steps_with_the_same_random_numbers(launch):
+def test_an_ordinary_script_repeats_the_steps_with_the_same_random_numbers(launch, unbroken):
     """The first flip comes before the first checkpoint."""
-    unbroken = launch(script=DDP_SCRIPT, num_ranks=2).wait()
     flips = ("--inject=flip-bit:rank=1,step=3", "--inject=flip-bit:rank=0,step=15")
     run = launch("--verify-every=6", *flips, script=DDP_SCRIPT, num_ranks=2).wait()
     assert run.code == 0 and generations(run) == [(0, [0, 1]), (12, [0, 1])], run.text()
     assert run.stderr.count("It is not known which rank was wrong") == 2, run.text()
     assert "is corrupted, too" not in run.stderr, run.text()
-    assert_same_state(run, unbroken)
+    assert_same_state(run, unbroken(script=DDP_SCRIPT, num_ranks=2))
 
 
 @pytest.mark.slow
 def test_a_wrong_state_that_a_replacement_has_copied_is_no_majority(launch, unbroken):
     faults = ("--inject=flip-bit:rank=0,step=6", "--inject=kill:rank=1,step=8")
-    run = launch("--verify-every=5", *faults, num_ranks=3).wait()
+    run = launch("--verify-every=5", *faults, arguments=("--steps=12",), num_ranks=3).wait()
     assert run.code == 0 and generations(run)[1:] == [(5, [0, 1, 2])], run.text()
-    assert_same_state(run, unbroken(num_ranks=3))
+    assert_same_state(run, unbroken("--steps=12", num_ranks=3))
 
 
 @pytest.mark.slow
@@ -98,15 +96,14 @@ def test_recoveries_between_two_comparisons_keep_the_verified_checkpoint(
     launcher, etcd, exact_unbroken, tmp_path
 ):
     """A node with a single rank is ready for a checkpoint in the first step after a recovery."""
-    faults = ("raise:rank=1,step=12", "raise:rank=1,step=14", "flip-bit:rank=0,step=17")
-    options = ("--verify-every=10", *(f"--inject={fault}" for fault in faults))
+    faults = ("raise:rank=1,step=10", "raise:rank=1,step=12", "flip-bit:rank=0,step=14")
+    options = ("--verify-every=8", *(f"--inject={fault}" for fault in faults))
     nodes = Nodes(
         launcher, etcd.endpoint, tmp_path / "out", max_nodes=2, num_slots=1, options=options
     )
     nodes.start(), nodes.start()
-    nodes.wait_steps(40)
-    assert [agent.wait() for agent in nodes.agents] == [0, 0], nodes.seen()
-    assert "2 ranks continue from step 10 (from a memory checkpoint" in nodes.seen()
+    assert nodes.finish() == [0, 0], nodes.seen()
+    assert "2 ranks continue from step 8 (from a memory checkpoint" in nodes.seen()
     assert_same_state(Run.of_agents(nodes.agents, nodes.out), exact_unbroken())
 
 
@@ -114,23 +111,24 @@ def test_recoveries_between_two_comparisons_keep_the_verified_checkpoint(
 def test_a_fault_that_always_returns_ends_the_job_with_a_sound_checkpoint(
     launch, exact_unbroken, tmp_path
 ):
-    options = ("--verify-every=10", "--checkpoint-every=10", f"--checkpoint-dir={tmp_path / 'c'}")
-    flip, arguments = "--inject=flip-bit:rank=0,step=29,times=inf", ("--microbatches", "4")
-    run = launch(*options, flip, script=EXACT, arguments=arguments, num_ranks=2).wait()
+    options = ("--verify-every=5", "--checkpoint-every=5", f"--checkpoint-dir={tmp_path / 'c'}")
+    flip = "--inject=flip-bit:rank=0,step=14,times=inf"
+    run = launch(*options, flip, script=EXACT, num_ranks=2).wait()
     assert run.code == 70 and "dcgmi diag" in run.stderr, run.text()
-    assert_same_state(launched(launch, *options, arguments=arguments), exact_unbroken(*arguments))
+    run = launched(launch, *options)
+    assert run.plans()[0].resume_point.step == 10, run.text()
+    assert_same_state(run, exact_unbroken())
 
 
 @pytest.mark.slow
 def test_a_wrong_rank_on_one_of_two_nodes(launcher, etcd, exact_unbroken, tmp_path):
-    options = ("--verify-every=10", "--inject=flip-bit:rank=3,step=14")
+    options = ("--verify-every=5", "--inject=flip-bit:rank=3,step=7")
     nodes = Nodes(
         launcher, etcd.endpoint, tmp_path / "out", max_nodes=2, num_slots=2, options=options
     )
     nodes.start(), nodes.start()
-    nodes.wait_steps(40)
-    assert [agent.wait() for agent in nodes.agents] == [0, 0], nodes.seen()
-    assert "3 ranks continue from step 10 (from a memory checkpoint" in nodes.seen()
+    assert nodes.finish() == [0, 0], nodes.seen()
+    assert "3 ranks continue from step 5 (from a memory checkpoint" in nodes.seen()
     assert_same_state(Run.of_agents(nodes.agents, nodes.out), exact_unbroken())
 
 
@@ -154,14 +152,13 @@ main()
 """
 
 
-def test_a_task_saves_no_wrong_model_and_an_unverified_end_is_named(launch, tmp_path):
-    script = tmp_path / "saves.py"
-    script.write_text(SAVES_AND_ENDS_EARLY)
-    unbroken = launch(script=script, num_ranks=2).wait()
+def test_a_task_saves_no_wrong_model_and_an_unverified_end_is_named(launch, launcher, unbroken):
+    script = launcher.script(SAVES_AND_ENDS_EARLY)
+    expected = unbroken(script=script, num_ranks=2)
     flip = "--inject=flip-bit:rank=0,step=4"
     run = launch("--verify-every=4", "--min-world-size=1", flip, script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations > 1, run.text()
-    assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines()) != set(), run.text()
+    assert set(run.stdout.splitlines()) == set(expected.stdout.splitlines()) != set(), run.text()
     assert "last compared step 8, and the training ended at step 9" in run.stderr, run.text()
 
 
@@ -216,12 +213,13 @@ main()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loop", ["break", "stream", "skip"])
-def test_the_last_step_of_each_kind_of_loop_is_verified(launch, launcher, loop):
-    common = {"script": launcher.script(LOOPS), "arguments": (loop,), "num_ranks": 2}
-    unbroken = launch(**common).wait()
-    run = launch("--verify-every=6", "--inject=flip-bit:rank=0,step=8", **common).wait()
+def test_the_last_step_of_each_kind_of_loop_is_verified(launch, launcher, unbroken, loop):
+    common = {"script": launcher.script(LOOPS), "num_ranks": 2}
+    expected = unbroken(loop, **common)
+    options = ("--verify-every=6", "--inject=flip-bit:rank=0,step=8")
+    run = launch(*options, arguments=(loop,), **common).wait()
     assert run.code == 0 and generations(run) == [(6, [0, 1])], run.text()
-    assert run.stdout.splitlines()[-1:] == unbroken.stdout.splitlines(), run.text()
+    assert run.stdout.splitlines()[-1:] == expected.stdout.splitlines() != [], run.text()
     assert "not verified" not in run.stderr and "Traceback" not in run.stderr, run.text()
 
 

@@ -2,67 +2,56 @@
 
 from __future__ import annotations
 
-import os
 import random
 import signal
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
-from tests.components.rendezvous import etcd_server
-from tests.jobs.launcher.harness import Launcher
-from tests.jobs.recovery.harness import Run, assert_same_state, launched
-from tests.jobs.recovery.nodes import Nodes, microbatches_of, newest
-from tests.support.forms import slow
+from tests.jobs.recovery.harness import assert_same_state, launched
+from tests.jobs.recovery.nodes import Nodes, assert_same_training, microbatches_of
+from tests.support.forms import gpu_sample, nightly, slow
+from tests.support.seeds import SEED
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.any_device
 
-
-def assert_same(run: Run, expected: Run) -> None:
-    assert microbatches_of(run.out) == microbatches_of(expected.out)
-    assert_same_state(run, expected)
+KILLS = ((1, 3), (2, 7), (0, 11))
+SHRINK = ("--replace=no", *(f"--inject=kill:rank={rank},step={step}" for rank, step in KILLS))
 
 
-NETS = ["transformer", slow("convolutional")]
-
-
-@pytest.mark.parametrize("net", NETS)
+@pytest.mark.parametrize("net", ["transformer", slow("convolutional")])
 def test_four_ranks_become_three_two_and_one(launch, exact_unbroken, net):
-    arguments = ("--net", net)
-    injections = [
-        f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 9), (2, 17), (0, 25))
-    ]
-    run = launched(launch, "--replace=no", *injections, arguments=arguments)
+    arguments = ("--net", net) if net == "transformer" else ()
+    run = launched(launch, *SHRINK, arguments=arguments)
     assert [plan.world_size for plan in run.plans()] == [4, 3, 2, 1]
-    assert_same(run, exact_unbroken(*arguments))
+    assert_same_training(run, exact_unbroken(*arguments))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("num_ranks", "microbatches"), [(3, 4), slow(1, 4), slow(5, 4), slow(2, 12), slow(4, 12)]
-)
+@pytest.mark.parametrize(("num_ranks", "microbatches"), [(3, 4), (1, 4), (5, 4), (2, 12), (4, 12)])
 def test_launched_on_another_number_of_ranks(launch, exact_unbroken, num_ranks, microbatches):
-    arguments = ("--microbatches", str(microbatches))
+    arguments = ("--microbatches=12", "--steps=14") if microbatches == 12 else ()
     run = launched(launch, arguments=arguments, num_ranks=num_ranks)
-    assert_same(run, exact_unbroken(*arguments))
+    assert_same_training(run, exact_unbroken(*arguments))
 
 
 @pytest.mark.slow
 def test_data_workers_and_replaced_ranks(launch, exact_unbroken):
     """What data workers draw is what the rank itself would draw: their number does not matter."""
-    injections = ("--inject=kill:rank=3,step=9", "--inject=kill:rank=0,step=22")
+    injections = ("--inject=kill:rank=3,step=5", "--inject=kill:rank=0,step=15")
     run = launched(launch, *injections, arguments=("--num-workers", "2"))
     assert run.generations == 3
-    assert_same(run, exact_unbroken())
+    assert_same_training(run, exact_unbroken())
 
 
 @pytest.mark.slow
 def test_stopped_and_started_again_on_other_ranks(launch, exact_unbroken, tmp_path):
-    options = (f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=7")
+    options = (f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=4")
     outs = []
-    for num_ranks, steps in ((4, "13"), (3, "29"), (2, "40")):
+    for num_ranks, first_step, steps in ((4, 0, "6"), (3, 6, "15"), (2, 15, "20")):
         run = launched(launch, *options, arguments=("--steps", steps), num_ranks=num_ranks)
+        assert min(microbatches_of(run.out)) == first_step
         outs.append(run)
     expected = exact_unbroken()
     assert_same_state(outs[-1], expected)
@@ -73,18 +62,17 @@ def test_stopped_and_started_again_on_other_ranks(launch, exact_unbroken, tmp_pa
 
 
 TOLERANCE = 2e-6
-"""Without exact, relative and absolute, after 40 steps of AdamW that shrink from four ranks to one:
+"""Without exact, relative and absolute, after 20 steps of AdamW that shrink from four ranks to one:
 what another order of the same sums makes of them."""
 
 
 @pytest.mark.slow
-def test_without_exact_the_batches_are_the_same_and_the_sums_in_another_order(launch):
-    arguments = ("--net", "transformer", "--steps", "40", "--inexact", "--plain")
-    unbroken = launched(launch, arguments=arguments)
-    injections = [
-        f"--inject=kill:rank={rank},step={step}" for rank, step in ((1, 9), (2, 17), (0, 25))
-    ]
-    run = launched(launch, "--replace=no", *injections, arguments=arguments)
+def test_without_exact_the_batches_are_the_same_and_the_sums_in_another_order(
+    launch, exact_unbroken
+):
+    arguments = ("--net", "transformer", "--inexact", "--plain")
+    unbroken = exact_unbroken(*arguments)
+    run = launched(launch, *SHRINK, arguments=arguments)
     assert run.generations == 4
     samples = [
         {
@@ -93,93 +81,68 @@ def test_without_exact_the_batches_are_the_same_and_the_sums_in_another_order(la
         }
         for out in (run.out, unbroken.out)
     ]
-    assert samples[0] == samples[1]
+    assert samples[0] == samples[1] != {}
     assert_same_state(run, unbroken, tolerance=TOLERANCE)
 
 
-def faults(
-    launcher: Launcher, etcd: etcd_server.EtcdCluster, out: Path, num_faults: int, net: str
-) -> tuple[Nodes, Counter[str]]:
-    """Start a job that ends when the test says so, and inject the faults."""
-    seed = int(os.environ.get("RESILIENT_SEED", random.randrange(1 << 30)))
-    print(f"RESILIENT_SEED={seed}")
-    draw = random.Random(seed)
+@pytest.mark.parametrize(
+    ("num_faults", "net"), [gpu_sample(8, "transformer"), nightly(100, "convolutional")]
+)
+def test_random_faults(launcher, etcd, unbroken, tmp_path, num_faults, net):
+    """Ranks are killed, frozen and told to raise; nodes are lost, down to one, and come back."""
+    draw = random.Random(SEED)
     nodes = Nodes(
-        launcher, etcd.endpoint, out, "--net", net, "--steps", "0", "--pause-s", "0.02",
-        options=("--hang-timeout=2", "--max-restarts=1000"),
+        launcher, etcd.endpoint, tmp_path / "out", "--net", net, "--steps=0",
+        options=("--hang-timeout=2", "--max-restarts=1000"), is_gated=True,
     )  # fmt: skip
     for _ in range(4):
         nodes.start()
     nodes.wait_world(4)
     done: Counter[str] = Counter()
-    while sum(done.values()) < num_faults and not nodes.ended():
+    while done.total() < num_faults and not nodes.ended():
         nodes.wait_steps(draw.randint(2, 5))
-        kind = nodes.random_fault(draw, done)
-        if kind:
+        if kind := nodes.random_fault(draw, done):
             done[kind] += 1
-    assert not nodes.ended(), nodes.seen()
-    return nodes, done
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("num_faults", "net"),
-    [
-        (8, "transformer"),
-        pytest.param(100, "convolutional", marks=pytest.mark.timeout(1200)),
-    ],
-)
-def test_random_faults(launcher, etcd, exact_unbroken, tmp_path, num_faults, net):
-    """Ranks are killed, frozen and told to raise; nodes are lost, down to one, and come back."""
-    nodes, done = faults(launcher, etcd, tmp_path / "out", num_faults, net)
-    codes = nodes.finish()
-    assert codes and set(codes) == {0}, nodes.seen()
-    print(dict(done), f"in {nodes.step + 1} steps")
-    expected = exact_unbroken("--net", net, "--steps", str(nodes.step + 1))
-    assert newest(nodes.lines()) == microbatches_of(expected.out)
-    run = Run.of_agents(nodes.agents, nodes.out)
-    assert_same_state(run, expected)
+    nodes.wait_steps(2)
+    nodes.assert_ends_like(unbroken, "--net", net)
+    assert set(done) == {"raise", "kill", "freeze", "shrink", "grow"}
 
 
 @pytest.mark.slow  # tests/scenarios/hangs/stopped_heard_late.txt is the decision
 def test_a_frozen_rank_is_not_waited_for_whichever_node_tells_first(launcher, etcd, tmp_path):
-    arguments = ("--steps", "0", "--pause-s", "0.02")
     nodes = Nodes(
-        launcher, etcd.endpoint, tmp_path / "out", *arguments, max_nodes=3,
-        options=("--hang-timeout=2",),
+        launcher, etcd.endpoint, tmp_path / "out", "--steps=0", max_nodes=3,
+        options=("--hang-timeout=2",), is_gated=True,
     )  # fmt: skip
     agents = [nodes.start() for _ in range(3)]
     nodes.wait_world(3)
+    nodes.wait_steps(3)
     for agent in agents:
-        nodes.wait_steps(3)
         assert nodes.signal_worker(agent, signal.SIGSTOP)
-        nodes.wait_steps(3)
+        nodes.wait_steps(4)
     assert set(nodes.finish()) == {0}, nodes.seen()
-    said = nodes.seen()
+    said = "".join(agent.stderr for agent in agents)
     assert said.count("is stopped (SIGSTOP)") >= 3, said
     assert "did not stop in time" not in said, said
 
 
 @pytest.mark.slow
-def test_a_scale_up_beside_a_checkpoint_directory(launcher, etcd, exact_unbroken, tmp_path):
+def test_a_scale_up_beside_a_checkpoint_directory(launcher, etcd, unbroken, tmp_path):
     """Who comes has no random numbers of its own; the disk is asked for them, too."""
     nodes = Nodes(
-        launcher, etcd.endpoint, tmp_path / "out", "--steps", "0", "--pause-s", "0.02", max_nodes=2,
-        options=("--checkpoint-dir", str(tmp_path / "disk"), "--checkpoint-every", "10"),
+        launcher, etcd.endpoint, tmp_path / "out", "--steps=0", max_nodes=2, is_gated=True,
+        options=("--checkpoint-dir", str(tmp_path / "disk"), "--checkpoint-every", "4"),
     )  # fmt: skip
     agents = [nodes.start(), nodes.start()]
     nodes.wait_world(2)
-    nodes.wait_steps(12)
+    nodes.wait_steps(6)
+    wait_until(lambda: list(tmp_path.glob("disk/step-*")), "a checkpoint", nodes.seen)
     nodes.kill(agents[1])
     nodes.wait_world(1)
     nodes.wait_steps(2)
     nodes.start()
     nodes.wait_world(2)
-    assert not nodes.ended(), nodes.seen()
-    assert set(nodes.finish()) == {0}, nodes.seen()
-    expected = exact_unbroken("--steps", str(nodes.step + 1))
-    assert newest(nodes.lines()) == microbatches_of(expected.out)
-    assert_same_state(Run.of_agents(nodes.agents, nodes.out), expected)
+    nodes.assert_ends_like(unbroken)
 
 
 REFUSED = """

@@ -21,41 +21,60 @@ from tests.jobs.recovery.harness import (
     kill_at_once,
     open_gate,
 )
-from tests.support.forms import slow
+from tests.support.forms import gpu_sample, slow
 
 pytestmark = pytest.mark.any_device
 
 HANG = "--hang-timeout=2"
+"""On a busy machine, this timer can also end a healthy generation. The bits must still be right."""
 ENTER = "--first-step-timeout=10"
+SHORT = ("--steps=12",)
+STEADY = (*SHORT, "--no-dropout", "--no-batch-norm")
+"""With these arguments, only the rounding depends on the number of ranks."""
 
 
-def recovered(launch, unbroken, *options, arguments=(), num_ranks=4, generations=2, tolerance=None):
-    """Runs with the options and asserts that the job ended as if nothing had happened."""
+def recovered(
+    launch, unbroken, *options, arguments=(), neutral=(), num_ranks=4, generations=2, tolerance=None
+):
+    """Run with the options, and assert that the job ended as if nothing had happened.
+
+    Args:
+        neutral: further arguments of the script, which do not change what it computes.
+    """
     expected = unbroken(*arguments, num_ranks=num_ranks)
-    job = launch(*options, arguments=arguments, num_ranks=num_ranks)
+    job = launch(*options, arguments=(*arguments, *neutral), num_ranks=num_ranks)
     run = job.wait()
-    assert run.code == 0, run.text()
-    expected_generations = generations if isinstance(generations, tuple) else (generations,)
-    assert run.generations in expected_generations, run.text()
+    assert run.code == 0 and not run.missed, run.text()
+    if HANG in options:
+        assert run.generations >= generations, run.text()
+    else:
+        allowed = generations if isinstance(generations, tuple) else (generations,)
+        assert run.generations in allowed, run.text()
     assert_same_state(run, expected, tolerance=tolerance)
     assert_same_samples(run, expected)
     job.assert_nothing_left()
     return run
 
 
-KINDS = (
-    "kill",
-    "segv",
-    "exit:code=1",
-    "exit:code=0",
-    "raise",
-    "stop",
-    "hang-in-python",
-    "hang-holding-the-GIL",
+def recovered_briefly(launch, unbroken, *options, num_ranks=2, **keywords):
+    """Do the same as `recovered` with a short job on few ranks."""
+    return recovered(launch, unbroken, *options, arguments=SHORT, num_ranks=num_ranks, **keywords)
+
+
+def occur_in_order(expected, seen) -> bool:
+    """Return whether `seen` has all items of `expected` in this order, and perhaps others."""
+    rest = iter(seen)
+    return all(item in rest for item in expected)
+
+
+CRASHES = ("kill", "segv", "exit:code=1", "exit:code=0", "raise")
+HANGS = ("stop", "hang-in-python", "hang-holding-the-GIL")
+
+
+@pytest.mark.parametrize(
+    ("first_rank", "kinds"),
+    [(0, (*CRASHES, *HANGS[:-1])), gpu_sample(2, CRASHES), gpu_sample(3, HANGS)],
 )
-
-
-@pytest.mark.parametrize(("first_rank", "kinds"), [(0, KINDS[:-1]), slow(2, KINDS)])
 def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
     """Each fault hits the next rank, two steps after the last one."""
     injections = []
@@ -63,27 +82,27 @@ def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
         kind, _, extra = fault.partition(":")
         where = f"rank={(first_rank + number) % 4},step={2 + 2 * number}"
         injections.append(f"--inject={kind}:{where}" + (f",{extra}" if extra else ""))
-    run = recovered(launch, unbroken, HANG, *injections, generations=1 + len(kinds))
-    for fault, abort in zip(kinds, run.effects("AbortGeneration"), strict=True):
-        # A rank that hangs is asked to leave the generation before it is killed.
-        num_asked = 4 if fault.startswith("hang") else 3
-        assert len(abort["workers"]) == num_asked, (fault, abort)
+    hung = [str((first_rank + kinds.index(kind)) % 4) for kind in kinds if kind in HANGS]
+    options = (HANG, *injections) if hung else injections
+    run = recovered(launch, unbroken, *options, generations=1 + len(kinds))
+    # A rank that hangs is asked to leave the generation before it is killed.
+    num_asked = [4 if fault.startswith("hang") else 3 for fault in kinds]
+    aborts = run.effects("AbortGeneration")
+    assert occur_in_order(num_asked, [len(abort["workers"]) for abort in aborts]), aborts
     place = r"(?:is stopped \(SIGSTOP\)|has been in main \(train_script\.py:\d+\) for \d+ s)"
-    began = re.findall(rf"recovery \d: rank (\d) {place}; ranks? .* waits? for it", run.stderr)
-    hung = range(first_rank + kinds.index("stop"), first_rank + len(kinds))
-    assert began == [str(rank % 4) for rank in hung], run.text()
-    (raised,) = (e for e in run.events("WorkerFailed") if "injected fault" in e["error"]["text"])
-    gone = {tuple(event["worker"]) for event in run.events("WorkerExited") if event["status"]}
-    assert tuple(raised["worker"]) not in gone, "the process that raised enters again"
+    began = re.findall(rf"recovery \d+: rank (\d) {place}; ranks? .* waits? for it", run.stderr)
+    assert occur_in_order(hung, began), run.text()
+    if "raise" in kinds:
+        failed = run.events("WorkerFailed")
+        (raised,) = (event for event in failed if "injected fault" in event["error"]["text"])
+        gone = {tuple(event["worker"]) for event in run.events("WorkerExited") if event["status"]}
+        assert tuple(raised["worker"]) not in gone, "the process that raised enters again"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kinds", [("kill", "raise"), ("raise", "kill")], ids=" ".join)
-def test_faults_in_the_first_step_and_in_the_last(launch, unbroken, kinds):
-    injections = [
-        f"--inject={kind}:rank=1,step={s}" for kind, s in zip(kinds, (0, 19), strict=True)
-    ]
-    recovered(launch, unbroken, *injections, generations=3)
+@pytest.mark.parametrize(("first", "last"), [gpu_sample("kill", "raise"), slow("raise", "kill")])
+def test_faults_in_the_first_step_and_in_the_last(launch, unbroken, first, last):
+    injections = f"--inject={first}:rank=1,step=0", f"--inject={last}:rank=1,step=11"
+    recovered_briefly(launch, unbroken, *injections, num_ranks=3, generations=3)
 
 
 def test_killed_inside_and_after_the_optimizer_step(launch, unbroken):
@@ -96,16 +115,18 @@ def test_killed_inside_and_after_the_optimizer_step(launch, unbroken):
 
 
 @pytest.mark.slow
+@pytest.mark.gpu_sample
 def test_killed_in_a_logged_loss_after_the_optimizer_step(launch, unbroken):
     """Every survivor is past the step and before the commit: only the undo copy has the step."""
     injections = [f"--inject=kill:rank=2,step={step},at=after-step" for step in (0, 1, 10)]
-    recovered(launch, unbroken, *injections, arguments=("--logged-loss",), generations=4)
+    neutral = ("--logged-loss",)
+    recovered_briefly(launch, unbroken, *injections, neutral=neutral, num_ranks=3, generations=4)
 
 
 @pytest.mark.slow
 def test_sections_commit_before_their_collectives(launch, unbroken):
-    arguments = ("--section-every", "5")
-    recovered(launch, unbroken, "--inject=kill:rank=2,step=11", arguments=arguments)
+    neutral = ("--section-every", "5")
+    recovered_briefly(launch, unbroken, "--inject=kill:rank=1,step=6", neutral=neutral)
 
 
 @pytest.mark.slow
@@ -115,29 +136,29 @@ def test_a_slow_rank_is_named_and_gets_a_new_process(launch, unbroken):
     A fixed delay can be smaller than the variation between healthy steps on a busy machine.
     """
     delays = [f"--inject=slow:rank=2,generation=0,step={5 * n},seconds=0.04" for n in range(1, 30)]
-    job = launch("--slow-ranks=replace", *delays, arguments=("--steps", "0"))
+    job = launch("--slow-ranks=replace", *delays, arguments=("--steps", "0"), num_ranks=3)
     job.wait_until(job.out.exists, "the start")
     wait_steps_to_the_end(
         lambda: job.ended() or " is slow: " in job.output(), job.out, job.output, job.process.warm
     )
-    job.wait_until(lambda: len(list(job.out.glob("samples-*"))) == 5, "the new process")
+    job.wait_until(lambda: len(list(job.out.glob("samples-*"))) >= 4, "the new process")
     (job.out / "hurry").touch()
     run = job.wait()
     assert run.code == 0 and run.generations == 2, run.text()
     line = r"step (\d+): rank 2 on \S+ is slow: \d+ ms of work in a .* \(mostly computing\)\n"
     named = re.search(line, run.stderr)
     assert named and int(named[1]) > 5, run.text()
-    for said in ("rank 2 gets a new process", "4 ranks continue", "recovery 1: rank 2 was slow"):
+    for said in ("rank 2 gets a new process", "3 ranks continue", "recovery 1: rank 2 was slow"):
         assert said in run.stderr, run.text()
     num_steps = 1 + max(int(path.name.removeprefix("after-")) for path in run.out.glob("after-*9"))
-    assert_same_state(run, unbroken("--steps", str(num_steps)))
+    assert_same_state(run, unbroken("--steps", str(num_steps), num_ranks=3))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks", [(1, 2), (0, 1, 3)], ids=["as spares", "more than spares"])
 def test_several_ranks_at_once(launch, unbroken, ranks):
     """Somebody has stopped the spares, which must run again to replace the ranks."""
-    job = at_gate(launch, "--spares=2")
+    job = at_gate(launch, "--spares=2", arguments=SHORT)
 
     def num_ready() -> int:
         return sum(line.get("event", {}).get("type") == "WorkerReady" for line in job.journal())
@@ -147,102 +168,118 @@ def test_several_ranks_at_once(launch, unbroken, ranks):
     zygote = next(
         pid for pid in descendants_of(job.process.pid) if of_ranks < set(children_of(pid))
     )
-    for spare in set(children_of(zygote)) - of_ranks:
+    spares = set(children_of(zygote)) - of_ranks
+    assert len(spares) >= 2
+    for spare in spares:
         os.kill(spare, signal.SIGSTOP)
     kill_at_once(job, *ranks)
     run = open_gate(job)
     assert run.code == 0, run.text()
     assert run.generations == 2, run.text()
-    assert_same_state(run, unbroken())
-    assert_same_samples(run, unbroken())
+    assert_same_state(run, unbroken(*SHORT))
+    assert_same_samples(run, unbroken(*SHORT))
 
 
 @pytest.mark.slow
 def test_no_spare(launch, unbroken):
-    recovered(launch, unbroken, "--spares=0", "--inject=kill:rank=1,step=10")
+    recovered_briefly(launch, unbroken, "--spares=0", "--inject=kill:rank=1,step=6")
 
 
 @pytest.mark.slow  # each process imports torch
 def test_started_by_spawn(launch, unbroken):
-    recovered(launch, unbroken, "--start-method=spawn", "--inject=kill:rank=1,step=10")
+    recovered_briefly(launch, unbroken, "--start-method=spawn", "--inject=kill:rank=1,step=6")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("rank", "at"), [(0, "stopping"), (3, "stopping"), (0, "waiting"), (3, "waiting")]
-)
-def test_a_survivor_dies_while_the_generation_ends(launch, unbroken, rank, at):
-    """The second fault during recovery: before the survivor's report, or after it."""
-    run = recovered(
+@pytest.mark.parametrize("rank", [gpu_sample(0), slow(3)])
+def test_a_survivor_dies_while_the_generation_ends(launch, unbroken, rank):
+    """The second fault during a recovery: before the survivor's report, and after it."""
+    run = recovered_briefly(
         launch,
         unbroken,
         "--spares=2",
-        "--inject=kill:rank=1,step=10",
-        f"--inject=kill:rank={rank},generation=0,at={at}",
-        # It may be gone before the plan that counts on it, or just after.
-        generations=(2, 3) if at == "waiting" else 2,
+        "--inject=kill:rank=1,step=4",
+        f"--inject=kill:rank={rank},generation=0,at=stopping",
+        "--inject=kill:rank=1,step=8",
+        f"--inject=kill:rank={rank},generation=1,at=waiting",
+        num_ranks=4,
+        # The waiting rank may be gone before the plan that counts on it, or just after.
+        generations=(3, 4),
     )
-    killed = [event["worker"][1] for event in run.events("WorkerExited") if event["status"] == -9]
-    assert {1, rank} <= set(killed)
+    assert [event["status"] for event in run.events("WorkerExited")].count(-9) >= 4
 
 
 BEGINNING = ("joining", "building", "restoring")
+REPLACEMENT, SURVIVOR = 1, 2
+
+
+def second_faults(kind: str, rank: int) -> list[tuple[str, int, str]]:
+    return [(kind, rank, at) for at in BEGINNING if (kind, at) != ("raise", "joining")]
+
+
+SECOND_FAULTS = {
+    "replacement-killed": second_faults("kill", REPLACEMENT),
+    "survivor-killed": second_faults("kill", SURVIVOR),
+    "each-raises": second_faults("raise", REPLACEMENT) + second_faults("raise", SURVIVOR),
+    # It takes ten seconds until a rank that was stopped in one of the first places is found.
+    "survivor-stopped": second_faults("stop", SURVIVOR),
+    "replacement-stopped": second_faults("stop", REPLACEMENT),
+}
 
 
 @pytest.mark.parametrize(
-    ("rank", "kind", "places"),
+    "name",
     [
-        pytest.param(1, "kill", BEGINNING, id="replacement-killed"),
-        pytest.param(3, "kill", BEGINNING, marks=pytest.mark.slow, id="survivor-killed"),
-        pytest.param(1, "raise", BEGINNING[1:], marks=pytest.mark.slow, id="replacement-raises"),
-        pytest.param(3, "raise", BEGINNING[1:], marks=pytest.mark.slow, id="survivor-raises"),
-        # It takes ten seconds until a rank that was stopped in one of the first places is found.
-        pytest.param(3, "stop", BEGINNING, marks=pytest.mark.slow, id="survivor-stopped"),
-        pytest.param(1, "stop", BEGINNING, marks=pytest.mark.slow, id="replacement-stopped"),
+        "replacement-killed",
+        gpu_sample("survivor-killed"),
+        slow("each-raises"),
+        gpu_sample("survivor-stopped"),
+        slow("replacement-stopped"),
     ],
 )
-def test_second_faults_while_the_next_generation_begins(launch, unbroken, rank, kind, places):
-    """Rank 1 is killed once for each place; the second fault hits the generation that follows."""
-    injections = []
-    for number, at in enumerate(places):
-        injections.append(f"--inject=kill:rank=1,step={4 + 4 * number}")
-        injections.append(f"--inject={kind}:rank={rank},generation={1 + 2 * number},at={at}")
-    options = ("--spares=2", HANG, ENTER, *injections)
-    recovered(launch, unbroken, *options, generations=1 + 2 * len(places))
+def test_second_faults_while_the_next_generation_begins(launch, unbroken, name):
+    """Rank 1 is killed once for each second fault, which hits the generation that follows."""
+    faults = SECOND_FAULTS[name]
+    options = ["--spares=2", HANG, ENTER] if "stopped" in name else ["--spares=2"]
+    for number, (kind, rank, at) in enumerate(faults):
+        options.append(f"--inject=kill:rank={REPLACEMENT},step={1 + 3 * number}")
+        options.append(f"--inject={kind}:rank={rank},generation={1 + 2 * number},at={at}")
+    recovered_briefly(launch, unbroken, *options, num_ranks=3, generations=1 + 2 * len(faults))
 
 
 @pytest.mark.parametrize("rank", [0, slow(2)])
 def test_the_same_error_for_ever_stops_the_job(launch, rank):
-    job = launch(f"--inject=raise:rank={rank},step=10,times=inf")
+    job = launch(f"--inject=raise:rank={rank},step=4,times=inf", num_ranks=3)
     run = job.wait()
     assert run.code == 1, run.text()
     assert run.generations == 2
-    assert f"rank {rank}" in run.stderr and "step 10" in run.stderr, run.text()
+    assert f"rank {rank}" in run.stderr and "step 4" in run.stderr, run.text()
     assert "Traceback" in run.stderr, run.text()
     job.assert_nothing_left()
 
 
 @pytest.mark.slow
+@pytest.mark.gpu_sample
 def test_a_rank_that_lost_its_device_gets_another_process(launch, unbroken):
-    run = recovered(launch, unbroken, "--inject=lose-device:rank=2,step=10")
-    assert "rank 2 lost its device: torch.AcceleratorError" in run.stderr, run.text()
+    run = recovered_briefly(launch, unbroken, "--inject=lose-device:rank=1,step=6")
+    assert "rank 1 lost its device: torch.AcceleratorError" in run.stderr, run.text()
     assert ": waited" not in run.stderr, run.text()
-    assert len(run.effects("StartWorker")) == 6  # the spare took its rank, and there is a new one
+    assert len(run.effects("StartWorker")) == 4  # the spare took its rank, and there is a new one
     assert run.events("WorkerExited")[0]["status"] == 71  # by itself: what it printed is written
 
 
 @pytest.mark.slow
-def test_out_of_memory_once_and_for_ever(launch, unbroken):
-    run = recovered(launch, unbroken, "--inject=out-of-memory:rank=2,step=10")
-    assert "rank 2 is out of memory" in run.stderr, run.text()
-    assert len(run.effects("StartWorker")) == 5  # the same process enters again
+@pytest.mark.gpu_sample
+def test_a_rank_that_is_out_of_memory_once_keeps_its_process(launch, unbroken):
+    run = recovered_briefly(launch, unbroken, "--inject=out-of-memory:rank=1,step=6")
+    assert "rank 1 is out of memory" in run.stderr, run.text()
+    assert len(run.effects("StartWorker")) == 3
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["lose-device", slow("out-of-memory")])
+@pytest.mark.parametrize("kind", ["lose-device", "out-of-memory"])
 def test_a_device_error_at_one_step_for_ever_stops_the_job(launch, kind):
     """In whichever process, and wherever it is seen. A full memory gets a try in new processes."""
-    run = launch(f"--inject={kind}:rank=2,step=10,times=inf").wait()
+    run = launch(f"--inject={kind}:rank=1,step=10,times=inf", num_ranks=2).wait()
     assert run.code == 1, run.text()
     assert run.generations == (3 if kind == "out-of-memory" else 2)
     assert "again at step 10" in run.stderr and "Traceback" in run.stderr, run.text()
@@ -250,14 +287,14 @@ def test_a_device_error_at_one_step_for_ever_stops_the_job(launch, kind):
 
 @pytest.mark.slow
 def test_all_ranks_at_once_without_a_copy_stops_with_a_clear_word(launch):
-    job = at_gate(launch, "--memory-checkpoint-every=0")
-    kill_at_once(job, 0, 1, 2, 3)
+    job = at_gate(launch, "--memory-checkpoint-every=0", num_ranks=2)
+    kill_at_once(job, 0, 1)
     run = open_gate(job)
     assert run.code == 70, run.text()
     assert "--checkpoint-dir" in run.stderr, run.text()
 
 
-@pytest.mark.parametrize("kind", [slow("memory"), "disk"])
+@pytest.mark.parametrize("kind", [gpu_sample("memory"), "disk"])
 def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, kind):
     """The random numbers of the dropout are those of each rank at the step of the checkpoint."""
     directory = tmp_path / "checkpoints"
@@ -286,13 +323,12 @@ def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, k
 @pytest.mark.slow
 def test_a_slot_that_dies_three_times_is_excluded(launch, unbroken):
     """The world shrinks to three; the global batch and the sample order hold."""
-    arguments = ("--no-dropout", "--no-batch-norm")
     run = recovered(
         launch,
         unbroken,
         "--min-world-size=3",
-        "--inject=kill:rank=1,step=10,times=3",
-        arguments=arguments,
+        "--inject=kill:rank=1,step=6,times=3",
+        arguments=STEADY,
         generations=4,
         tolerance=1e-4,
     )
@@ -301,15 +337,15 @@ def test_a_slot_that_dies_three_times_is_excluded(launch, unbroken):
 
 
 @pytest.mark.slow
+@pytest.mark.gpu_sample
 def test_replace_no_shrinks_at_once(launch, unbroken):
-    arguments = ("--no-dropout", "--no-batch-norm")
     run = recovered(
         launch,
         unbroken,
         "--replace=no",
-        "--inject=kill:rank=0,step=10",
-        "--inject=kill:rank=1,step=15",
-        arguments=arguments,
+        "--inject=kill:rank=0,step=4",
+        "--inject=kill:rank=1,step=8",
+        arguments=STEADY,
         generations=3,
         tolerance=1e-4,
     )
@@ -318,38 +354,29 @@ def test_replace_no_shrinks_at_once(launch, unbroken):
 
 @pytest.mark.slow
 def test_below_the_minimum_the_job_stops(launch):
-    run = launch("--replace=no", "--min-world-size=4", "--inject=kill:rank=3,step=10").wait()
+    options = ("--replace=no", "--min-world-size=2", "--inject=kill:rank=1,step=4")
+    run = launch(*options, num_ranks=2).wait()
     assert run.code == 70, run.text()
     assert "minimum" in run.stderr
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["raise", "stop", "kill", "hang-in-python"])
+@pytest.mark.parametrize("kind", ["raise", "stop", gpu_sample("kill"), "hang-in-python"])
 def test_world_of_one(launch, unbroken, kind):
     """A lone rank that raises goes on with its own state. After every other fault, it has only the
     checkpoint in the memory of the node."""
-    job = launch(HANG, f"--inject={kind}:rank=0,step=15", num_ranks=1)
-    run = job.wait()
-    assert run.code == 0, run.text()
-    assert run.generations == 2, run.text()
-    step = run.effects("PublishPlan")[1]["plan"]["resume_point"]["step"]
-    assert step == 15 if kind == "raise" else step in (9, 12), run.text()
-    assert_same_state(run, unbroken(num_ranks=1))
-    assert_same_samples(run, unbroken(num_ranks=1))
+    options = (f"--inject={kind}:rank=0,step=15", *([HANG] if kind in HANGS else []))
+    run = recovered(launch, unbroken, *options, num_ranks=1)
+    steps = {plan.resume_point.step for plan in run.plans()}
+    assert steps & ({15} if kind == "raise" else {9, 12}), run.text()
 
 
 @pytest.mark.slow
 def test_a_finished_worker_waits_while_another_fails(launch, unbroken):
-    """Rank 3 dies after its last step, when rank 0's function has already returned."""
-    arguments = ("--late-kill-rank", "3")
-    expected = unbroken()
-    job = launch(arguments=arguments)
-    run = job.wait()
-    assert run.code == 0, run.text()
-    assert run.generations == 2
-    assert_same_state(run, expected)
+    """Rank 2 dies after its last step, when rank 0's function has already returned."""
+    run = recovered_briefly(launch, unbroken, neutral=("--late-kill-rank=2",), num_ranks=3)
     after = (run.out / "after-main.txt").read_text().split("\n")[:-1]
-    assert len(after) == 4 and all(line.endswith("False") for line in after), after
+    assert len(after) == 3 and all(line.endswith("False") for line in after), after
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, slow(signal.SIGINT)])
@@ -371,7 +398,7 @@ def test_asked_to_stop_and_started_again(launch, unbroken, tmp_path, signum):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_lost", [slow(1), 2])
+@pytest.mark.parametrize("num_lost", [1, gpu_sample(2)])
 def test_asked_to_stop_while_ranks_are_replaced(launch, unbroken, tmp_path, num_lost):
     """Their random numbers, which no other rank has, are in the checkpoint all the same."""
     options = (f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=1000")
@@ -380,6 +407,7 @@ def test_asked_to_stop_while_ranks_are_replaced(launch, unbroken, tmp_path, num_
     for rank in range(1, 1 + num_lost):
         os.kill(pids[rank], signal.SIGKILL)
     first.signal(signal.SIGTERM)
+    first.wait_until(lambda: first.process.events("DrainRequested"), "the agent is asked to stop")
     run = open_gate(first, 30)
     assert run.code == 75, run.text()
     run = launch(*options).wait()
@@ -399,22 +427,20 @@ def test_agent_killed_leaves_nothing(launch):
 
 @pytest.mark.slow
 def test_with_data_workers(launch, unbroken):
-    run = launch("--inject=kill:rank=2,step=10", arguments=("--num-workers", "2")).wait()
-    assert run.code == 0, run.text()
-    assert_same_state(run, unbroken())
-    assert_same_samples(run, unbroken())
+    neutral = ("--num-workers", "2")
+    recovered_briefly(launch, unbroken, "--inject=kill:rank=1,step=6", neutral=neutral)
 
 
 @pytest.mark.slow
 def test_a_job_of_four_ranks_goes_on_with_three(launch, unbroken, tmp_path):
     """The global batch stays that of the first start, though three ranks cannot share 64 evenly."""
-    base = ("--no-dropout", "--no-batch-norm", "--default-replicas")
+    base = (*STEADY, "--default-replicas")
     options = (f"--checkpoint-dir={tmp_path / 'c'}",)
-    first = launch(*options, arguments=(*base, "--steps", "10")).wait()
+    first = launch(*options, arguments=(*base, "--steps", "6")).wait()
     assert first.code == 0, first.text()
     # Without --checkpoint-every, the last step is on disk when the job has ended.
-    assert f"newest checkpoint: {tmp_path / 'c' / 'step-00000010'}\n" in first.stderr, first.text()
+    assert f"newest checkpoint: {tmp_path / 'c' / 'step-00000006'}\n" in first.stderr, first.text()
     run = launch(*options, arguments=base, num_ranks=3).wait()
     assert run.code == 0, run.text()
-    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 10
+    assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 6
     assert_same_state(run, unbroken(*base), tolerance=1e-4)

@@ -5,22 +5,16 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from resilient.control.model import Plan
+from resilient.cli import main
 from tests.jobs.launcher.harness import Launcher, is_alive
-from tests.jobs.recovery.harness import Run, assert_same_state
-from tests.jobs.recovery.nodes import Nodes, microbatches_of, newest
-from tests.support.waiting import wait_until
-from tests.support.warm import ROOT
-
-SCRIPT = Path(__file__).with_name("exact_script.py")
-ARGUMENTS = ("--net", "convolutional", "--steps", "60")
+from tests.jobs.recovery.harness import EXACT, Run
+from tests.jobs.recovery.nodes import Nodes, assert_same_training, microbatches_of
+from tests.support.step_gate import StepGate
+from tests.support.waiting import WAIT_S, wait_until
 
 CHECK = """
 import json, pathlib
@@ -28,6 +22,8 @@ from resilient.health.checks import Check, Verdict
 
 def look():
     told = json.loads(pathlib.Path({path!r}).read_text())
+    with open({path!r} + ".looks", "a") as looks:
+        looks.write(".")
     return [Check("lab.probe", "told", Verdict(verdict), "says the test", slot)
             for verdict, slot in told]
 """
@@ -47,47 +43,48 @@ class Probe:
         fresh.write_text(json.dumps(list(checks)))
         os.replace(fresh, self.path)
 
+    @property
+    def num_looks(self) -> int:
+        return len(Path(f"{self.path}.looks").read_text())
+
 
 @pytest.fixture
 def probe(launcher: Launcher) -> Probe:
     return Probe(launcher, "probe_a")
 
 
-def report_of(run) -> str:
-    command = [sys.executable, "-m", "resilient.cli", "report", str(run.logs)]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
-    return done.stdout
-
-
 def start(launcher: Launcher, probe: Probe, out: Path, *options: str, num_ranks: int = 2):
-    out.mkdir(exist_ok=True)
-    return launcher(
-        "--standalone", f"--nproc-per-node={num_ranks}", *probe.options, *options, SCRIPT,
-        "--out", out, *ARGUMENTS, "--pause-s", "0.03",
-    )  # fmt: skip
+    """Return a job that waits before its first step, and the gate at which it waits."""
+    out.mkdir()
+    gate = StepGate(out, lambda: len(microbatches_of(out)), last_closed=19)
+    ranks = f"--nproc-per-node={num_ranks}"
+    return launcher("--standalone", ranks, *probe.options, *options, EXACT, "--out", out), gate
 
 
 def test_a_node_that_is_not_fit_begins_nothing(launcher, probe, tmp_path):
     probe.say(("exclude", None))
-    job = start(launcher, probe, tmp_path / "out")
+    job, gate = start(launcher, probe, tmp_path / "out")
+    gate.open()
     assert job.wait() == 69
     assert "this node should not train: lab.probe: told: says the test" in job.stderr, job.stderr
     assert not list((tmp_path / "out").iterdir())
 
 
 @pytest.mark.slow
-def test_a_warning_is_said_once_and_reported(launcher, probe, tmp_path):
+def test_a_warning_is_said_once_and_reported(launcher, probe, tmp_path, capsys):
     probe.say(("warn", None))
-    job = start(launcher, probe, tmp_path / "out")
-    wait_until(lambda: list((tmp_path / "out").glob("parts-*")), "it trains", lambda: job.stderr)
-    (tmp_path / "out" / "hurry").touch()
+    job, gate = start(launcher, probe, tmp_path / "out", num_ranks=1)
+    gate.allow(1)
+    wait_until(lambda: microbatches_of(tmp_path / "out"), "it trains", lambda: job.stderr)
+    wait_until(lambda: probe.num_looks >= 4, "further checks", lambda: job.stderr)
+    gate.open()
     assert job.wait() == 0, job.stderr
-    assert job.stderr.count("warn: lab.probe: told: says the test\n") >= 1
+    assert job.stderr.count("warn: lab.probe: told: says the test\n") == 1, job.stderr
     assert "(lab.probe)" not in job.stderr, "the report at the end does not repeat it"
     noted = [record["event"]["name"] for record in job.events("HealthNoted")]
     assert noted.count("lab.probe") == 1  # what else there is, is this machine's
-    assert "(lab.probe): told: says the test" in report_of(job)
+    assert main(["report", str(job.logs)]) == 0
+    assert "(lab.probe): told: says the test" in capsys.readouterr().out
 
 
 @pytest.mark.slow
@@ -95,20 +92,21 @@ def test_a_slot_that_is_not_fit_gets_no_rank_until_it_is_clean(
     launcher, probe, exact_unbroken, tmp_path
 ):
     out = tmp_path / "out"
-    job = start(launcher, probe, out, "--min-world-size=2", num_ranks=3)
-    wait_until(lambda: list(out.glob("parts-*")), "it trains", lambda: job.stderr)
+    job, gate = start(launcher, probe, out, "--min-world-size=2", num_ranks=3)
+    gate.allow(2)
+    wait_until(lambda: 1 in microbatches_of(out), "it trains", lambda: job.stderr)
     probe.say(("exclude", 1))
     wait_until(lambda: job.events("HealthCheckFailed"), "it is told", lambda: job.stderr)
-    wait_until(lambda: len(job.effects("PublishPlan")) > 1, "a generation without it")
-    plan = job.effects("PublishPlan")[-1]["plan"]
-    assert {member.slot.local_rank for member in msgspec.convert(plan, Plan).members} == {0, 2}
+    gate.wait_until(
+        lambda: len(job.effects("PublishPlan")) > 1, "a new generation", lambda: job.stderr, WAIT_S
+    )
     probe.say()
     wait_until(lambda: job.events("HealthRestored"), "it is clean", lambda: job.stderr)
-    (out / "hurry").touch()
-    assert job.wait() == 0, job.stderr
-    expected = exact_unbroken(*ARGUMENTS)
-    assert microbatches_of(out) == microbatches_of(expected.out)
-    assert_same_state(Run.of_agents([job], out), expected)
+    gate.open()
+    run = Run.of_agents([job], out)
+    assert run.code == 0, run.text()
+    assert {member.slot.local_rank for member in run.plans()[1].members} == {0, 2}
+    assert_same_training(run, exact_unbroken())
 
 
 STUBBORN = """
@@ -138,9 +136,9 @@ def test_a_signal_to_a_node_that_leaves_forces_nothing(launcher, probe):
 
 HANGS = """#!/bin/sh
 [ -e hang ] || exit 0
-sleep 77 &
+sleep 1000000 &
 echo $! $$ > new; mv new hanging
-exec sleep 77
+exec sleep 1000000
 """
 
 
@@ -160,11 +158,11 @@ def test_a_check_that_hangs_does_not_outlive_the_job(launcher):
 
 @pytest.mark.slow
 def test_a_node_that_is_not_fit_any_more_leaves_and_nothing_is_lost(
-    launcher, etcd, exact_unbroken, tmp_path
+    launcher, etcd, unbroken, tmp_path
 ):
     probes = [Probe(launcher, f"probe_{name}") for name in "ab"]
     nodes = Nodes(
-        launcher, etcd.endpoint, tmp_path / "out", *ARGUMENTS, "--pause-s", "0.03", max_nodes=2
+        launcher, etcd.endpoint, tmp_path / "out", "--steps=0", max_nodes=2, is_gated=True
     )
     for probe in probes:
         nodes.options = probe.options
@@ -173,33 +171,28 @@ def test_a_node_that_is_not_fit_any_more_leaves_and_nothing_is_lost(
     nodes.wait_steps(5)
     probes[1].say(("exclude", None))
     leaving = nodes.agents[1]
-    assert leaving.wait() == 75, nodes.seen()
-    assert "leaves: lab.probe: told: says the test" in leaving.stderr, leaving.stderr
-    (nodes.out / "hurry").touch()
-    assert nodes.agents[0].wait() == 0, nodes.seen()
-    expected = exact_unbroken(*ARGUMENTS)
-    assert newest(nodes.lines()) == microbatches_of(expected.out)
-    assert_same_state(Run.of_agents(nodes.agents, nodes.out), expected)
+    wait_until(lambda: "leaves: lab.probe: told: says the test" in leaving.stderr, "it leaves")
+    nodes.train_until(lambda: leaving.status is not None, "it has left")
+    assert nodes.finish() == [0, 75], nodes.seen()
+    expected = unbroken(f"--steps={nodes.step + 1}", script=EXACT, num_ranks=1)
+    assert_same_training(Run.of_agents(nodes.agents, nodes.out), expected)
 
 
 @pytest.mark.slow
 def test_a_node_that_is_not_fit_waits_beside_the_others_until_it_is_clean(
-    launcher, etcd, exact_unbroken, tmp_path
+    launcher, etcd, unbroken, tmp_path
 ):
     probes = [Probe(launcher, f"probe_{name}") for name in "ab"]
     probes[1].say(("exclude", None))
     nodes = Nodes(
-        launcher, etcd.endpoint, tmp_path / "out", *ARGUMENTS, "--pause-s", "0.1", max_nodes=2
+        launcher, etcd.endpoint, tmp_path / "out", "--steps=0", max_nodes=2, is_gated=True
     )
-    nodes.options = ("--rdzv-conf=lease=4,last_call_timeout=1,grow_delay=0",)
     for probe in probes:
-        nodes.options = (*probe.options, "--rdzv-conf=lease=4,last_call_timeout=1,grow_delay=0")
+        nodes.options = (*probe.options, "--rdzv-conf=last_call_timeout=0,grow_delay=0")
         nodes.start()
     nodes.wait_world(1)
     waiting = nodes.agents[1]
     wait_until(lambda: "and waits: lab.probe" in waiting.stderr, "it waits", nodes.seen)
     probes[1].say()
     nodes.wait_world(2)
-    assert set(nodes.finish()) == {0}, nodes.seen()
-    expected = exact_unbroken(*ARGUMENTS)
-    assert newest(nodes.lines()) == microbatches_of(expected.out)
+    nodes.assert_ends_like(unbroken)

@@ -13,7 +13,7 @@ import pytest
 
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import Launch, Run, assert_same_state
-from tests.jobs.recovery.nodes import Nodes, microbatches_of, newest
+from tests.jobs.recovery.nodes import Nodes, microbatches_of
 from tests.support.forms import slow
 from tests.support.warm import WarmServer
 
@@ -207,6 +207,6 @@ def test_exact_on_nodes_that_come_and_go(warm, etcd, reference, tmp_path, varian
     assert codes and set(codes) == {0}, nodes.seen()
     assert len(list(nodes.out.glob("struck-*"))) >= len(faults) // 2, nodes.seen()
     expected = reference(*arguments, num_ranks=4)
-    assert newest(nodes.lines()) == microbatches_of(expected.out)
+    assert microbatches_of(nodes.out) == microbatches_of(expected.out)
     assert_same_state(Run.of_agents(nodes.agents, nodes.out), expected)
     assert launcher.clean_up() == {}

@@ -13,10 +13,8 @@ from resilient.cli import main
 from tests.components.rendezvous.etcd_server import free_port
 from tests.jobs.launcher.harness import descendants_of
 from tests.jobs.recovery.harness import EXACT
-from tests.support.forms import slow
+from tests.jobs.recovery.nodes import microbatches_of
 from tests.support.waiting import wait_until
-
-ARGUMENTS = ("--net", "convolutional", "--steps", "120")
 
 
 def serves(port: int) -> bool:
@@ -24,7 +22,7 @@ def serves(port: int) -> bool:
         return client.connect_ex(("127.0.0.1", port)) == 0
 
 
-def two_nodes(launcher, tmp_path):
+def two_nodes(launcher, tmp_path, *options, conf=""):
     """Return the agent that serves the rendezvous and another one, when both of them train."""
     out = tmp_path / "out"
     out.mkdir()
@@ -34,16 +32,15 @@ def two_nodes(launcher, tmp_path):
     options = (
         "--nnodes=1:2", "--nproc-per-node=1", "--rdzv-backend=c10d", "--rdzv-id=served",
         f"--rdzv-endpoint=127.0.0.1:{port}",
-        f"--rdzv-conf=lease=4,join_timeout=8,last_call_timeout=3,secret_file={secret}",
-        "--shutdown-timeout=4", f"--checkpoint-dir={tmp_path / 'checkpoints'}",
-        EXACT, "--out", out, *ARGUMENTS, "--pause-s", "0.1",
+        f"--rdzv-conf={conf}secret_file={secret}", f"--checkpoint-dir={tmp_path / 'checkpoints'}",
+        *options, EXACT, "--out", out, "--steps=0",
     )  # fmt: skip
     server = launcher(*options)
     wait_until(lambda: serves(port), "it serves", lambda: server.stderr)
     other = launcher(*options)
     wait_until(
-        lambda: sum("\n2 " in path.read_text() for path in out.glob("parts-*")) == 2,
-        "both are in step 2",
+        lambda: len(list(out.glob("parts-*"))) == 2 and 2 in microbatches_of(out),
+        "both train, and the job has reached step 2",
         lambda: server.stderr + other.stderr,
     )
     return server, other
@@ -70,11 +67,12 @@ def test_the_report_of_a_job_that_was_stopped_before_its_start(launcher, tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_asked_to_stop", [True, slow(False)])
+@pytest.mark.parametrize("is_asked_to_stop", [True, False])
 def test_a_node_whose_rendezvous_is_gone_waits_and_obeys(launcher, tmp_path, is_asked_to_stop):
     """Without etcd, the first agent serves the others. If it is killed, they can agree on nothing.
     Each of them says how long it waits. It ends then, or earlier if it is asked to stop."""
-    server, other = two_nodes(launcher, tmp_path)
+    conf = "lease=4,join_timeout=8,"
+    server, other = two_nodes(launcher, tmp_path, "--shutdown-timeout=4", conf=conf)
     for pid in (server.pid, *descendants_of(server.pid)):
         with suppress(ProcessLookupError):  # it has died with its parent
             os.kill(pid, signal.SIGKILL)

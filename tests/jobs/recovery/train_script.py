@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils._triton import has_triton
 
 import resilient
-from tests.support.waiting import is_last_step, wait_at_most
+from tests.support.waiting import is_last_step, wait_at_gate
 
 NUM_SAMPLES, NUM_FEATURES, NUM_CLASSES = 512, 20, 5
 
@@ -126,14 +126,14 @@ def main(job: resilient.Job) -> None:
     for _ in job.epochs(max_steps=ARGS.steps or None):
         for inputs, targets, indexes in loader:
             step = job.step
-            while (step, job.generation) == (ARGS.stay_at, 0):
-                time.sleep(0.01)
+            if (step, job.generation) == (ARGS.stay_at, 0):
+                wait_at_gate(lambda: False)
             if ARGS.pause_s:
                 time.sleep(ARGS.pause_s)
             numbers = " ".join(map(str, indexes.tolist()))
             used.write(f"{step} {job.generation} {job.rank} {numbers}\n")
-            while step == ARGS.gate and not (ARGS.out / "go").exists():
-                time.sleep(0.01)
+            if step == ARGS.gate:
+                wait_at_gate((ARGS.out / "go").exists)
             loss = functional.cross_entropy(model(inputs.to(job.device)), targets.to(job.device))
             loss.backward()
             if ARGS.talks:
@@ -159,7 +159,7 @@ def main(job: resilient.Job) -> None:
     marker = ARGS.out / "late-kill-done"
     if job.rank == ARGS.late_kill_rank and not marker.exists():
         marker.touch()
-        wait_at_most(30, lambda: list(ARGS.out.glob("returned-0-*")))
+        wait_at_gate(lambda: list(ARGS.out.glob("returned-0-*")))
         os.kill(os.getpid(), 9)
     state = {"net": net.state_dict(), "optimizer": optimizer.state_dict(), "rank": job.rank}
     torch.save(state, ARGS.out / f"final-{job.rank}.pt")
