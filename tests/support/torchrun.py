@@ -1,15 +1,22 @@
-"""Runs a script under plain torchrun, which gives many tests their expected values."""
+"""Runs a script under plain torchrun, which gives many tests their expected values.
+
+The agent of torchrun is forked from the warm server, and it forks its ranks. So no process imports
+torch. The server has also imported modules of `resilient`, but these imports change nothing in
+torch. tests/jobs/equivalence does not rely on this, and uses an interpreter without them.
+"""
 
 from __future__ import annotations
 
 import math
 import os
-import sys
+import signal
+import tempfile
 from collections.abc import Mapping
-from subprocess import PIPE
+from contextlib import closing, suppress
+from pathlib import Path
 
-from tests.support.commands import run
-from tests.support.warm import ROOT
+from tests.support.waiting import wait_until
+from tests.support.warm import ROOT, WarmServer
 
 
 def torchrun(
@@ -18,10 +25,31 @@ def torchrun(
     env: Mapping[str, str] | None = None,
     timeout_s: float = math.inf,
 ) -> str:
-    """Run torchrun with these further variables to its successful end, and return its stdout."""
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command += [f"--nproc-per-node={num_ranks}", *map(str, arguments)]
-    variables = {**os.environ, **(env or {})}
-    result = run(command, timeout_s=timeout_s, stdout=PIPE, text=True, cwd=ROOT, env=variables)
-    assert result.returncode == 0, result.stdout
-    return result.stdout
+    """Run torchrun with these further variables to its successful end, and return its stdout.
+
+    The script imports its neighbours by their full names, because its folder is not in `sys.path`.
+    """
+    command = ["--standalone", f"--nproc-per-node={num_ranks}", "--run-path", "--start-method=fork"]
+    command += map(str, arguments)
+    with (
+        closing(WarmServer()) as warm,
+        tempfile.NamedTemporaryFile() as stdout,
+        tempfile.NamedTemporaryFile() as stderr,
+    ):
+        fds = [stdout.fileno(), stderr.fileno()]
+        pid = warm.fork("torch.distributed.run:main", [command], fds, ROOT, env)
+
+        def has_ended() -> bool:
+            return warm.status_of(pid) is not None
+
+        def output() -> str:
+            return Path(stdout.name).read_text() + Path(stderr.name).read_text()
+
+        try:
+            wait_until(has_ended, "torchrun ends", output, timeout_s, warm)
+            assert warm.status_of(pid) == 0, output()
+        except BaseException:
+            with suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGKILL)
+            raise
+        return Path(stdout.name).read_text()
