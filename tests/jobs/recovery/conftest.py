@@ -37,7 +37,8 @@ def unbroken(warm: WarmServer, references: References) -> Callable[..., Run]:
                 run = Launch(launcher, *options, **keywords, env=env).wait_steps_to_the_end()
             finally:
                 left = launcher.clean_up()
-            assert (run.code, run.generations, left) == (0, 1, {}), run.text()
+            # A script without a train function has no generation.
+            assert run.code == 0 and run.generations <= 1 and left == {}, run.text()
 
         key = (script, arguments, num_ranks, options, sorted((env or {}).items()))
         out = references(key, make) / "run0"

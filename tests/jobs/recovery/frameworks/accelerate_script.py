@@ -84,6 +84,7 @@ def main(job: resilient.Job) -> None:
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, **small)
     for epoch in job.epochs(ARGS.epochs):
         for x, y in loader:
+            script_parts.pass_gate(ARGS, job.step)
             with accelerator.accumulate(model):
                 logits = model(x)
                 metric.update(logits, y)

@@ -101,6 +101,7 @@ class Net(L.LightningModule):
         return functional.cross_entropy(self.net(x), y)
 
     def training_step(self, batch, index):
+        script_parts.pass_gate(ARGS, self.global_step)
         loss = self._loss(batch)
         self.log("loss", loss, on_step=True, on_epoch=True, sync_dist=True)
         self.accuracy(self.net(batch[0]), batch[1])

@@ -2,7 +2,7 @@
 
 Each call of the reward function appends a JSON line to OUT/rollouts-PID.txt, with the generation of
 the job, the step, the prompts and the completions. Each backward pass appends its rows to
-OUT/trained-PID.txt in the same way. The model comes from OUT/../model, as does its reference.
+OUT/trained-PID.txt in the same way.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import torch
 import trl
 from datasets import Dataset
 from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import PreTrainedTokenizerFast
+from transformers import PreTrainedTokenizerFast, Qwen2Config, Qwen2ForCausalLM
 
 import resilient
 
@@ -35,6 +35,19 @@ def make_tokenizer() -> PreTrainedTokenizerFast:
     tokenizer = Tokenizer(models.WordLevel({its: n for n, its in enumerate(WORDS)}, "<pad>"))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     return PreTrainedTokenizerFast(tokenizer_object=tokenizer, pad_token="<pad>", eos_token="<eos>")
+
+
+def save_model() -> str:
+    """Save a new model, and return its path. TRL loads the reference model from there, too."""
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 24, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1}
+    config = Qwen2Config(**sizes, num_attention_heads=2, num_key_value_heads=2)
+    path = ARGS.out / f"model-{os.getpid()}"
+    Qwen2ForCausalLM(config).save_pretrained(path)
+    return str(path)
+
+
+MODEL = save_model()  # once the process group exists, only rank 0 would save it
 
 
 def main(job: resilient.Job) -> None:
@@ -68,7 +81,7 @@ def main(job: resilient.Job) -> None:
     }  # fmt: skip
     prompts = [" ".join([WORDS[2 + n % 22]] * (1 + n // 22)) for n in range(24)]
     trainer = Trainer(
-        model=str(ARGS.out.parent / "model"),
+        model=MODEL,
         reward_funcs=reward,
         args=getattr(trl, f"{ARGS.kind}Config")(str(ARGS.out), **options | ARGS.options),
         train_dataset=Dataset.from_dict({"prompt": prompts}),

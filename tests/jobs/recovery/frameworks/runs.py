@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
+import signal
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,12 +15,23 @@ import torch
 from tests.jobs.recovery.harness import Launch, Run, final_state
 
 PACKAGES = {"trainer": "transformers", "accelerate": "accelerate", "lightning": "lightning"}
+HAS_FRAMEWORKS = any(map(importlib.util.find_spec, PACKAGES.values()))
+NEEDS_FRAMEWORKS = [
+    pytest.mark.frameworks,
+    pytest.mark.skipif(not HAS_FRAMEWORKS, reason="needs the packages of `make test-frameworks`"),
+]
+"""The markers of a test with a framework. Only an environment without any framework skips it. So
+the test fails if the environment of the frameworks lacks one of its packages."""
 PLACES = {
     "trainer": ("1@evaluation", "0@saving", "1@end", "0@finished"),
     "accelerate": ("1@1", "0@3"),
     "lightning": ("1@validation", "0@end", "0@finished"),
 }
 """The places outside of the steps at which a rank of each script can die."""
+
+
+def script_of(name: str) -> Path:
+    return Path(__file__).with_name(f"{name}_script.py")
 
 
 def options(**values: object) -> str:
@@ -58,11 +71,54 @@ def finish(
     code: int = 0,
 ) -> Run:
     """Run the script of a framework, and check the exit code."""
-    pytest.importorskip(PACKAGES[name])
-    script = Path(__file__).with_name(f"{name}_script.py")
-    run = launch(*faults, script=script, arguments=arguments, num_ranks=num_ranks).wait()
+    run = launch(*faults, script=script_of(name), arguments=arguments, num_ranks=num_ranks).wait()
     assert run.code == code, run.text()
     return run
+
+
+def reference(unbroken: Callable[..., Run], name: str, *arguments: str, num_ranks: int = 2) -> Run:
+    """Return the run of the script of a framework without a fault, which the tests share."""
+    return unbroken(*arguments, script=script_of(name), num_ranks=num_ranks)
+
+
+def stopped_and_started_again(
+    launch: Callable[..., Launch], name: str, *arguments: str, checkpoints: Path
+) -> Run:
+    """Stop a job of two ranks after ten steps, and return the run that continues on three."""
+    option, gated = f"--checkpoint-dir={checkpoints}", (*arguments, "--gate-every=10")
+    first = launch(option, script=script_of(name), arguments=gated, num_ranks=2)
+    wait_all_reach(first, 10)
+    first.signal(signal.SIGTERM)
+    first.wait_until(lambda: first.process.events("DrainRequested"), "the agent is asked to stop")
+    (first.out / "go").touch()
+    assert first.wait().code == 75, first.output()
+    run = finish(launch, name, *arguments, faults=[option], num_ranks=3)
+    assert 10 <= run.plans()[0].resume_point.step < num_steps_of(run), run.text()
+    return run
+
+
+def wait_all_reach(job: Launch, step: int) -> None:
+    """Wait until both ranks of a job train, and have committed this number of steps."""
+
+    def have_reached() -> bool:
+        seen = job.process.ask_status()
+        steps = seen["steps"].values()
+        return seen["phase"] == "running" and len(steps) == 2 and min(steps) >= step
+
+    job.wait_until(lambda: any(job.out.glob("logs/*/status.sock")) and job.journal(), "a journal")
+    job.wait_until(have_reached, f"step {step} on both ranks")
+
+
+def num_steps_of(run: Run) -> int:
+    """Return the steps of the job, without those in a checkpoint of the framework."""
+    events = (line.get("event", {}) for line in run.journal)
+    inner = (event.get("event", event) for event in events)  # equal events may come as one `Alike`
+    return max(event["step"] for event in inner if event.get("type") == "WorkerFinished")
+
+
+def assert_resumed(run: Run, step: int) -> None:
+    """Check that the job began at this step. One that began at step 0 has the same final state."""
+    assert num_steps_of(run) == final_state(run.out)["steps"] - step, run.text()
 
 
 def assert_close(run: Run, other: Run) -> None:
@@ -71,4 +127,5 @@ def assert_close(run: Run, other: Run) -> None:
         {"model": state["model"], "moments": state["optimizer"]["state"]}
         for state in (final_state(run.out), final_state(other.out))
     )
+    assert expected["model"]
     torch.testing.assert_close(got, expected, rtol=1e-3, atol=2e-5)

@@ -12,6 +12,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, IterableDataset
 
 import resilient
+from tests.support.waiting import wait_at_gate
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -19,6 +20,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--stream", action="store_true", help="train on an IterableDataset")
     parser.add_argument("--in-order", action="store_true", help="do not shuffle")
     parser.add_argument("--plain", action="store_true", help="run one process without resilient")
+    parser.add_argument("--gate-every", type=int, metavar="STEPS", help="see `pass_gate`")
+
+
+def pass_gate(args: argparse.Namespace, step: int) -> None:
+    """Wait at a gate until the test creates the file `go-STEP`, or the file `go` for all gates."""
+    if args.gate_every and step and step % args.gate_every == 0:
+        wait_at_gate(lambda: (args.out / f"go-{step}").exists() or (args.out / "go").exists())
 
 
 class Stream(IterableDataset):

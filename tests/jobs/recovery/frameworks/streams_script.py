@@ -22,9 +22,11 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import resilient
 
-NUM_FILES, FILE_SIZE, BATCH_SIZE, NUM_EPOCHS = 12, 20, 4, 2
+NUM_FILES, FILE_SIZE, BATCH_SIZE = 12, 20, 4
 # `datasets` sleeps for 5 s after each pass over shuffled Parquet files, and a test has many passes.
 datasets.config.SLEEP_TIME_ON_THREADS_SHUTDOWN = 0.5
+# The warm server has imported `datasets`, so a variable would come too late.
+datasets.config.HF_HUB_OFFLINE = True
 
 
 def write_files(directory: Path) -> None:
@@ -47,7 +49,8 @@ def open_stream(args: argparse.Namespace):
         stream = webdataset.WebDataset(files, **options).shuffle(30, seed=0)
         return stream.map(lambda sample: {"id": int(sample["id"])})
     files = sorted(map(str, args.data.glob("*.parquet")))[: args.num_files]
-    stream = datasets.load_dataset("parquet", data_files=files, split="train", streaming=True)
+    options = {"split": "train", "streaming": True, "cache_dir": args.out / "cache"}
+    stream = datasets.load_dataset("parquet", data_files=files, **options)
     stream = stream.map(lambda sample: {"id": int(sample["id"])})
     return stream.shuffle(seed=0, buffer_size=30) if args.shuffle else stream
 
@@ -83,7 +86,7 @@ def train_plainly(args: argparse.Namespace) -> None:
     if args.library == "datasets":
         stream = split_dataset_by_node(stream, dist.get_rank(), dist.get_world_size())
     loader = DataLoader(stream, BATCH_SIZE, num_workers=args.num_workers)
-    for epoch in range(NUM_EPOCHS):
+    for epoch in range(args.epochs):
         if args.library == "datasets":
             stream.set_epoch(epoch)
         for batch in loader:
@@ -101,7 +104,7 @@ def train(job: resilient.Job, args: argparse.Namespace) -> None:
         stream = StatefulDataLoader(stream, BATCH_SIZE, num_workers=args.num_workers)
     loader = job.loader(stream, BATCH_SIZE, state_every=4)
     job.protect(model=model, optimizer=optimizer, loader=loader)
-    for _ in job.epochs(NUM_EPOCHS):
+    for _ in job.epochs(args.epochs):
         for batch in loader:
             step(model, optimizer, batch)
     save(model, args)
@@ -110,11 +113,15 @@ def train(job: resilient.Job, args: argparse.Namespace) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("--out", type=Path, required=True)
-    parser.add_argument("--data", type=Path, required=True)
+    parser.add_argument("--data", type=Path, help="without it, the data is written to OUT")
+    parser.add_argument("--epochs", type=int)
     parser.add_argument("--library", choices=["datasets", "webdataset"], default="datasets")
     parser.add_argument("--num-files", type=int, default=NUM_FILES)
     parser.add_argument("--num-workers", type=int, default=0)
     parser.add_argument("--shuffle", action="store_true")
     parser.add_argument("--plain", action="store_true")
     arguments = parser.parse_args()
-    (train_plainly if arguments.plain else train)(arguments)
+    if arguments.data is None:
+        write_files(arguments.out)
+    else:
+        (train_plainly if arguments.plain else train)(arguments)

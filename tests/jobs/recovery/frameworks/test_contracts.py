@@ -17,8 +17,9 @@ from torch.utils.data import DataLoader, SequentialSampler
 
 import resilient
 from tests.components.worker.harness import run_alone
+from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 
-pytest.importorskip("accelerate")
+pytestmark = NEEDS_FRAMEWORKS
 
 
 class Model(nn.Linear):

@@ -8,19 +8,23 @@ from __future__ import annotations
 import pytest
 
 from tests.jobs.recovery.frameworks.runs import (
+    NEEDS_FRAMEWORKS,
     PLACES,
     arguments_for,
     assert_close,
+    assert_resumed,
     dies,
     finish,
     options,
+    reference,
 )
 from tests.jobs.recovery.harness import assert_same_state
 from tests.support.forms import on_gpus
 
-pytestmark = [pytest.mark.any_device, pytest.mark.slow]
+pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.any_device, pytest.mark.slow]
 
 NAMES = [on_gpus("trainer"), on_gpus("accelerate"), "lightning"]
+SAMPLE_ON_GPUS = [pytest.mark.gpu, pytest.mark.gpu_sample]
 MIXED = {
     "bf16": True,
     "gradient_accumulation_steps": 2,
@@ -32,52 +36,52 @@ MIXED = {
 @pytest.mark.parametrize(
     "name, arguments",
     [
-        on_gpus("trainer", []),
+        pytest.param("trainer", [], marks=SAMPLE_ON_GPUS),
         on_gpus("trainer", [options(**MIXED)]),
-        on_gpus("accelerate", ["--accumulate=2", "--precision=bf16"]),
+        pytest.param("accelerate", ["--accumulate=2", "--precision=bf16"], marks=SAMPLE_ON_GPUS),
         ("lightning", []),
     ],
     ids=["trainer", "trainer with bf16", "accelerate", "lightning"],
 )
-def test_killed_ranks_change_no_bit(launch, name, arguments):
-    unbroken = finish(launch, name, "--fsdp", *arguments)
-    held = [its for event in unbroken.events("WorkerFinished") for its in event["state_copies"]]
+def test_killed_ranks_change_no_bit(launch, unbroken, name, arguments):
+    expected = reference(unbroken, name, "--fsdp", *arguments)
+    held = [its for event in expected.events("WorkerFinished") for its in event["state_copies"]]
     assert sorted((its["shard"], its["num_shards"]) for its in held) == [(0, 2), (1, 2)], held
     faults = ["--inject=kill:rank=0,step=18"]
     run = finish(launch, name, "--fsdp", *arguments, *dies(*PLACES[name]), faults=faults)
     assert run.generations == 2 + len(PLACES[name]), run.text()
-    assert_same_state(run, unbroken)
+    assert_same_state(run, expected)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_model_is_that_of_the_framework_alone_also_on_fewer_ranks(launch, name):
-    expected = finish(
-        launch, name, "--plain", "--in-order", *arguments_for(name, 16, 1), num_ranks=1
-    )
+def test_the_model_is_that_of_the_framework_alone_also_on_fewer_ranks(launch, unbroken, name):
+    alone = ("--plain", "--in-order", *arguments_for(name, 16, 1))
+    expected = reference(unbroken, name, *alone, num_ranks=1)
     arguments = ("--fsdp", "--in-order", *arguments_for(name, 4, 2))
     assert_close(finish(launch, name, *arguments), expected)
     faults = ["--replace=no", "--inject=kill:rank=0,step=7"]
     run = finish(launch, name, *arguments, faults=faults)
-    assert run.generations == 2, run.text()
+    assert (run.generations, run.world_size) == (2, 1), run.text()
     assert_close(run, expected)
 
 
 @pytest.mark.parametrize(
-    "name, checkpoint",
+    "name, step, checkpoint",
     [
-        on_gpus("trainer", "checkpoint-70"),
+        on_gpus("trainer", 40, "checkpoint-40"),
         # Lightning loads a part of a sharded checkpoint to the first GPU on every rank.
-        pytest.param("lightning", "*step=19.ckpt", marks=pytest.mark.cpu_only),
+        pytest.param("lightning", 19, "*step=19.ckpt", marks=pytest.mark.cpu_only),
     ],
 )
-def test_a_checkpoint_of_the_framework(launch, name, checkpoint):
+def test_a_checkpoint_of_the_framework(launch, unbroken, name, step, checkpoint):
     arguments = ["--fsdp", "--no-dropout", *(["--no-stop"] if name == "lightning" else [])]
-    unbroken = finish(launch, name, *arguments)
-    (path,) = unbroken.out.glob(f"checkpoints/{checkpoint}")
+    expected = reference(unbroken, name, *arguments)
+    (path,) = expected.out.glob(f"checkpoints/{checkpoint}")
     faults = ["--inject=kill:rank=1,step=3"]
     run = finish(launch, name, *arguments, f"--resume={path}", faults=faults)
     assert run.generations == 2, run.text()
-    assert_close(run, unbroken)
+    assert_resumed(run, step)
+    assert_close(run, expected)
 
 
 @pytest.mark.parametrize(

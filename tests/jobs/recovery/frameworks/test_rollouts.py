@@ -9,26 +9,16 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 from tests.jobs.recovery.harness import Run, final_state
 from tests.support.torchrun import torchrun
 
-pytestmark = pytest.mark.slow
+pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.slow]
 SCRIPT = Path(__file__).with_name("rollouts_script.py")
 KILL = "--inject=kill:rank=0,step=3"
 REUSE = {"num_iterations": 2, "steps_per_generation": 4}
 """Each generation serves four optimizer steps, two for each half of its rollouts."""
 SYNC = {"beta": 0.1, "sync_ref_model": True, "ref_model_sync_steps": 2}
-
-
-@pytest.fixture(autouse=True)
-def model(tmp_path: Path) -> None:
-    pytest.importorskip("trl")
-    from transformers import Qwen2Config, Qwen2ForCausalLM
-
-    torch.manual_seed(0)
-    sizes = {"vocab_size": 24, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1}
-    config = Qwen2Config(**sizes, num_attention_heads=2, num_key_value_heads=2)
-    Qwen2ForCausalLM(config).save_pretrained(tmp_path / "model")
 
 
 def train(launch, arguments: tuple[str, ...], *options: str, num_ranks=2, code=0) -> Run:
@@ -37,16 +27,18 @@ def train(launch, arguments: tuple[str, ...], *options: str, num_ranks=2, code=0
     return run
 
 
-def train_plainly(out: Path, arguments: tuple[str, ...], num_ranks: int = 2) -> Path:
-    out.mkdir()
-    torchrun(SCRIPT, "--plain", f"--out={out}", *arguments, num_ranks=num_ranks)
-    return out
+def train_plainly(references, arguments: tuple[str, ...], num_ranks: int = 2) -> Path:
+    def make(out: Path) -> None:
+        torchrun(SCRIPT, "--plain", f"--out={out}", *arguments, num_ranks=num_ranks)
+
+    return references(("torchrun", SCRIPT, arguments, num_ranks), make)
 
 
 def rows(out: Path, name: str) -> list[tuple[int, str, str]]:
     """Return the step, the prompt and the completion of each row, also of repeated steps."""
     paths = out.glob(f"{name}-*.txt")
     lines = [json.loads(line) for path in paths for line in path.read_text().splitlines()]
+    assert lines, f"{out} has no {name}"
     return sorted(
         (step, str(prompt), str(completion))
         for _, step, prompts, completions in lines
@@ -64,9 +56,9 @@ def rows(out: Path, name: str) -> list[tuple[int, str, str]]:
         ("RLOO", REUSE | SYNC, ()),
     ],
 )
-def test_a_killed_job_equals_plain_trl(launch, tmp_path, kind, options, flags):
+def test_a_killed_job_equals_plain_trl(launch, references, kind, options, flags):
     arguments = (kind, json.dumps(options), *flags)
-    plain, run = train_plainly(tmp_path / "plain", arguments), train(launch, arguments, KILL)
+    plain, run = train_plainly(references, arguments), train(launch, arguments, KILL)
     assert run.generations == 2
     torch.testing.assert_close(final_state(run.out), final_state(plain), rtol=0, atol=0)
     ours, theirs = rows(run.out, "rollouts"), rows(plain, "rollouts")
@@ -76,12 +68,13 @@ def test_a_killed_job_equals_plain_trl(launch, tmp_path, kind, options, flags):
 
 
 @pytest.mark.parametrize(("kind", "num_ranks"), [("GRPO", 2), ("RLOO", 4)])
-def test_fewer_ranks_lose_no_prompt_and_no_rollout(launch, tmp_path, kind, num_ranks):
+def test_fewer_ranks_lose_no_prompt_and_no_rollout(launch, references, kind, num_ranks):
     """Three ranks cannot share the rows evenly, so some of them come twice."""
     arguments = (kind, json.dumps(REUSE))
-    plain = train_plainly(tmp_path / "plain", arguments, num_ranks)
+    plain = train_plainly(references, arguments, num_ranks)
     fault = "--inject=kill:rank=0,step=1"
     run = train(launch, arguments, fault, "--replace=no", num_ranks=num_ranks)
+    assert run.world_size == num_ranks - 1, run.text()
     ours, theirs = (Counter(row[:2] for row in rows(out, "rollouts")) for out in (run.out, plain))
     assert ours == theirs if num_ranks == 2 else ours.keys() == theirs.keys() and ours > theirs
     ours, theirs = ({row for row in rows(out, "trained") if row[0] < 4} for out in (run.out, plain))

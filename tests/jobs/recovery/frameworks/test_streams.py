@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 import torch
 
+from tests.components.worker.harness import run_alone
+from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS, finish, script_of
+from tests.jobs.recovery.harness import final_state
 from tests.support.torchrun import torchrun
 
-pytest.importorskip("datasets")
-pytest.importorskip("webdataset")
+pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.slow]
 
-from tests.jobs.recovery.frameworks import streams_script
-
-pytestmark = pytest.mark.slow
-
+SCRIPT = script_of("streams")
+NUM_EPOCHS = 2
 SOURCES = {
     "files": (),
     "one file": ("--num-files=1", "--shuffle"),
@@ -25,21 +27,21 @@ SOURCES = {
 }
 
 
-@pytest.fixture(scope="module")
-def data(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("data")
-    streams_script.write_files(directory)
-    return directory
+@pytest.fixture
+def data(warm, references) -> Path:
+    return references(SCRIPT, lambda out: run_alone(warm, out / "log", SCRIPT, f"--out={out}"))
 
 
 @pytest.mark.parametrize("name", SOURCES)
-def test_kills_and_fewer_ranks_change_no_sample(name, data, launch, tmp_path):
+def test_kills_and_fewer_ranks_change_no_sample(name, data, launch, references):
     """The job continues from a saved state after each fault, if the source has one."""
-    script, arguments = streams_script.__file__, (f"--data={data}", *SOURCES[name])
-    env = {"HF_HOME": str(tmp_path / "cache"), "HF_HUB_OFFLINE": "1"}
-    torchrun(f"--log-dir={tmp_path}", script, f"--out={tmp_path}", "--plain", *arguments, env=env)
-    expected = torch.load(tmp_path / "final-0.pt")
-    assert set(expected["uses"].tolist()) - {0} == {streams_script.NUM_EPOCHS}
+    arguments = (f"--data={data}", f"--epochs={NUM_EPOCHS}", *SOURCES[name])
+
+    def train_plainly(out: Path) -> None:
+        torchrun(SCRIPT, f"--out={out}", "--plain", *arguments)
+
+    expected = final_state(references(("torchrun", SCRIPT, arguments), train_plainly))
+    assert set(expected["uses"].tolist()) - {0} == {NUM_EPOCHS}
 
     first, second = (1, 4) if name == "one file" else (10, 39)
     kill = f"--inject=kill:rank=1,step={first}"
@@ -47,9 +49,8 @@ def test_kills_and_fewer_ranks_change_no_sample(name, data, launch, tmp_path):
         ((kill, f"--inject=kill:rank=0,step={second}"), 0.0),
         ((kill, "--replace=no"), 1e-5),
     ):
-        run = launch(*faults, script=script, arguments=arguments, num_ranks=2, env=env).wait()
-        assert run.code == 0 and run.generations == (2 if tolerance else 3), run.text()
-        found = torch.load(run.out / "final-0.pt")
-        torch.testing.assert_close(found, expected, rtol=0, atol=tolerance)
+        run = finish(launch, "streams", *arguments, faults=faults)
+        assert run.generations == (2 if tolerance else 3), run.text()
+        torch.testing.assert_close(final_state(run.out), expected, rtol=0, atol=tolerance)
         is_read_again = "it is read again from the beginning" in run.stderr
         assert is_read_again == name.startswith("shuffled"), run.text()

@@ -32,6 +32,7 @@ parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--options", type=json.loads, default={})
 parser.add_argument("--resume", type=Path)
 parser.add_argument("--files", type=int, help="train on a stream of `datasets` with these files")
+parser.add_argument("--no-stop", action="store_true", help="train all epochs")
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--no-flos", action="store_true", help="a killed rank may lose those of a step")
 parser.add_argument("--die", action="append", default=[])
@@ -108,6 +109,7 @@ class Counts(Trainer):
 
     def compute_loss(self, model, inputs, *args, **options):
         if model.training:
+            script_parts.pass_gate(ARGS, self.state.global_step)
             self.num_batches += 1
         return super().compute_loss(model, inputs, *args, **options)
 
@@ -127,13 +129,13 @@ def main(job: resilient.Job) -> None:
     )  # fmt: skip
     options = {
         "per_device_train_batch_size": 4,
-        "num_train_epochs": 3,
+        "num_train_epochs": 2,
         "learning_rate": 3e-3,
         "logging_steps": 5,
         "eval_strategy": "steps",
         "eval_steps": 10,
         "save_steps": 10,
-        "save_total_limit": 2,
+        "save_total_limit": 3,
         "load_best_model_at_end": True,
         "metric_for_best_model": "eval_loss",
         "report_to": [],
@@ -150,7 +152,7 @@ def main(job: resilient.Job) -> None:
         train_dataset=training_data(),
         eval_dataset=Numbers(50, 1),
         data_collator=pad,
-        callbacks=[Dies(), EarlyStoppingCallback(10)],
+        callbacks=[Dies(), EarlyStoppingCallback(99 if ARGS.no_stop else 10)],
     )
     job.adapt(trainer)
     trainer.train(resume_from_checkpoint=ARGS.resume)
