@@ -1,17 +1,19 @@
-"""Runs rows under torchrun, without any code of `resilient`: original.py OUT ROW [ROW ...].
+"""Runs rows under torchrun, without any code of `resilient`: original.py OUT ROW-RANKS [...].
 
-The import of torch takes much longer than a row. So each rank imports it once, and forks a process
-for each row. The results of a row go to the directory OUT/ROW.
+The import of torch takes much longer than a row. So only this process imports it. It then becomes
+the agent of torchrun for each number of ranks, and forks the ranks. Each rank forks a process for
+each row. The results of a row go to the directory OUT/ROW-RANKS.
 """
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import sys
 import traceback
+from collections import defaultdict
 from collections.abc import Iterator
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -102,30 +104,46 @@ def run(row: Row, out: Path) -> None:
         init_method=f"file://{out}/store",  # the store of torchrun has the keys of earlier rows
         rank=int(os.environ["RANK"]),
         world_size=int(os.environ["WORLD_SIZE"]),
-        timeout=timedelta(seconds=60),
     )
     record(row, PlainJob(), out)
     dist.barrier()
-    assert "resilient" not in sys.modules
 
 
-def main(out: Path, rows: list[Row]) -> None:
-    # Each optimizer imports the first of these modules.
-    for module in ("torch._dynamo", *(module for row in rows for module in row.needs)):
-        importlib.import_module(module)
+def run_rank(out: Path, rows: list[Row]) -> None:
     watch_optimizers()
     for row in rows:
-        (out / row.name).mkdir(exist_ok=True)
+        directory = out / f"{row.name}-{os.environ['WORLD_SIZE']}"
+        directory.mkdir(exist_ok=True)
         if pid := os.fork():
             os.waitpid(pid, 0)
             continue
         try:
-            run(row, out / row.name)
+            run(row, directory)
         except BaseException:
-            (out / row.name / f"error-{os.environ['RANK']}.txt").write_text(traceback.format_exc())
+            (directory / f"error-{os.environ['RANK']}.txt").write_text(traceback.format_exc())
         finally:
             os._exit(0)
 
 
+def main(out: str, *cases: str) -> None:
+    rows = defaultdict(list)  # by the number of ranks
+    for name, _, num_ranks in (case.partition("-") for case in cases):
+        rows[num_ranks].append(all_rows()[name])
+    if "TORCHELASTIC_RUN_ID" in os.environ:
+        run_rank(Path(out), rows[os.environ["WORLD_SIZE"]])
+        return
+    # From now on, each import of it fails. Otherwise torchrun would load our rendezvous backend.
+    assert sys.modules.setdefault("resilient", None) is None
+    from torch.distributed.run import main as torchrun
+
+    needs = [module for its in rows.values() for row in its for module in row.needs]
+    for module in ("torch._dynamo", *needs):  # each optimizer imports the first one
+        importlib.import_module(module)
+    gc.freeze()  # or the garbage collector of each fork would copy the whole heap
+    for num_ranks in rows:
+        options = [f"--nproc-per-node={num_ranks}", "--run-path", "--start-method=fork"]
+        torchrun(["--standalone", *options, __file__, out, *cases])
+
+
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), [all_rows()[name] for name in sys.argv[2:]])
+    main(*sys.argv[1:])

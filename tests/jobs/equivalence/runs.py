@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import os
 import signal
-import tempfile
+import subprocess
+import sys
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,8 +19,9 @@ import torch
 from tests.jobs.equivalence.table import Row
 from tests.jobs.launcher.harness import Launcher, Run
 from tests.jobs.recovery.harness import flatten
+from tests.support.references import References
 from tests.support.waiting import wait_until
-from tests.support.warm import WarmServer
+from tests.support.warm import ROOT, WarmServer
 
 HERE = Path(__file__).parent
 TOLERANCE = 1e-9
@@ -61,68 +63,71 @@ def read_result(out: Path) -> Result:
     return Result(states, dict(batches), [*map(sorted, steps.values())], [*rates.values()])
 
 
-def _result_of(run: Run, *, has_fault: bool) -> Result:
+def _check(run: Run, *, has_fault: bool) -> None:
     assert run.status == 0, run.stderr
     assert (len(run.effects("PublishPlan")) > 1) == has_fault, run.stderr
-    return read_result(run.directory)
 
 
-def is_installed(row: Row) -> bool:
-    return all(importlib.util.find_spec(module.partition(".")[0]) for module in row.needs)
+def _run_originals(out: Path, cases: list[str]) -> None:
+    """Start a new interpreter, because the warm server has imported `resilient`."""
+    command, env = [sys.executable, HERE / "original.py", out, *cases], dict(os.environ)
+    env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), env.get("PYTHONPATH")]))
+    output = out / "output.txt"
+    with output.open("w") as file:
+        process = subprocess.Popen(
+            command, stdout=file, stderr=file, cwd=out, env=env, start_new_session=True
+        )
+    try:
+        while process.poll() is None:  # the timeout applies to each row
+            before = len(os.listdir(out))
+            wait_until(
+                lambda: process.poll() is not None or len(os.listdir(out)) > before,  # noqa: B023
+                "the next original",
+                output.read_text,
+                90,
+            )
+        assert process.returncode == 0, output.read_text()
+    except BaseException:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+        raise
 
 
 class Runs:
-    """Starts the runs, and keeps the results that several tests need.
+    """Starts the runs of one test in the directory `base`.
 
     Args:
-        selected: the rows that the tests will ask for, each with its number of ranks.
+        selected: the rows that any test will ask for, each with its number of ranks.
     """
 
-    def __init__(self, warm: WarmServer, base: Path, selected: Iterable[tuple[Row, int]]) -> None:
-        self._warm, self._base, self._selected = warm, base, list(dict.fromkeys(selected))
-        self._torchruns: dict[int, int] = {}  # the pid, by the number of ranks
-        self._unbroken: dict[tuple[Row, int], Result] = {}
+    def __init__(
+        self,
+        warm: WarmServer,
+        references: References,
+        base: Path,
+        selected: Iterable[tuple[Row, int]],
+    ) -> None:
+        self._warm, self._references, self._base = warm, references, base
+        self._cases = sorted({f"{row.name}-{num_ranks}" for row, num_ranks in selected})
 
     def original(self, row: Row, num_ranks: int) -> Result:
-        """Return the result under torchrun. One launch runs all rows with this number of ranks."""
-        out = self._base / f"originals-on-{num_ranks}"
-        if num_ranks not in self._torchruns:
-            self._torchruns[num_ranks] = self._start_torchrun(out, num_ranks)
-        pid, output = self._torchruns[num_ranks], (out / "output.txt").read_text
-
-        def has_ended() -> bool:
-            return self._warm.status_of(pid) is not None
-
-        while not has_ended():  # the timeout applies to each row
-            before = len(os.listdir(out))
-            wait_until(
-                lambda: has_ended() or len(os.listdir(out)) > before,  # noqa: B023
-                "the next original",
-                output,
-                90,
-            )
-        assert self._warm.status_of(pid) == 0, output()
-        errors = [path.read_text() for path in (out / row.name).glob("error-*")]
+        """Return the result under torchrun. The first test that asks runs all selected rows."""
+        key = (HERE / "original.py", self._cases)
+        out = self._references(key, lambda out: _run_originals(out, self._cases))
+        out /= f"{row.name}-{num_ranks}"
+        errors = [path.read_text() for path in out.glob("error-*")]
         assert not errors, "the original has failed:\n" + "\n".join(errors)
-        result = read_result(out / row.name)
+        result = read_result(out)
         assert len(result.states) == len(result.batches) == num_ranks and result.rates
         return result
 
-    def _start_torchrun(self, out: Path, num_ranks: int) -> int:
-        """Fork only the agent of torchrun from the warm server. Its ranks are new interpreters."""
-        out.mkdir()
-        names = [row.name for row, its in self._selected if its == num_ranks and is_installed(row)]
-        command = ["--standalone", f"--nproc-per-node={num_ranks}", str(HERE / "original.py")]
-        with open(out / "output.txt", "w") as output:
-            arguments, fds = [[*command, str(out), *names]], [output.fileno()] * 2
-            return self._warm.fork("torch.distributed.run:main", arguments, fds, out)
-
     def unbroken(self, row: Row, num_ranks: int) -> Result:
-        if (row, num_ranks) not in self._unbroken:
-            self._unbroken[row, num_ranks] = _result_of(
-                self.launch(row, num_ranks), has_fault=False
-            )
-        return self._unbroken[row, num_ranks]
+        def make(out: Path) -> None:
+            _check(self.launch(row, num_ranks, "--spares=0", base=out), has_fault=False)
+
+        key = (HERE / "converted.py", row.name, num_ranks)
+        return read_result(self._references(key, make) / "run0")
 
     def killed(self, row: Row, num_ranks: int, *options: str) -> Result:
         place = dict(item.split("=") for item in row.kill.split(","))
@@ -130,12 +135,19 @@ class Runs:
             run = self.launch(row, num_ranks, *options, dies_in=(place["rank"], place["step"]))
         else:
             run = self.launch(row, num_ranks, *options, f"--inject=kill:{row.kill}")
-        return _result_of(run, has_fault=True)
+        _check(run, has_fault=True)
+        return read_result(run.directory)
 
-    def launch(self, row: Row, num_ranks: int, *options: str, dies_in: Iterable[str] = ()) -> Run:
+    def launch(
+        self,
+        row: Row,
+        num_ranks: int,
+        *options: str,
+        dies_in: Iterable[str] = (),
+        base: Path | None = None,
+    ) -> Run:
         """Run the converted script to its end. It writes to the directory of the run."""
-        # A launcher remembers pids. One for the whole table would outlive their reuse.
-        launcher = Launcher(self._warm, Path(tempfile.mkdtemp(prefix=row.name, dir=self._base)))
+        launcher = Launcher(self._warm, base or self._base)
         out = launcher.base / "run0"
         launch = ("--standalone", f"--nproc-per-node={num_ranks}", *options)
         run = launcher(*launch, HERE / "converted.py", out, row.name, *dies_in)
@@ -146,15 +158,10 @@ class Runs:
         assert left == {}
         return run
 
-    def close(self) -> None:
-        """End the launches of torchrun that a failed test has left."""
-        for pid in self._torchruns.values():
-            if self._warm.status_of(pid) is None:
-                os.kill(pid, signal.SIGTERM)
-
 
 def assert_same_states(got: Result, expected: Result, tolerance: float = 0.0) -> None:
     """Compare the final state of each rank. Without a tolerance, all bits must be equal."""
+    assert got.states and all(got.states)
     for rank, state in enumerate(got.states):
         assert state.keys() == expected.states[rank].keys()
         for name, value in expected.states[rank].items():

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,24 +17,26 @@ from tests.jobs.equivalence.runs import (
     assert_same_course,
     assert_same_global_batches,
     assert_same_states,
-    is_installed,
     read_result,
 )
 from tests.jobs.equivalence.table import Row, all_rows, rows_of
+from tests.jobs.recovery.frameworks.runs import HAS_FRAMEWORKS, NEEDS_FRAMEWORKS
+from tests.support.references import References
 from tests.support.warm import WarmServer
 
-# The first test with a number of ranks waits for the originals of all rows.
+# The first test waits for the originals of all rows.
 pytestmark = pytest.mark.timeout(600)
+OF_FRAMEWORKS = rows_of("framework_scripts")
 
 
 def cases(rows: list[Row]) -> Iterator[Any]:
     for row in rows:
         for num_ranks in filter(None, (2, row.also_on)):
-            marks = [pytest.mark.skipif(not is_installed(row), reason=f"needs {row.needs}")]
+            marks = []
             if not (row.is_quick and num_ranks == 2):
                 marks.append(pytest.mark.slow)
-            if row.name in rows_of("framework_scripts"):
-                marks.append(pytest.mark.frameworks)
+            if row.name in OF_FRAMEWORKS:
+                marks += NEEDS_FRAMEWORKS
             yield pytest.param(row, num_ranks, id=f"{row.name}-{num_ranks}", marks=marks)
 
 
@@ -44,15 +47,18 @@ def for_each(rows: list[Row]) -> pytest.MarkDecorator:
 ROWS = [row for row in all_rows().values() if not row.refusal]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def runs(
-    warm: WarmServer, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
-) -> Iterator[Runs]:
+    warm: WarmServer, references: References, tmp_path: Path, request: pytest.FixtureRequest
+) -> Runs:
+    """Each process of pytest has the items of all processes, so they agree on the selected rows."""
     chosen = [item.callspec.params for item in request.session.items if item.path == request.path]
-    selected = [(its["row"], its["num_ranks"]) for its in chosen]
-    found = Runs(warm, tmp_path_factory.mktemp("table"), selected)
-    yield found
-    found.close()
+    selected = [
+        (its["row"], its["num_ranks"])
+        for its in chosen
+        if HAS_FRAMEWORKS or its["row"].name not in OF_FRAMEWORKS
+    ]
+    return Runs(warm, references, tmp_path, selected)
 
 
 @for_each(ROWS)
