@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
@@ -51,7 +53,15 @@ def python(warm: WarmServer, tmp_path: Path) -> Callable[..., str]:
         log = tmp_path / "python.txt"
         with open(log, "w") as file:
             pid = warm.fork("builtins:exec", [program, {}], [file.fileno()] * 2)
-        wait_until(lambda: warm.status_of(pid) is not None, "the end of the code", log.read_text)
+
+        def has_ended() -> bool:
+            return warm.status_of(pid) is not None
+
+        try:
+            wait_until(has_ended, "the end of the code", log.read_text, wakes=warm)
+        finally:
+            if not has_ended():
+                os.killpg(pid, signal.SIGKILL)
         assert warm.status_of(pid) == status, log.read_text()
         return log.read_text()
 

@@ -7,7 +7,6 @@ and its last line then names the test that was running.
 from __future__ import annotations
 
 import shlex
-import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
@@ -15,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.gpu import IS_EMULATED
+from tests.support.commands import run
 
 # Another process asks, because pytest forks ranks and so must not initialise CUDA.
 _ASK_TORCH = """
@@ -94,7 +94,7 @@ class Report:
 def _answer_of(command: tuple[str, ...]) -> str:
     """Return the output of a command, or why there is none."""
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=ANSWER_TIMEOUT_S)
-    except (OSError, subprocess.TimeoutExpired) as error:
+        done = run(command, capture_output=True, text=True, timeout_s=ANSWER_TIMEOUT_S)
+    except (OSError, AssertionError) as error:
         return f"no answer: {error}"
     return (done.stdout + done.stderr).rstrip()

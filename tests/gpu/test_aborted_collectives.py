@@ -1,62 +1,64 @@
 """No value of an aborted collective becomes part of a committed step, on any rank.
 
-The seed is printed with every failure; `RESILIENT_SEED=N` repeats the choices.
+`RESILIENT_SEED=N` repeats the choices, but the moments depend on the machine.
 """
 
 from __future__ import annotations
 
-import os
 import random
 
 import pytest
 
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import needs_gpus, only_emulated
-from tests.jobs.recovery.harness import SCRIPT, Run
+from tests.jobs.recovery.harness import SCRIPT, Launch, Run
 from tests.jobs.recovery.test_endurance import kill_at_random, wait_step
-from tests.support.forms import slow
+from tests.support.forms import nightly
+from tests.support.seeds import SEED
 
 pytestmark = [pytest.mark.gpu, needs_gpus(3)]
 COUNTING = SCRIPT.with_name("counting_script.py")
 EVERYWHERE = ("--collectives", "optimizer", "after-step", "subgroup", "message", "section", "task")
 
 
-def wrong_states(run: Run) -> str:
+def wrong_states(run: Run | Launch) -> str:
     return "".join(path.read_text() for path in run.out.glob("wrong"))
 
 
-def killed_at_random(launch, num_ranks: int, num_kills: int, *arguments: str) -> tuple[Run, int]:
-    """Return the finished run, and the seed."""
-    seed = int(os.environ.get("RESILIENT_SEED", random.randrange(1 << 30)))
+def killed_at_random(launch, num_ranks: int, num_kills: int, *arguments: str) -> Run:
+    """Return the finished run. The kills end early if a rank has seen a wrong state."""
     job = launch("--spares=2", script=COUNTING, arguments=arguments, num_ranks=num_ranks)
     job.wait_until(lambda: (job.out / "logs").exists() and job.journal(), "a journal")
-    kill_at_random(job, random.Random(seed), num_kills)
+    draw = random.Random(SEED)
+    for _ in range(num_kills // 10):
+        if not wrong_states(job):
+            kill_at_random(job, draw, 10)
     wait_step(job)
     (job.out / "hurry").touch()
     run = job.wait()
-    assert run.code == 0, f"seed {seed}\n{run.text()}"
-    return run, seed
+    assert run.code == 0, run.text()
+    return run
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("num_kills", [20, slow(200)])
+@pytest.mark.parametrize("num_kills", [20, nightly(200)])
 @pytest.mark.parametrize(
     ("num_ranks", "arguments"),
     [(3, ()), pytest.param(4, EVERYWHERE, marks=needs_gpus(4))],
     ids=["three GPUs", "four GPUs, with collectives of the script"],
 )
 def test_ranks_die_at_random_moments(launch, num_ranks, arguments, num_kills):
-    run, seed = killed_at_random(launch, num_ranks, num_kills, *arguments)
-    assert not wrong_states(run), f"seed {seed}"
-    assert "killing rank" not in run.stderr, f"seed {seed}: a survivor is lost\n{run.text()}"
+    run = killed_at_random(launch, num_ranks, num_kills, *arguments)
+    assert not wrong_states(run)
+    assert "killing rank" not in run.stderr, f"a survivor is lost\n{run.text()}"
     assert len([e for e in run.events("WorkerExited") if e["status"] == -9]) >= num_kills
 
 
 @pytest.mark.slow
 @only_emulated
 def test_the_same_kills_do_damage_without_the_votes(launch):
-    run, seed = killed_at_random(launch, 3, 60, "--no-votes")
-    assert wrong_states(run), f"seed {seed}: the test above cannot fail"
+    run = killed_at_random(launch, 3, 60, "--no-votes")
+    assert wrong_states(run), "the test above cannot fail"
 
 
 PLACES = {
@@ -77,6 +79,8 @@ PLACES = {
 def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
     """Rank 1 dies, rank 2 is aborted, and rank 0 hears of this only after it has the result."""
     arguments = ("--steps=8", "--late-s=0.5", f"--strike={place.partition(',')[0]}", *PLACES[place])
+    if IS_EMULATED:  # a real GPU may keep rank 0 waiting until it is aborted
+        arguments += ("--late-after-garbage",)
     num_ranks = 4 if place == "subgroup" else 3
     # If every rank has changed its state, the job continues from a memory checkpoint.
     options = ("--memory-checkpoint-every=2",)

@@ -123,16 +123,14 @@ def test_the_state_of_the_generator_repeats_random_numbers(python):
 
 @only_emulated
 def test_the_host_runs_ahead_and_a_missing_wait_shows(python, monkeypatch):
-    monkeypatch.setenv("EMULATOR_LAG_US", "300000")
-    python(
-        """
+    copy = """
         pinned = torch.zeros(2).pin_memory()
         pinned.copy_(torch.ones(2, device="cuda") + 1, non_blocking=True)
-        assert pinned.tolist() == [0, 0] and not torch.cuda.current_stream().query()
-        torch.cuda.synchronize()
-        assert pinned.tolist() == [2, 2]
         """
-    )
+    monkeypatch.setenv("EMULATOR_LAG_US", "2000000000")  # longer than any test
+    python(f"{copy}assert pinned.tolist() == [0, 0] and not torch.cuda.current_stream().query()")
+    monkeypatch.setenv("EMULATOR_LAG_US", "300000")
+    python(f"{copy}torch.cuda.synchronize(); assert pinned.tolist() == [2, 2]")
 
 
 @only_emulated
@@ -153,4 +151,4 @@ def test_a_thread_without_a_device_creates_a_context_on_gpu_0(python, other_gpus
 
 def test_the_emulator_stays_small():
     paths = [path for path in Path(emulator.__file__).parent.iterdir() if path.is_file()]
-    assert sum(len(path.read_text().splitlines()) for path in paths) < 1200
+    assert 0 < sum(len(path.read_text().splitlines()) for path in paths) < 1200

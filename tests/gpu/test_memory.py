@@ -9,6 +9,7 @@ import pytest
 
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import needs_gpus
+from tests.jobs.recovery.harness import Run
 from tests.support.forms import slow
 
 pytestmark = [pytest.mark.gpu, needs_gpus(2)]
@@ -16,17 +17,17 @@ SCRIPT = Path(__file__).with_name("memory_script.py")
 KILL = "--inject=kill:rank=1,step=5"
 
 
-def used(launch, *options: str, arguments: tuple[str, ...]) -> dict[str, float]:
+def used(run: Run) -> dict[str, float]:
     """Return the largest values of the two ranks, over the whole life of their processes."""
-    run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
     assert run.code == 0, run.text()
     first, second = map(json.loads, run.stdout.splitlines())
     return {name: max(first[name], second[name]) for name in first}
 
 
-def test_a_replica_is_replaced_without_a_second_copy_and_without_the_host(launch):
-    plain = used(launch, arguments=("plain",))
-    ours = used(launch, KILL, "--memory-checkpoint-every=0", arguments=())
+def test_a_replica_is_replaced_without_a_second_copy_and_without_the_host(launch, unbroken):
+    run = launch(KILL, "--memory-checkpoint-every=0", script=SCRIPT, num_ranks=2).wait()
+    assert run.generations == 2, run.text()
+    ours, plain = used(run), used(unbroken("plain", script=SCRIPT, num_ranks=2))
     assert ours["loss"] == plain["loss"] and ours["peak"] <= 1.05 * plain["peak"]
     if IS_EMULATED:  # a restart loads at least the first weights, and a recovery small tensors only
         assert ours["states_through_host"] < 0.01 < 1 / 3 < plain["states_through_host"]
@@ -36,9 +37,8 @@ def test_a_replica_is_replaced_without_a_second_copy_and_without_the_host(launch
     ("options", "most"),
     [slow((), 1.05), ((KILL,), 1.25), slow(("--inject=raise:rank=1,step=5",), 1.25)],
 )
-def test_a_shard_has_no_second_copy(launch, options, most):
-    plain, ours = (
-        used(launch, *its, arguments=("fsdp", *more))
-        for its, more in [((), ["plain"]), (options, [])]
-    )
+def test_a_shard_has_no_second_copy(launch, unbroken, options, most):
+    run = launch(*options, script=SCRIPT, arguments=("fsdp",), num_ranks=2).wait()
+    assert run.generations == 1 + len(options), run.text()
+    ours, plain = used(run), used(unbroken("fsdp", "plain", script=SCRIPT, num_ranks=2))
     assert ours["loss"] == plain["loss"] and ours["peak"] <= most * plain["peak"]

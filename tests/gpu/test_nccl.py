@@ -61,7 +61,7 @@ while True:
         dist.all_reduce(ones)
         (OUT / f"blocked-{generation}").touch()
         torch.accelerator.synchronize()
-    link.wait_abort(generation, 60.0)
+    assert link.wait_abort(generation, threading.TIMEOUT_MAX)
     link.send(ev.WorkerInterrupted(wire.SELF, generation, 0, ()))
     del ones
     groups.leave()
@@ -171,7 +171,7 @@ def test_messages_arrive_after_an_abort_has_interrupted_a_batch_of_them(python: 
             groups.join_alone(device)
             assert send_to_itself() == [1, 1, 1]
             nccl.aborts.begin()
-            assert nccl.aborts.wait(60)
+            assert nccl.aborts.wait(1e6)  # the test has a limit
             with pytest.raises(RuntimeError, match="aborted"):
                 send_to_itself()
             groups.leave()

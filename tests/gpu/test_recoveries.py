@@ -29,6 +29,11 @@ def on_mesh(launch, parallel: str, num_ranks: int, *options: str, how: tuple = (
     return run
 
 
+def unbroken_on_mesh(unbroken, parallel: str, num_ranks: int, env: dict | None = None) -> Run:
+    arguments = (f"--set=PARALLEL={parallel}", str(TOY))
+    return unbroken(*arguments, script=SABOTAGE, num_ranks=num_ranks, env=env)
+
+
 def num_deaths(run: Run) -> int:
     """Return how many ranks have died, or had to be killed."""
     return len(re.findall(r"step \d+: rank \d+ died|killing rank", run.stderr))
@@ -43,7 +48,8 @@ def test_a_fault_while_the_communicator_is_created_costs_no_survivor(launch, unb
     arguments = (f"--creation=default_pg:{how}", str(SCRIPT))
     options = (KILL, "--first-step-timeout=10") if how == "stop" else (KILL,)
     run = launch(*options, script=SABOTAGE, arguments=arguments).wait()
-    assert run.code == 0 and run.generations == 3, run.text()
+    assert run.code == 0 and (run.out / "creations-0").stat().st_size >= 3, run.text()
+    assert run.generations == 3 or how == "stop", run.text()  # the short timer may strike again
     assert len({entry["pid"] for rank in (2, 3) for entry in entries_of(run, rank)}) == 2
     assert run.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 4
     assert_same_state(run, unbroken())
@@ -51,17 +57,18 @@ def test_a_fault_while_the_communicator_is_created_costs_no_survivor(launch, unb
 
 @needs_gpus(4)
 @pytest.mark.parametrize(
-    ("parallel", "axis"),
-    [slow("tensor=(2,)", "dp"), slow("tensor=(2,)", "tp"), ("pipeline=(2,)", "pp")],
+    ("parallel", "axes"), [slow("tensor=(2,)", ("dp", "tp")), ("pipeline=(2,)", ("pp",))], ids=str
 )
-def test_the_same_holds_for_each_group_of_a_mesh(launch, emulated_gpus, parallel, axis):
-    expected = on_mesh(launch, parallel, 4)
-    for _, usage in emulator.usages(emulated_gpus) if emulated_gpus else ():
-        assert usage.num_communicators == 3, "torch has created one later, for a pair of stages"
+def test_the_same_holds_for_each_group_of_a_mesh(launch, emulated_gpus, parallel, axes):
+    expected = on_mesh(launch, parallel, 4)  # the usage of a shared run would be in another test
+    if emulated_gpus:
+        counts = [usage.num_communicators for _, usage in emulator.usages(emulated_gpus)]
+        assert counts == [3] * 4, "torch has created one later, for a pair of stages"
     kill = "--inject=kill:rank=3,step=4"  # no replica of rank 0
-    run = on_mesh(launch, parallel, 4, kill, how=(f"--creation=mesh_{axis}:kill",))
-    assert run.generations == 3 and num_deaths(run) == 2, run.text()
-    compare(run.out, expected.out, exactly=True, num_untold=1)
+    for axis in axes:
+        run = on_mesh(launch, parallel, 4, kill, how=(f"--creation=mesh_{axis}:kill",))
+        assert run.generations == 3 and num_deaths(run) == 2, run.text()
+        compare(run.out, expected.out, exactly=True, num_untold=1)
 
 
 # ---------------------------------------------------------------- a full memory
@@ -89,10 +96,10 @@ def test_a_survivor_that_is_too_full_is_replaced_and_keeps_its_state(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "part"), [("kill", "set-up"), ("raise", "first-step")])
-def test_the_same_holds_for_a_survivor_with_a_shard(launch, small_gpus, part, fault):
+def test_the_same_holds_for_a_survivor_with_a_shard(launch, unbroken, small_gpus, part, fault):
     """After an exception, the shards come from the old processes, and not from a checkpoint."""
     parallel = "shard_data=True" + (", copy_every=0" if fault == "raise" else "")
-    expected = on_mesh(launch, parallel, 2)
+    expected = unbroken_on_mesh(unbroken, parallel, 2)
     run = on_mesh(launch, parallel, 2, f"--inject={fault}:rank=1,step=4", how=(f"--full={part}",))
     assert run.generations == 3 and "in new processes" in run.stderr, run.text()
     compare(run.out, expected.out, exactly=True, num_untold=1)

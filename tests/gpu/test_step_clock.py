@@ -23,11 +23,13 @@ def test_what_the_device_computes_is_work(device: str) -> None:
         began_s = time.perf_counter()
         for _ in range(20):
             factor = factor @ factor
+        ended_s = time.perf_counter()
         clock.begin_wait()
         if device == "cuda":
             torch.accelerator.synchronize()
+            ended_s = time.perf_counter()
         clock.end_wait()
-        whole_ns = 1e9 * (time.perf_counter() - began_s)
+        whole_ns = 1e9 * (ended_s - began_s)
         clock.commit(step)
         page.commit(step)
     (times,) = page.step_times(0)

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 import resilient
 from resilient.training.votes import Votes
 from resilient.worker.agent_client import AgentClient
-from tests.support.waiting import ENDLESS, is_last_step, wait_at_most
+from tests.support.waiting import ENDLESS, is_last_step, wait_at_gate
 
 PLACES = ("optimizer", "after-step", "subgroup", "message", "section", "task")
 GRADIENT = 12.0  # the shares of three and of four ranks have no rounding error
@@ -31,6 +31,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--steps", type=int, default=0, help="0: until the test says so")
 parser.add_argument("--late-s", type=float, default=0.03, help="of the control thread of rank 0")
+parser.add_argument("--late-after-garbage", action="store_true", help="it first waits for that")
 parser.add_argument("--collectives", nargs="*", choices=PLACES, default=[], help="in each step")
 parser.add_argument("--strike", help="rank 1 dies once, instead of joining this collective")
 parser.add_argument("--no-votes", action="store_true", help="each rank trusts its own results")
@@ -39,7 +40,10 @@ ARGS = parser.parse_args()
 
 
 def on_abort_late(client: AgentClient, abort, on_abort=AgentClient._on_abort) -> None:
-    time.sleep(ARGS.late_s if os.environ.get("RANK") == "0" else 0)
+    if os.environ.get("RANK") == "0":
+        if ARGS.late_after_garbage:
+            wait_at_gate((ARGS.out / "garbage-0").exists)
+        time.sleep(ARGS.late_s)
     on_abort(client, abort)
 
 
@@ -84,7 +88,7 @@ def main(job: resilient.Job) -> None:
     def before(place: str) -> None:
         """Let rank 1 die when the next rank of the ring waits for it on its device."""
         if is_struck(place) and job.rank == 1:
-            wait_at_most(60, (ARGS.out / "launched-2").exists)
+            wait_at_gate((ARGS.out / "launched-2").exists)
             os.kill(os.getpid(), signal.SIGKILL)
 
     def read(place: str, result: torch.Tensor, expected: float) -> float:
@@ -136,10 +140,10 @@ def main(job: resilient.Job) -> None:
         optimizer.zero_grad()
         if is_struck("slow-commit"):
             if job.rank == 1:
-                wait_at_most(60, lambda: len(list(ARGS.out.glob("stepped-*"))) == 2)
+                wait_at_gate(lambda: len(list(ARGS.out.glob("stepped-*"))) == 2)
                 os.kill(os.getpid(), signal.SIGKILL)
             note(f"stepped-{job.rank}", "")
-            wait_at_most(60, lambda: job._call.context.client._num_rounds > 20)  # of the abort
+            wait_at_gate(lambda: job._call.context.client._num_rounds > 20)  # of the abort
         if ARGS.odd_section == "fails" or (
             ARGS.odd_section and (job.rank, step) == (1, STRUCK_STEP)
         ):

@@ -13,7 +13,7 @@ import torch
 
 from resilient import Job
 from resilient.devices import groups, nccl
-from tests.support.waiting import wait_at_most
+from tests.support.waiting import wait_at_gate
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
@@ -41,7 +41,7 @@ def connect(device, is_aborting, group, connect=nccl._connect) -> None:
             is_second = file.tell() == 2
         if is_second and os.environ["RANK"] == "0":
             others = [ARGS.out / f"creations-{rank}" for rank in ranks_of(group)]
-            wait_at_most(60, lambda: all(path.stat().st_size == 2 for path in others))
+            wait_at_gate(lambda: all(path.stat().st_size >= 2 for path in others))
             if how == "raise":
                 raise OSError("struck while the communicator is created")
             os.kill(os.getpid(), signal.SIGKILL if how == "kill" else signal.SIGSTOP)
