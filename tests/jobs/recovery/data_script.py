@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import os
 import random
-import signal
 import sys
 import warnings
 from pathlib import Path
@@ -24,7 +23,8 @@ import resilient
 
 sys.path.insert(0, str(Path(__file__).parents[3]))
 from tests.components.worker.sources import Items, make_source
-from tests.support.waiting import pause
+from tests.support.step_gate import wait_for_step
+from tests.support.waiting import is_last_step
 
 BATCH_SIZE = 2
 warnings.filterwarnings("ignore", ".*set_vital.*")
@@ -73,21 +73,18 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--replicas", type=int, default=12)
     parser.add_argument("--max-batch-size", type=int)
     parser.add_argument("--epochs", type=int, default=0, help="0: until --steps")
-    parser.add_argument("--steps", type=int, default=0)
+    parser.add_argument("--steps", type=int, default=0, help="0: until the test says so")
     parser.add_argument("--keep-last", action="store_true", help="drop_last=False")
     parser.add_argument("--num-workers", type=int, default=0)
     parser.add_argument("--state-every", type=int, default=5)
     parser.add_argument("--augment", action="store_true")
     parser.add_argument("--exact", action="store_true")
     parser.add_argument("--harm", default="", help="HOW,TIMES of sources.do_harm, on shard 1")
-    parser.add_argument("--pause-s", type=float, default=0.0, help="made longer by this a step")
     return parser.parse_args()
 
 
 ARGS = parse()
 SAMPLES = Samples(ARGS.samples)
-told_to_raise: list[int] = []
-signal.signal(signal.SIGUSR1, lambda signum, frame: told_to_raise.append(signum))
 
 
 def build_net() -> nn.Module:
@@ -128,10 +125,11 @@ def main(job: resilient.Job) -> None:
     torch.manual_seed(job.rank)
     job.protect(model=model, optimizer=optimizer, loader=loader)
     used = open(ARGS.out / f"parts-{os.getpid()}.txt", "a", buffering=1)
+    is_endless = not ARGS.epochs and not ARGS.steps
     for _ in job.epochs(ARGS.epochs or None, max_steps=ARGS.steps or None):
         for batch in loader:
-            if told_to_raise:
-                raise RuntimeError(f"told to raise {told_to_raise.pop()}")
+            step = job.step
+            wait_for_step(ARGS.out, step, job)
             if loader.batch_weight:
                 assert loader.batch_weight == (len(batch) if loader.batch_size else 1)
                 items = " ".join(map(text_of, batch))
@@ -141,8 +139,10 @@ def main(job: resilient.Job) -> None:
                 continue
             optimizer.step()
             optimizer.zero_grad()
-            if ARGS.pause_s:
-                pause(ARGS.out, ARGS.pause_s, (ARGS.steps or 1000) - 1 - job.step)
+            if is_endless and is_last_step(ARGS.out, step):
+                break
+        if is_endless and is_last_step(ARGS.out, job.step - 1):
+            break
     used.close()
     torch.save({"net": model.state_dict()}, ARGS.out / f"final-{job.rank}.pt")
 
