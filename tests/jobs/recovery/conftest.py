@@ -54,6 +54,19 @@ def exact_unbroken(unbroken: Callable[..., Run]) -> Callable[..., Run]:
     return partial(unbroken, script=EXACT)
 
 
+@pytest.fixture(scope="session")
+def shared_script(references: References) -> Callable[[str], Path]:
+    """Return a function that writes a script to the same path for all tests.
+
+    So these tests can share the unbroken run of the script.
+    """
+
+    def write(text: str) -> Path:
+        return references(text, lambda out: (out / "script.py").write_text(text)) / "script.py"
+
+    return write
+
+
 @pytest.fixture
 def etcd() -> Iterator[etcd_server.EtcdCluster]:
     if etcd_server.any_binary() is None:

@@ -29,6 +29,7 @@ from torch.utils.data import WeightedRandomSampler
 
 import resilient
 from resilient.torch_private import gloo
+from tests.support.waiting import ENDLESS
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
@@ -217,7 +218,7 @@ def main(job: resilient.Job) -> int:
         decay.step()
         die_once(rank, epoch)
         if ARGS.die and (job.generation, epoch) == (1, 0):
-            time.sleep(60)  # a long evaluation, which the death of another rank must interrupt
+            time.sleep(ENDLESS)  # an evaluation, which the death of another rank must interrupt
         dist.barrier()
         model.module.load_state_dict(weights)
         log("epoch", stats.num_steps, job.step, stats.best, optimizer.param_groups[0]["lr"])

@@ -12,8 +12,8 @@ import torch
 
 from resilient.state.export import export
 from tests.jobs.recovery.harness import Run, assert_same_state, final_state
-from tests.jobs.recovery.nodes import Nodes
-from tests.support.forms import slow
+from tests.jobs.recovery.nodes import Nodes, microbatches_of
+from tests.support.forms import gpu_sample, slow
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.any_device
@@ -33,6 +33,7 @@ def logged(run: Run, kind: str) -> list[list[str]]:
             if what == kind:
                 place = int(number) if kind in ("batch", "after") else 0
                 newest[int(epoch), place] = line.partition(" ")[2]
+        assert newest, (rank, kind)
         lines.append([newest[key] for key in sorted(newest)])
     return lines
 
@@ -43,14 +44,13 @@ def logged(run: Run, kind: str) -> list[list[str]]:
         ("--scaler",),
         slow(("--num-workers=2",)),
         slow(("--compile",)),
-        slow(("--accumulate=2", "--num-workers=1", "--validate", "--weighted")),
+        gpu_sample(("--accumulate=2", "--num-workers=1", "--validate", "--weighted")),
     ],
     ids=" ".join,
 )
-def test_killed_ranks_change_neither_the_model_nor_the_log(launch, tmp_path, arguments):
+def test_killed_ranks_change_neither_the_model_nor_the_log(launch, unbroken, tmp_path, arguments):
     """Ranks die between batches, in a validation within an epoch, and in the code after one."""
-    unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=RANKS).wait()
-    assert unbroken.code == 0 and unbroken.generations == 1, unbroken.text()
+    expected = unbroken(*arguments, script=SCRIPT, num_ranks=RANKS)
     checkpoints = tmp_path / "checkpoints"
     faults = ["--inject=kill:rank=2,step=11", f"--checkpoint-dir={checkpoints}"]
     if "--validate" not in arguments:  # else the fault in the validation is the first one
@@ -60,44 +60,44 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, tmp_path, arg
     assert run.code == 0 and run.generations == 5, run.text()
     assert "  warm_up.step()" in run.stderr, run.text()  # torch warns of a wrong order
     assert "  decay.step()" not in run.stderr, run.text()  # this order is right
-    assert_same_state(run, unbroken)
+    assert_same_state(run, expected)
     export(str(checkpoints), str(tmp_path / "model.pt"))
-    exported, last = torch.load(tmp_path / "model.pt"), final_state(unbroken.out)["net"]
+    exported, last = torch.load(tmp_path / "model.pt"), final_state(expected.out)["net"]
     assert all(torch.equal(exported[name], last[name]) for name in last)  # the best weights
-    assert logged(run, "batch") == logged(unbroken, "batch")
-    both = zip(logged(run, "after"), logged(unbroken, "after"), strict=True)
-    missing = [set(expected).difference(lines) for lines, expected in both]
+    assert logged(run, "batch") == logged(expected, "batch")
+    both = zip(logged(run, "after"), logged(expected, "after"), strict=True)
+    missing = [set(right).difference(lines) for lines, right in both]
     if any(missing):  # a rank that waited for the gradients of a step when another one had them
         assert sum(map(len, missing)) == 1, missing
         return
     for kind in ("loop", "samples", "epoch", "end"):
-        assert logged(run, kind) == logged(unbroken, kind), kind
+        assert logged(run, kind) == logged(expected, kind), kind
 
 
 @pytest.mark.slow
-def test_a_function_that_a_process_can_enter_only_once(launch):
+def test_a_function_that_a_process_can_enter_only_once(launch, unbroken):
     """The processes are replaced, and the state crosses over to the new ones.
 
     A second rank dies meanwhile. The others have not started again yet, and one has the only copy.
     """
-    unbroken = launch(script=SCRIPT, num_ranks=3).wait()
+    expected = unbroken(script=SCRIPT, num_ranks=3)
     faults = ("--inject=kill:rank=1,step=4", "--inject=kill:rank=0,generation=2,at=joining")
     run = launch(*faults, script=SCRIPT, arguments=("--enter-once",), num_ranks=3).wait()
-    assert run.code == 0 and run.generations in (4, 5), run.text()
+    assert run.code == 0 and not run.missed and run.generations in (4, 5), run.text()
     assert "cannot be called twice in one process" in run.stderr, run.text()
-    assert_same_state(run, unbroken)
+    assert_same_state(run, expected)
 
 
 @pytest.mark.slow
 @pytest.mark.cpu_only
-def test_a_machine_that_cannot_abort_a_collective(launch):
-    unbroken = launch(script=SCRIPT, num_ranks=3).wait()
+def test_a_machine_that_cannot_abort_a_collective(launch, unbroken):
+    expected = unbroken(script=SCRIPT, num_ranks=3)
     fault = "--inject=kill:rank=1,step=4"
     run = launch(fault, script=SCRIPT, arguments=("--sandbox",), num_ranks=3).wait()
     assert run.code == 0, run.text()
     assert run.stderr.count("this machine cannot abort a blocked collective") == 1, run.text()
-    assert "cannot abort" not in unbroken.stderr
-    assert_same_state(run, unbroken)
+    assert "cannot abort" not in expected.stderr
+    assert_same_state(run, expected)
 
 
 def test_a_job_ends_if_no_new_process_can_get_the_state(launch):
@@ -110,14 +110,14 @@ def test_a_job_ends_if_no_new_process_can_get_the_state(launch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [(), ("--max-batch-size=8",)], ids=["larger", "more"])
-def test_fewer_ranks_share_the_same_batches(launch, limit):
+def test_fewer_ranks_share_the_same_batches(launch, unbroken, limit):
     """Each epoch has all samples and one for padding, and the gradients are weighted."""
     arguments = ("--steady", *limit)
-    unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=RANKS).wait()
+    expected = unbroken(*arguments, script=SCRIPT, num_ranks=RANKS)
     options = ("--replace=no", "--inject=kill:rank=1,step=12")
     run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=RANKS).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    assert_same_state(run, unbroken, tolerance=1e-4)
+    assert_same_state(run, expected, tolerance=1e-4)
     for epoch in range(3):
         samples = Counter(index for batch in batches_of(run, epoch) for index in batch)
         assert len(samples) == 203
@@ -202,18 +202,18 @@ main()
 
 
 @pytest.mark.slow
-def test_a_batch_that_was_drawn_one_step_early(launch, tmp_path):
+def test_a_batch_that_was_drawn_one_step_early(launch, unbroken, tmp_path):
     (tmp_path / "early.py").write_text(EARLY)
     job = {"script": tmp_path / "early.py", "num_ranks": 2}
-    unbroken = launch(**job).wait()
+    expected = unbroken(**job)
     run = launch("--inject=kill:rank=1,step=7", **job).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines())
+    assert set(run.stdout.splitlines()) == set(expected.stdout.splitlines()) != set()
 
 
 FORKS = """
 import gc, multiprocessing, os, signal, sys, torch, resilient
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_at_gate
 
 class Samples(torch.utils.data.Dataset):
     def __len__(self):
@@ -237,7 +237,7 @@ def use_other_processes():
     ours = signal.getsignal(signal.SIGTERM)
     for handler in (lambda *args: ours(*args), ours):  # Lightning wraps the handler in this way
         signal.signal(signal.SIGTERM, handler)
-        process = context.Process(target=wait_until, args=(bool, "SIGTERM arrives"))
+        process = context.Process(target=wait_at_gate, args=(bool,))
         process.start()
         os.kill(process.pid, signal.SIGINT)
         process.terminate()
@@ -275,28 +275,28 @@ main()
 
 
 @pytest.mark.slow
-def test_forked_children_do_not_disturb_the_job(launch, tmp_path):
+def test_forked_children_do_not_disturb_the_job(launch, unbroken, tmp_path):
     """A child must neither destroy an old process group, nor report its own end to the agent."""
     (tmp_path / "forks.py").write_text(FORKS)
     job = {"script": tmp_path / "forks.py", "num_ranks": 2}
-    unbroken = launch(**job).wait()
+    expected = unbroken(**job)
     run = launch("--inject=kill:rank=1,step=5", **job).wait()
     assert run.code == 0 and run.generations == 2, run.text()
     assert not re.search(r"data worker \d", run.stderr), run.text()
     assert "ZeroDivisionError" in run.stderr, run.text()
-    assert run.stdout == unbroken.stdout != ""
+    assert run.stdout == expected.stdout != ""
 
 
 @pytest.mark.slow
 @pytest.mark.cpu_only
-def test_a_second_call_finds_what_the_first_one_found(launch):
+def test_a_second_call_finds_what_the_first_one_found(launch, unbroken):
     """Options, global numbers and random numbers are not those that the first call has left."""
     script = SCRIPT.with_name("plain_script.py")
-    unbroken = launch(script=script, num_ranks=2).wait()
+    expected = unbroken(script=script, num_ranks=2)
     run = launch("--inject=kill:rank=1,step=7", script=script, num_ranks=2).wait()
-    assert "without protection" not in unbroken.stderr
+    assert "without protection" not in expected.stderr
     assert run.code == 0 and run.generations == 2, run.text()
-    assert sorted(run.stdout.splitlines()) == sorted(unbroken.stdout.splitlines())
+    assert sorted(run.stdout.splitlines()) == sorted(expected.stdout.splitlines()) != []
     assert run.stderr.count("reads RANK before the train function") <= 1, run.text()
 
 
@@ -325,21 +325,16 @@ MORE_FAULTS = {
     ],
 )
 @pytest.mark.cpu_only
-def test_a_loop_computes_the_same_values_after_faults(launch, function):
+def test_a_loop_computes_the_same_values_after_faults(launch, unbroken, function):
     faults = ("1@1.0", "0@1.1", "1@1.2", "0@1.after", "1@1.after", *MORE_FAULTS.get(function, ()))
-    unbroken = launch(script=LOOPS, arguments=(function,), num_ranks=3).wait()
-    assert unbroken.code == 0 and "resilient:" not in without_copies(unbroken), unbroken.text()
+    expected = unbroken(function, script=LOOPS, num_ranks=3)
+    assert "resilient:" not in expected.stderr, expected.text()
     run = launch(script=LOOPS, arguments=(function, *faults), num_ranks=3).wait()
     assert run.code == 0 and all((run.out / fault).exists() for fault in faults), run.text()
-    assert_same_state(run, unbroken)
+    assert_same_state(run, expected)
     assert "these values" not in run.stderr.lower(), run.text()
     is_model_run = function == "code_before_the_batches"
     assert ("before the batches of the epoch runs again" in run.stderr) == is_model_run, run.text()
-
-
-def without_copies(run: Run) -> str:
-    """Return the messages of a run, except those that say how much is copied."""
-    return "\n".join(line for line in run.stderr.splitlines() if "is copied" not in line)
 
 
 @pytest.mark.cpu_only
@@ -354,33 +349,43 @@ def test_a_train_function_without_the_job_gets_one_line(launch, tmp_path):
 RESIZING = SCRIPT.with_name("resizing_script.py")
 
 
-def assert_two_ranks_share_the_batches(launch, out: Path) -> None:
-    assert [(out / f"samples-{rank}").read_text() for rank in range(2)] == ["6", "6"]
-    unbroken = launch(script=RESIZING, arguments=("--size", "1"), num_ranks=1).wait()
-    torch.testing.assert_close(torch.load(out / "model.pt"), torch.load(unbroken.out / "model.pt"))
+def assert_two_ranks_share_the_batches(unbroken, out: Path) -> None:
+    sizes = microbatches_of(out)
+    assert sizes[0] != sizes[len(sizes) - 1] == ["6", "6"]
+    expected = unbroken(f"--steps={len(sizes)}", script=RESIZING, num_ranks=1)
+    torch.testing.assert_close(torch.load(out / "model.pt"), torch.load(expected.out / "model.pt"))
 
 
 @pytest.mark.slow
 @pytest.mark.cpu_only
-def test_a_rank_that_joins_gets_its_share(launch, launcher, etcd, tmp_path):
-    out = tmp_path / "nodes"
-    options = ("--rdzv-conf=lease=4,last_call_timeout=1,grow_delay=0",)
-    nodes = Nodes(launcher, etcd.endpoint, out, "--size", "2", script=RESIZING, options=options)
-    nodes.start()
-    wait_until((out / "samples-0").exists, "the first step", nodes.seen)
-    nodes.start()
-    assert [agent.wait() for agent in nodes.agents] == [0, 0], nodes.seen()
-    assert_two_ranks_share_the_batches(launch, out)
+def test_a_rank_that_joins_gets_its_share(launcher, etcd, unbroken, tmp_path):
+    nodes = Nodes(
+        launcher, etcd.endpoint, tmp_path / "nodes", script=RESIZING, is_gated=True,
+        options=("--rdzv-conf=last_call_timeout=0,grow_delay=0",),
+    )  # fmt: skip
+    for world_size in (1, 2):
+        nodes.start()
+        nodes.wait_world(world_size)
+        nodes.wait_steps(3)
+    assert nodes.finish() == [0, 0], nodes.seen()
+    assert_two_ranks_share_the_batches(unbroken, nodes.out)
 
 
 @pytest.mark.slow
 @pytest.mark.cpu_only
-def test_a_slot_that_stays_slow_is_excluded(launch):
+def test_a_slot_that_stays_slow_is_excluded(launch, unbroken):
     options = ("--slow-ranks=replace", "--min-world-size=2")
-    run = launch(*options, script=RESIZING, arguments=("--size", "2"), num_ranks=3).wait()
+    job = launch(*options, script=RESIZING, arguments=("--slow-rank=2",), num_ranks=3)
+
+    def has_shrunk() -> bool:
+        return list(microbatches_of(job.out).values()).count(["6", "6"]) >= 3
+
+    wait_until(lambda: job.ended() or has_shrunk(), "two ranks train", job.output, timeout_s=90)
+    (job.out / "hurry").touch()
+    run = job.wait()
     assert run.code == 0 and run.generations == 3, run.text()
     assert "is excluded: it is slow with a new process, too" in run.stderr, run.text()
-    assert_two_ranks_share_the_batches(launch, run.out)
+    assert_two_ranks_share_the_batches(unbroken, run.out)
 
 
 SUMS = """
@@ -410,13 +415,14 @@ main()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [0, 2, 4, 5])
-def test_a_sum_that_lacks_a_step_is_named(launch, launcher, step):
+def test_a_sum_that_lacks_a_step_is_named(launch, shared_script, unbroken, step):
     """The rank dies after its optimizer step. Each epoch has five steps."""
-    script, fault = launcher.script(SUMS), f"--inject=kill:rank=1,step={step},at=after-step"
-    unbroken = launch(script=script, num_ranks=2).wait()
+    script, fault = shared_script(SUMS), f"--inject=kill:rank=1,step={step},at=after-step"
+    expected = unbroken(script=script, num_ranks=2)
     run = launch(fault, script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    differs = set(run.stdout.splitlines()) != set(unbroken.stdout.splitlines())
+    assert len(expected.stdout.splitlines()) == 4
+    differs = set(run.stdout.splitlines()) != set(expected.stdout.splitlines())
     named = re.findall("lack the end of this step: (.*)", run.stderr)
     assert named == ["stats.total"] * differs, run.text()
     assert not differs or step in (2, 5), "the first step and the last one of an epoch are safe"
@@ -456,16 +462,16 @@ main()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", ["enter-once", "second-fault 0", "second-fault 1"])
-def test_a_rank_catches_up_in_a_later_generation(launch, launcher, arguments):
+def test_a_rank_catches_up_in_a_later_generation(launch, shared_script, unbroken, arguments):
     """The rank misses the code after its optimizer step, and the next generation makes no step.
 
     The counter sets the learning rate, so the replicas differ if the counter lacks this step.
     """
-    script, fault = launcher.script(SCHEDULE), "--inject=kill:rank=1,step=2,at=after-step"
-    unbroken = launch(script=script, num_ranks=2).wait()
+    script, fault = shared_script(SCHEDULE), "--inject=kill:rank=1,step=2,at=after-step"
+    expected = unbroken(script=script, num_ranks=2)
     run = launch(fault, script=script, arguments=tuple(arguments.split()), num_ranks=2).wait()
     assert run.code == 0 and run.generations >= 3, run.text()
-    assert set(run.stdout.splitlines()) == set(unbroken.stdout.splitlines()), run.text()
+    assert set(run.stdout.splitlines()) == set(expected.stdout.splitlines()) != set(), run.text()
     named = re.findall("lack the end of this step: (.*)", run.stderr)
     assert set(named) == {"stats.total"}, run.text()
 
