@@ -37,7 +37,7 @@ from resilient.control.model import (
     WorkerReport,
     stop_reason,
 )
-from resilient.control.ranks import Ranks, has, iterate, show
+from resilient.control.ranks import Ranks, from_ranks, has, iterate, show
 
 
 class WorkerState(Struct, frozen=True):
@@ -410,6 +410,16 @@ class JobState(Durable, frozen=True):
     def memory_of(self, node: str) -> tuple[StateCopy, ...]:
         """Return the memory checkpoints of the node, without those that the job has given up."""
         return tuple(filter(self.is_continued, self.in_memory.get(node, ())))
+
+    def may_hold(self, node: str) -> bool:
+        """Return whether the memory or a worker of the node has a copy, or may still report one."""
+        ranks = from_ranks(self.plan.ranks_on(node)) if self.plan else 0
+        unranked = (known for worker, known in self.unranked.items() if worker.node == node)
+        return (
+            bool(self.memory_of(node))
+            or any(known.may_hold for known in unranked)
+            or any(ranks & holders for holders, _ in self.held())
+        )
 
     def member_state(self, rank: int) -> WorkerState | None:
         """Return what is known of the member with that rank; None if its process has ended."""

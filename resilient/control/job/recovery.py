@@ -46,7 +46,7 @@ from resilient.control.job.placement import (
     why_no_mesh,
     without_waiting,
 )
-from resilient.control.job.policy import is_too_full_to_recover
+from resilient.control.job.policy import is_too_full_to_recover, root_cause
 from resilient.control.job.resume_point import (
     is_newer_with,
     lost_shards,
@@ -85,6 +85,7 @@ from resilient.control.state import (
 
 MAX_RESUME_STEPS = 1000
 FOR_WORKERS = (WaitKind.WORKERS, WaitKind.RETURNED, WaitKind.SCAN, WaitKind.STORE)
+FOR_CUT_OFF = (WaitKind.NEWER_STEP, WaitKind.ORPHANS)
 
 
 class StartWorkers(NamedTuple):
@@ -104,7 +105,13 @@ class KillLate(NamedTuple):
     counts: bool = True
 
 
-Action = StartWorkers | KillLate | ev.ScanCheckpoints | Wait | Plan | Drain | Ending
+class KeepNodes(NamedTuple):
+    """Let these leaving nodes have ranks again. They leave when the next generation trains."""
+
+    nodes: frozenset[str]
+
+
+Action = StartWorkers | KillLate | KeepNodes | ev.ScanCheckpoints | Wait | Plan | Drain | Ending
 
 
 def advance(draft: DecisionDraft) -> None:
@@ -132,8 +139,13 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
             kill_late(draft, workers)
         case KillLate(workers):
             draft.kill(workers, TOO_LATE)
+        case KeepNodes(nodes):
+            leaving, released = draft.state.leaving_nodes, draft.state.released_nodes
+            draft.set(leaving_nodes=leaving - nodes, released_nodes=released - nodes)
+            draft.why(f"node {', '.join(sorted(nodes))} must first hand over the last copy")
+            advance(draft)
         case ev.ScanCheckpoints(worker):
-            draft.set_recovery(scan_worker=worker)
+            draft.set_recovery(scan_worker=worker, scan_needed=True)
             draft.do(action)
         case Wait(kind, text):
             is_new = not draft.state.waits_for(kind)
@@ -154,7 +166,8 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
 
 
 def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
-    """Yield what the job must do now. The last action is a Wait, a Plan, a Drain or an Ending."""
+    """Yield what the job must do now. The last action is a Wait, a Plan, a Drain, an Ending or
+    KeepNodes."""
     assert state.plan is not None
     if state.giving_nodes and not state.plan.nodes & (state.nodes.keys() - state.leaving_nodes):
         yield _stop(state, now_s)
@@ -253,10 +266,12 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
         # More ranks do not always make a faster mesh. Then it is useless to wait for them.
         chosen = without_waiting(state, chosen)
     found = _find_state(state, chosen)
-    scanner = _scanner(state, chosen, found.resume_point) if now_s < by_s else None
-    if scanner is None:
-        wait = _for_lost_nodes(state, now_s, found, by_s)
-    else:
+    wait = _for_lost_nodes(state, now_s, found, by_s)
+    # Two generations that train at the same time would write different states for the same step.
+    for_orphans = waits.for_orphans(state, now_s)
+    has_waited = state.waits_for(*FOR_CUT_OFF) and not (wait or for_orphans)
+    scanner = _scanner(state, chosen, found.resume_point, has_waited) if now_s < by_s else None
+    if scanner is not None:
         wait = Wait(WaitKind.SCAN, "a worker to find the newest checkpoint on disk", by_s)
         if scanner != state.recovery.scan_worker:
             yield ev.ScanCheckpoints(scanner)
@@ -264,14 +279,15 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
     # find a checkpoint on disk.
     may_appear = wait is not None or (chosen.waiting and state.config.persists)
     if found.resume_point is None and not may_appear:
-        yield _without_state(state, found.held)
+        # A node that leaves may still be there with a copy, even if it was released: the order may
+        # be on its way, or lost with its leader.
+        holders = frozenset(filter(state.may_hold, state.leaving_nodes))
+        yield KeepNodes(holders) if holders else _without_state(state, found.held)
         return
     yield StartWorkers(chosen.to_start)
     if wait is None and chosen.waiting:
         wait = _for_workers(by_s)
-    # Two generations that train at the same time would write different states for the same step.
-    wait = wait or waits.for_orphans(state, now_s)
-    yield wait or _next_plan(state, now_s, chosen, found, by_s)
+    yield wait or for_orphans or _next_plan(state, now_s, chosen, found, by_s)
 
 
 def _too_few(state: JobState, chosen: Membership, coming: Iterable[Standby] = ()) -> str:
@@ -335,19 +351,24 @@ def _find_state(state: JobState, chosen: Membership) -> _Found:
 
 
 def _scanner(
-    state: JobState, chosen: Membership, resume_point: ResumePoint | None
+    state: JobState, chosen: Membership, resume_point: ResumePoint | None, has_waited: bool
 ) -> Worker | None:
     """Return the worker that must find the newest checkpoint on disk before the job continues.
 
     Ranks that were lost with their nodes may have written a newer step than anybody has reported.
+
+    Args:
+        has_waited: the wait for nodes that are cut off has just ended. They may have completed a
+            checkpoint during this wait, so an earlier search does not count.
     """
     recovery = state.recovery
+    may_be_newer = recovery.scan_needed or has_waited
     if resume_point is None:
-        needed = recovery.scan_needed or not recovery.scan_done
+        needed = may_be_newer or not recovery.scan_done
     else:
         in_memory = resume_point.kind is ResumeKind.MEMORY
         is_newest = in_memory and resume_point.step >= state.committed_step
-        needed = recovery.scan_needed and not is_newest
+        needed = may_be_newer and not is_newest
     if not needed or not state.config.persists:
         return None
     if recovery.scan_worker is not None and state.worker(recovery.scan_worker) is not None:
@@ -387,7 +408,9 @@ def _for_lost_nodes(state: JobState, now_s: float, found: _Found, by_s: float) -
 def _without_state(state: JobState, held: list[Group]) -> Ending:
     """Return the end of a job of which no whole step is left."""
     assert state.plan is not None
-    cause = state.root_cause
+    # Ranks may have died since the verdict. Then their deaths have lost the state, and not an error
+    # of the script.
+    cause = root_cause(state.recovery.faults)
     if cause is not None and cause.kind is FaultKind.RAISED and cause.error is not None:
         return Ending(
             Outcome.TRAIN_FUNCTION_FAILED,

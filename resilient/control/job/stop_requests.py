@@ -12,6 +12,8 @@ in three steps:
 3. It is *released* when no rank needs its state any more.
 
 If the whole job stops before the third step, the node stays, and writes its part of the last step.
+If the other nodes lose the state while the node is still there, it gets ranks for one more
+generation, and then begins again with the first step (`KeepNodes` in recovery.py).
 """
 
 from __future__ import annotations
@@ -117,8 +119,7 @@ def _is_needed(state: JobState, plan: Plan, node: str) -> bool:
         return False
     if state.phase is Phase.RESTORING:
         return any(worker.node == node for worker, _ in plan.donors)
-    here = (known for worker, known in state.unranked.items() if worker.node == node)
-    return bool(state.memory_of(node)) or any(known.may_hold for known in here)
+    return state.may_hold(node)
 
 
 def _release(draft: DecisionDraft, nodes: list[str]) -> None:
