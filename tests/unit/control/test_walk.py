@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import hashlib
 import os
-import subprocess
 import sys
+import traceback
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from resilient.control.job import membership, policy, recovery, transitions
+from resilient.control import events as ev
+from resilient.control.job import coordinator, membership, policy, recovery, transitions
 from resilient.control.job.draft import DecisionDraft
 from resilient.control.model import Phase, ResumeKind, ResumePoint, Status, Wait, WaitKind
 from resilient.control.ranks import iterate
 from resilient.control.state import JobState
+from tests.support import commands
 from tests.unit.control import walk
 
 NUM_SEEDS, NUM_SHORT = 1000, 100  # all; in every run of the tests, the others in the long form
@@ -49,8 +51,8 @@ def test_a_walk_does_not_depend_on_the_hash_seed() -> None:
     root = Path(__file__).parents[3]
     for hash_seed in ("1", "2"):
         env = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(root)}
-        done = subprocess.run(
-            [sys.executable, "-c", program], env=env, cwd=root, capture_output=True, timeout=60
+        done = commands.run(
+            [sys.executable, "-c", program], env=env, cwd=root, capture_output=True, timeout_s=60
         )
         assert done.returncode == 0, done.stderr.decode()
         assert done.stdout.count(b"\n") > 1000
@@ -59,6 +61,20 @@ def test_a_walk_does_not_depend_on_the_hash_seed() -> None:
 
 
 # ---------------------------------------------------------------- the walk bites
+
+
+def assert_a_walk_notices() -> None:
+    """Assert that a check fails. An error in the function that stands in would prove nothing."""
+    for seed in range(300):
+        try:
+            walk.run(seed)
+        except AssertionError as error:
+            cause = error.__cause__
+            assert cause is not None
+            is_ours = traceback.extract_tb(cause.__traceback__)[-1].filename == __file__
+            assert not is_ours and not isinstance(cause, (AttributeError, TypeError)), error
+            return
+    pytest.fail("300 seeds did not notice")
 
 
 def _oldest_resume_point(held: Any, **_: Any) -> ResumePoint:
@@ -123,32 +139,19 @@ def test_a_broken_core_is_found(
     where: Any, name: str, mutant: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(where, name, mutant)
-    for seed in range(300):
-        try:
-            walk.run(seed)
-        except AssertionError:
-            return
-    pytest.fail("300 seeds did not notice")
+    assert_a_walk_notices()
 
 
 def test_deciding_before_all_have_reported_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(transitions._ADVANCE, Phase.STOPPING, _hasty)
-    with pytest.raises(AssertionError):
-        for seed in range(300):
-            walk.run(seed)
+    assert_a_walk_notices()
 
 
 def test_a_repeated_ready_that_counts_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    from resilient.control import events as ev
-    from resilient.control.job import coordinator
-
     def ready(draft: DecisionDraft, event: ev.WorkerReady) -> None:
-        if draft.worker(event.worker):
+        if draft.state.worker(event.worker):
             draft.set(managed=True)
             draft.change(event.worker, status=Status.READY)
 
-    row = dict.fromkeys(Phase, ready)
-    monkeypatch.setitem(coordinator.TABLE, ev.WorkerReady, row)
-    with pytest.raises(AssertionError):
-        for seed in range(300):
-            walk.run(seed)
+    monkeypatch.setitem(coordinator.TABLE, ev.WorkerReady, dict.fromkeys(Phase, ready))
+    assert_a_walk_notices()
