@@ -55,7 +55,7 @@ from resilient.control.model import (
     Worker,
 )
 from resilient.control.ranks import Ranks, from_ranks, iterate, spans
-from resilient.control.state import JobState, WorkerState
+from resilient.control.state import Ending, JobState, WorkerState
 from tests.simulation.faults.kinds import MESHES, settings
 from tests.simulation.run import Violation, run
 
@@ -481,7 +481,7 @@ def resumes_one_step_too_early(
     return resume_point and replace(resume_point, step=max(0, resume_point.step - 1))
 
 
-@mistake((recovery, "newest_resume_point"), seed=5)
+@mistake((recovery, "newest_resume_point"), seed=4)
 def resumes_from_the_oldest(
     right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
 ) -> ResumePoint | None:
@@ -502,7 +502,7 @@ def forgets_the_disk(
     return right(held, **{**known, "persisted_step": None})
 
 
-@mistake((recovery, "newest_resume_point"), seed=5)
+@mistake((recovery, "newest_resume_point"), seed=4)
 def takes_everybody_for_a_source(
     right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
 ) -> ResumePoint | None:
@@ -588,13 +588,36 @@ def forgets_that_a_step_was_made(
     """A generation that has committed steps counts as one without progress."""
 
 
-@mistake((transitions._ADVANCE, Phase.RUNNING), seed=17)
+@mistake((transitions._ADVANCE, Phase.RUNNING), seed=12)
 def is_done_when_the_first_one_is(right: Callable[..., None], draft: DecisionDraft) -> None:
     """The job ends when the first rank has returned from the train function."""
     if draft.state.roster.of(Status.FINISHED):
         ending.close(draft, Outcome.DONE, "every rank has finished")
     else:
         right(draft)
+
+
+@mistake((recovery, "_without_state"), seed=0, nodes=(1,))
+def asks_for_nodes_on_a_single_one(right: Callable[..., Ending], *arguments: Any) -> Ending:
+    """A job on one node that has lost its state ends with exit code 68, and not with 70."""
+    return replace(right(*arguments), outcome=Outcome.NODE_LOST)
+
+
+@mistake((recovery, "_without_state"), seed=4, nodes=(3,))
+def asks_for_nodes_without_a_state(right: Callable[..., Ending], state: JobState, held: Any) -> Any:
+    """A job on several nodes that has lost its state ends with exit code 68, and not with 70."""
+    ended = right(state, held)
+    return replace(ended, outcome=Outcome.NODE_LOST) if state.config.max_nodes > 1 else ended
+
+
+@mistake((transitions, "judge"), seed=45, nodes=(1, 2))
+def asks_for_nodes_without_progress(
+    right: Callable[..., FaultVerdict], state: JobState
+) -> FaultVerdict:
+    """A job that makes no progress ends with exit code 68, and not with 70."""
+    verdict = right(state)
+    is_stuck = verdict.outcome is Outcome.UNRECOVERABLE
+    return dataclasses.replace(verdict, outcome=Outcome.NODE_LOST) if is_stuck else verdict
 
 
 # ---------------------------------------------------------------- memory checkpoints
@@ -620,7 +643,7 @@ def reads_the_memory_of_another_node(right: _InMemory, state: JobState, chosen: 
     return [(1, held) for _, held in right(state, chosen)]
 
 
-@mistake((recovery, "memory_checkpoints_for"), seed=123, memory_steps=4)
+@mistake((recovery, "memory_checkpoints_for"), seed=297, memory_steps=4)
 def uses_an_abandoned_memory_checkpoint(
     right: _InMemory, state: JobState, chosen: Membership
 ) -> Any:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import subprocess
 import sys
 from collections import Counter
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -18,14 +18,16 @@ from resilient.control.model import Outcome, ResumeKind, ResumePoint
 from tests.simulation.faults import kinds as fl
 from tests.simulation.run import Result, run
 from tests.simulation.world.state_lineage import ROOT, StateLineage
-from tests.support.forms import slow
+from tests.support import commands
+from tests.support.forms import nightly, slow
+from tests.support.seeds import SEED
 
-NUM_SEEDS, NUM_SHORT = 300, 25  # all; in every run of the tests, the others in the long one
-SEEDS_A_TEST = 25
+SEEDS_A_TEST = {1: 250, 2: 200, 3: 150, 4: 80, 5: 60, 8: 30, 12: 20}
+"""The number of seeds in a long case, by the number of nodes. A seed of 12 nodes takes as long as
+ten of one node, so each case takes about as long as any other."""
 
-THOUSANDS = ((1, 4, 250), (2, 4, 200), (3, 4, 150), (4, 4, 80), (5, 4, 60), (8, 4, 30), (12, 4, 20))
-"""Number of nodes, of test cases, and of seeds in each: a seed of 12 nodes takes as long as ten of
-one node, so each case takes about as long as any other."""
+NUM_NIGHTLY_CASES = dict.fromkeys(SEEDS_A_TEST, 4) | {8: 12}
+FIRST_NEW_SEED = (SEED + 1) * 100_000
 
 
 def describe(result: Result, num_nodes: int) -> str:
@@ -54,82 +56,40 @@ def test_without_faults_it_trains_to_the_end_in_one_generation(num_nodes: int) -
     assert result.num_generations == 1
 
 
+def new_seeds() -> Iterator[Any]:
+    """Yield the cases of the night. No two nights share a seed, and none has a fixed seed."""
+    first = FIRST_NEW_SEED
+    for num_nodes, num_seeds in SEEDS_A_TEST.items():
+        for _ in range(NUM_NIGHTLY_CASES[num_nodes]):
+            yield nightly(num_nodes, range(first, first + num_seeds))
+            first += num_seeds
+
+
 @pytest.mark.parametrize(
-    "first",
+    ("num_nodes", "seeds"),
     [
-        pytest.param(first, marks=() if first < NUM_SHORT else pytest.mark.slow)
-        for first in range(0, NUM_SEEDS, SEEDS_A_TEST)
+        (8, range(25)),
+        *((num_nodes, range(12)) for num_nodes in (1, 2, 3)),
+        *(slow(num_nodes, range(12, 40)) for num_nodes in (1, 2, 3)),
+        *(slow(8, range(first, first + 25)) for first in (25, 50)),
+        *(slow(num_nodes, range(10_000, 10_000 + num)) for num_nodes, num in SEEDS_A_TEST.items()),
+        *new_seeds(),
     ],
+    ids=str,
 )
-def test_no_promise_breaks(first: int) -> None:
+def test_no_promise_breaks(num_nodes: int, seeds: range) -> None:
     failed = []
-    outcomes: Counter[str] = Counter()
-    for seed in range(first, first + SEEDS_A_TEST):
-        result = run(seed)
-        if result.violation is not None:
-            failed.append(describe(result, 8))
-        else:
-            assert result.outcome is not None
-            outcomes[result.outcome.value] += 1
-    assert not failed, f"{len(failed)} of {SEEDS_A_TEST} seeds failed:\n" + "\n\n".join(failed[:3])
-    assert outcomes["done"] > SEEDS_A_TEST // 3, f"hardly any run reaches the end: {outcomes}"
-
-
-@pytest.mark.parametrize("num_nodes", [1, 2, 3])
-@pytest.mark.parametrize("seeds", [range(12), slow(range(12, 40))], ids=str)
-def test_no_promise_breaks_in_small_clusters(num_nodes: int, seeds: range) -> None:
+    outcomes: Counter[Outcome | None] = Counter()
     for seed in seeds:
         result = run(seed, num_nodes=num_nodes)
-        assert result.violation is None, describe(result, num_nodes)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    ("num_nodes", "first", "num_seeds"),
-    [
-        pytest.param(num_nodes, 10_000 + case * num_seeds, num_seeds)
-        for num_nodes, num_cases, num_seeds in THOUSANDS
-        for case in range(num_cases)
-    ],
-)
-def test_no_promise_breaks_in_thousands(num_nodes: int, first: int, num_seeds: int) -> None:
-    """The long form: clusters of every size, and seeds that no shorter test has tried."""
-    results = (run(seed, num_nodes=num_nodes) for seed in range(first, first + num_seeds))
-    failed = [describe(result, num_nodes) for result in results if result.violation is not None]
-    assert not failed, f"{len(failed)} of {num_seeds} seeds failed:\n" + "\n\n".join(failed[:5])
-
-
-@pytest.mark.parametrize(
-    ("seed", "num_nodes"),
-    [
-        pytest.param(10757, 5, id="asked to stop while all of the generation is cut off"),
-        pytest.param(10048, 1, id="asked to stop while the rendezvous cannot be reached"),
-    ],
-)
-def test_a_seed_that_has_failed_once(seed: int, num_nodes: int) -> None:
-    chosen = dataclasses.replace(fl.settings(seed, num_nodes), memory_steps=0, parallel=None)
-    assert run(seed, num_nodes=num_nodes, chosen=chosen).violation is None
-
-
-@pytest.mark.parametrize(
-    ("seed", "num_nodes"),
-    [
-        pytest.param(18560465, 8, id="all are cut off after a return to an older checkpoint"),
-        pytest.param(27120122, 3, id="a peer checkpoint arrives after all ranks have died"),
-        pytest.param(27130219, 3, id="an abort arrives just before a worker restarts"),
-        pytest.param(27132066, 8, id="a new leader inherits deaths from before the last step"),
-        pytest.param(27132430, 8, id="a peer checkpoint arrives on a node that is cut off"),
-        pytest.param(27133186, 4, id="a node that trains alone is expelled"),
-        pytest.param(27134756, 1, id="a rank that cannot be killed has changed the memory"),
-        pytest.param(27134291, 2, id="a lease is renewed after the inventory was sent"),
-        pytest.param(27144689, 8, id="the plan was meant for the last incarnation"),
-        pytest.param(27140216, 3, id="a report of the last incarnation is in the backlog"),
-        pytest.param(29003050, 4, id="a new leader asks a frozen writer again"),
-    ],
-)
-def test_a_seed_that_has_failed_once_as_it_is_drawn(seed: int, num_nodes: int) -> None:
-    assert run(seed, num_nodes=num_nodes).violation is None
+        outcomes[result.outcome] += 1
+        if result.violation is not None:
+            failed.append(describe(result, num_nodes))
+    assert not failed, f"{len(failed)} of {len(seeds)} seeds failed:\n" + "\n\n".join(failed[:3])
+    # A job that ends early meets few faults. Small clusters often do, and new seeds may by chance.
+    is_typical = num_nodes == 8 and seeds.start < FIRST_NEW_SEED
+    least = len(seeds) // 3 if is_typical else 0
+    assert outcomes[Outcome.DONE] > least, f"hardly any run reaches the end: {outcomes}"
 
 
 def test_a_node_that_is_lost_is_survived() -> None:
@@ -153,7 +113,7 @@ def test_a_seed_tells_the_same_story_whatever_the_hash_seed() -> None:
         "for seed in range(6): print(run(seed, num_nodes=4).trace_hash)\n"
     )
     told = [
-        subprocess.run(
+        commands.run(
             [sys.executable, "-c", code],
             env={
                 **os.environ,
@@ -166,7 +126,7 @@ def test_a_seed_tells_the_same_story_whatever_the_hash_seed() -> None:
         ).stdout
         for hash_seed in ("1", "2")
     ]
-    assert told[0] == told[1]
+    assert len(set(told[0].split())) == 6 and told[0] == told[1]
 
 
 def test_faults_are_plain_data_and_may_be_left_out() -> None:

@@ -6,7 +6,6 @@ from __future__ import annotations
 import ast
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from tests.simulation.faults import kinds as faults
 from tests.simulation.mutants import resume_too_early
 from tests.simulation.run import run
 from tests.simulation.show import show
+from tests.support import commands
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -188,12 +188,12 @@ def test_seeds_that_are_none(seeds: str, capsys: pytest.CaptureFixture[str]) -> 
 
 def hashes(hash_seed: str) -> list[str]:
     arguments = ["--seeds", "0:10", "--nodes", "3", "--hash"]
-    done = subprocess.run(
+    done = commands.run(
         [sys.executable, "-m", "tests.simulation", *arguments],
         env={**os.environ, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": hash_seed},
         capture_output=True,
         text=True,
-        timeout=110,
+        timeout_s=110,
     )
     assert done.returncode in (0, 1), (
         done.stdout + done.stderr

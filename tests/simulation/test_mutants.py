@@ -2,30 +2,24 @@
 
 from __future__ import annotations
 
-import functools
-
 import pytest
 
 from tests.simulation.mutants import MAX_SEEDS, MUTANTS, find
 from tests.simulation.run import run
 
-MIN_MUTATIONS = 52
+MIN_MUTATIONS = 55
 MIN_CHECKERS = 16
 
-find_once = functools.cache(find)
-
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_mistake_is_found(name: str) -> None:
-    assert find_once(name) is not None, f"{MAX_SEEDS} seeds did not notice: {MUTANTS[name].mistake}"
+    assert find(name) is not None, f"{MAX_SEEDS} seeds did not notice: {MUTANTS[name].mistake}"
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_many_promises_find_something() -> None:
-    found = [one for one in map(find_once, MUTANTS) if one is not None]
+    found = [one for one in map(find, MUTANTS) if one is not None]
     assert len(found) >= MIN_MUTATIONS
     checkers = {one.checker for one in found} - {"exception"}
     assert len(checkers) >= MIN_CHECKERS, f"the same few find everything: {sorted(checkers)}"

@@ -44,8 +44,8 @@ class OutcomeChecks:
         self._stepped: list[GenerationModel | None] = []
         # The newest step of any generation, and for each generation the value when it began.
         self._newest_step = 0
-        self._has_lacked_nodes = False
         self._newest_steps_before: list[int] = []
+        self._has_lacked_nodes = False  # when a leader gave up, since the last plan
 
     def on_change(self, change: ch.Change) -> None:
         if isinstance(change, (ch.NodeArrived, ch.NodeGone)):
@@ -53,6 +53,7 @@ class OutcomeChecks:
             self._gone_s[change.node] = self.cluster.timeline.now_s
         elif isinstance(change, ch.Published):
             self._published_s = self.cluster.timeline.now_s
+            self._has_lacked_nodes = False
             self._stepped.append(None)
             self._newest_steps_before.append(self._newest_step)
         elif isinstance(change, ch.Reported):
@@ -149,10 +150,7 @@ class OutcomeChecks:
 
     def _has_failed(self) -> bool:
         """Return whether an error or a crash has come twice at the same step, or whether ranks
-        have still died without progress after an exclusion. An error also ends the job if its step
-        cannot be repeated."""
-        if self.raised and self._all_copies_are_lost():
-            return True
+        have still died without progress after an exclusion."""
         has_moved = bool(self.cluster.excluded) and self._stepped[-1:] == [None]
         # A worker has its rank when the plan is made, which is before it hears of the plan.
         ranks = {member.worker for plan in self.checks.plans.values() for member in plan.members}
@@ -161,25 +159,34 @@ class OutcomeChecks:
 
     def on_giving_up(self) -> None:
         """Judge the end for a lack of nodes now, because nodes may join before it is announced."""
-        self._has_lacked_nodes = self._has_lacked_nodes or self._is_unrecoverable()
+        self._has_lacked_nodes = self._has_lacked_nodes or self._lacks_nodes()
 
-    def _is_unrecoverable(self) -> bool:
+    def _lacks_nodes(self) -> bool:
+        """Return whether the job has waited in vain for nodes with usable slots.
+
+        The exit code of this outcome asks for more nodes. They would not help a job that has lost
+        its state, or that makes no progress.
+        """
         cluster, config = self.cluster, self.cluster.settings.config
         now_s = cluster.timeline.now_s
         since_s = self._lack_since_s
         if since_s is not None and now_s - since_s >= config.min_nodes_timeout_s - SLACK_S:
             return True
         waited_s = now_s - self._published_s
-        could_not_begin = cluster.starts_were_bad or self._is_bound_to_damaged_node()
-        if waited_s >= config.min_nodes_timeout_s - SLACK_S and could_not_begin:
-            return True
+        could_not_begin = (
+            cluster.starts_were_bad or self._is_bound_to_damaged_node() or self._too_few_slots()
+        )
+        return waited_s >= config.min_nodes_timeout_s - SLACK_S and could_not_begin
+
+    def _is_unrecoverable(self) -> bool:
+        config = self.cluster.settings.config
         last = slice(-config.max_generations_without_progress, None)
         stepped = self._stepped[last]
         if len(stepped) == config.max_generations_without_progress and not any(
             map(self._made_progress, stepped, self._newest_steps_before[last])
         ):
             return True
-        return self._all_copies_are_lost() or self._too_few_slots()
+        return self._all_copies_are_lost() or self._too_few_slots() or self._lacks_nodes()
 
     def _is_bound_to_damaged_node(self) -> bool:
         """Return whether exclusions have left the last plan with too few ranks, and a standby node
@@ -216,10 +223,7 @@ class OutcomeChecks:
             copies += process.copies()
         for name in self.cluster.store.nodes:
             host = self.cluster.host_of(name)
-            if not (host and host.agent and host.agent.runs and self.checks.has_slots(host.agent)):
-                continue
-            # A node that leaves starts no new worker that could read its memory.
-            if host.agent.state.workers or host.agent.state.asked is None:
+            if host and host.agent and host.agent.runs and self.checks.has_slots(host.agent):
                 copies += host.agent.reported_memory
         return not self.checks.continued(copies, base) and self.checks.disk_at_end is None
 

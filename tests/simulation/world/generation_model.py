@@ -312,7 +312,11 @@ class GenerationModel:
             self.cluster.timeline.after(timeout_s, give_up)
 
     def persisted(self, process: Process) -> None:
-        """Let rank 0 write a checkpoint every few steps. All ranks hear of it."""
+        """Let rank 0 write a checkpoint every few steps. All ranks hear of it.
+
+        A real node begins no checkpoint without a lease, but one that it has begun may take
+        minutes. So the model lets a node that is cut off complete checkpoints at any time.
+        """
         process.persisted = max(
             (s for s in (process.persisted, self._persisted) if s is not None), default=None
         )

@@ -1,0 +1,288 @@
+"""Each job that has once broken a promise keeps it now, and breaks it again without the fix.
+
+The second half shows that a story still reaches what it is about. Each function below undoes one
+fix, and has the name of its file in stories/. Some fixes were made in the launcher, in the worker
+or in a check. Then the function changes that part of the simulator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from resilient.control import events as ev
+from resilient.control.cluster import leader, node
+from resilient.control.cluster import log as ch
+from resilient.control.job import failover, policy, recovery, waits
+from resilient.control.model import Outcome
+from resilient.control.state import JobState
+from tests.simulation import story as stories
+from tests.simulation.checks.outcome_checks import OutcomeChecks
+from tests.simulation.mutants import resume_too_early
+from tests.simulation.test_cluster import broken
+from tests.simulation.world.agent import SimulatedAgent
+from tests.simulation.world.processes import Process
+
+MAX_TIMINGS = 100
+"""A change of the product may shift the delays of a story. Then this many others are tried."""
+
+Undo = Callable[[pytest.MonkeyPatch], None]
+STORIES: dict[str, tuple[Outcome, Undo]] = {}
+
+
+def story(outcome: Outcome) -> Callable[[Undo], Undo]:
+    """Register the function that undoes the fix of a story, and how the job ends with the fix."""
+
+    def register(undo: Undo) -> Undo:
+        STORIES[undo.__name__] = outcome, undo
+        return undo
+
+    return register
+
+
+def wrap(patch: pytest.MonkeyPatch, where: Any, name: str, wrong: Callable[..., Any]) -> None:
+    """Replace a function by a wrong one, which gets the right one as its first argument."""
+    right = getattr(where, name)
+    patch.setattr(where, name, lambda *args, **kwargs: wrong(right, *args, **kwargs))
+
+
+# ---------------------------------------------------------------- nodes that are cut off
+
+
+@story(Outcome.DRAINED)
+def stop_while_all_ranks_are_cut_off(patch: pytest.MonkeyPatch) -> None:
+    """The job ends while its last generation may still train."""
+
+    def for_orphans(right: Any, state: JobState, now_s: float) -> Any:
+        return None if state.drain else right(state, now_s)
+
+    wrap(patch, waits, "for_orphans", for_orphans)
+
+
+@story(Outcome.DRAINED)
+def stop_without_the_rendezvous(patch: pytest.MonkeyPatch) -> None:
+    """A node without a lease waits for a leader that tells it to stop."""
+
+    def stop_if_asked(right: Any, state: node.NodeState, event: Any, now_s: float) -> Any:
+        return None if node._has_lost_lease(state, now_s) else right(state, event, now_s)
+
+    wrap(patch, node, "_stop_if_asked", stop_if_asked)
+
+
+@story(Outcome.DONE)
+def all_are_cut_off_after_a_return_to_an_older_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    """A generation counts as one without progress if no rank is left to report its steps."""
+    patch.setattr(policy, "_may_be_ahead", lambda state: False)
+
+
+@story(Outcome.DONE)
+def a_node_that_trains_alone_is_expelled(patch: pytest.MonkeyPatch) -> None:
+    """The next generation does not wait for a single node that may still train."""
+
+    def is_out_of_reach(right: Any, state: JobState) -> bool:
+        return right(state) and state.plan is not None and state.plan.num_nodes > 1
+
+    wrap(patch, waits, "is_out_of_reach", is_out_of_reach)
+
+
+@story(Outcome.DONE)
+def a_checkpoint_is_completed_on_nodes_that_are_cut_off(patch: pytest.MonkeyPatch) -> None:
+    """The job looks at the disk only before it waits for these nodes."""
+    patch.setattr(recovery, "FOR_CUT_OFF", ())
+
+
+# ---------------------------------------------------------------- memory checkpoints
+
+
+def report_memory_only_with_a_worker(patch: pytest.MonkeyPatch) -> None:
+    """Let a node report its memory checkpoints only when one of its workers leaves or ends."""
+    report_memory = SimulatedAgent.report_memory
+    leaving = (ev.WorkerExited, ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
+
+    def see(right: Any, agent: SimulatedAgent, event: ev.Event) -> None:
+        if isinstance(event, leaving):
+            report_memory(agent)
+        right(agent, event)
+
+    patch.setattr(SimulatedAgent, "report_memory", lambda agent: None)
+    wrap(patch, SimulatedAgent, "see", see)
+
+
+@story(Outcome.DONE)
+def a_peer_checkpoint_arrives_after_all_ranks_have_died(patch: pytest.MonkeyPatch) -> None:
+    report_memory_only_with_a_worker(patch)
+
+
+@story(Outcome.DONE)
+def a_peer_checkpoint_arrives_on_a_node_that_is_cut_off(patch: pytest.MonkeyPatch) -> None:
+    report_memory_only_with_a_worker(patch)
+
+
+@story(Outcome.DONE)
+def a_rank_that_cannot_be_killed_has_changed_the_memory(patch: pytest.MonkeyPatch) -> None:
+    report_memory_only_with_a_worker(patch)
+
+
+@story(Outcome.DONE)
+def a_leaving_node_has_the_last_copy(patch: pytest.MonkeyPatch) -> None:
+    """The job ends as unrecoverable, although a node that leaves still has a memory checkpoint."""
+
+    def may_hold(right: Any, state: JobState, name: str) -> bool:
+        return name not in state.released_nodes and right(state, name)
+
+    wrap(patch, JobState, "may_hold", may_hold)
+
+
+# ---------------------------------------------------------------- orders and reports
+
+
+@story(Outcome.DONE)
+def an_abort_arrives_just_before_a_worker_restarts(patch: pytest.MonkeyPatch) -> None:
+    """A worker does not look for an abort before it continues in a new process."""
+
+    def abort(right: Any, process: Process, generation: int) -> None:
+        missed = process._missed
+        right(process, generation)
+        if not process.is_restarting:
+            process._missed = missed
+
+    wrap(patch, Process, "abort", abort)
+
+
+def let_plans_wait(patch: pytest.MonkeyPatch, applies: Callable[[node.NodeState], bool]) -> None:
+    """Let a node keep a plan for later, although its inventory shows the members as free."""
+
+    def report_inventory(right: Any, state: node.NodeState, *rest: Any) -> Any:
+        with pytest.MonkeyPatch.context() as inner:
+            if applies(state):
+                inner.setattr(node, "_plan_to_enter", lambda state: None)
+            return right(state, *rest)
+
+    wrap(patch, node, "_report_inventory", report_inventory)
+
+
+@story(Outcome.DONE)
+def a_lease_is_renewed_after_the_inventory_was_sent(patch: pytest.MonkeyPatch) -> None:
+    let_plans_wait(patch, lambda state: True)
+
+
+@story(Outcome.DONE)
+def the_plan_was_meant_for_the_last_incarnation(patch: pytest.MonkeyPatch) -> None:
+    def is_new(state: node.NodeState) -> bool:
+        return (state.inventory_reported or (None,))[0] != state.incarnation
+
+    let_plans_wait(patch, is_new)
+
+
+@story(Outcome.DONE)
+def a_report_of_the_last_incarnation_is_in_the_backlog(patch: pytest.MonkeyPatch) -> None:
+    """The waiting reports of a node outlast its incarnation."""
+
+    def keeps_backlog(right: Any) -> Any:
+        def handle(turn: Any, change: Any) -> None:
+            backlog = turn.state.backlog
+            right(turn, change)
+            turn.set(backlog=backlog)
+
+        return handle
+
+    for change in (ch.NodeArrived, ch.NodeGone):
+        patch.setitem(leader._HANDLERS, change, keeps_backlog(leader._HANDLERS[change]))
+
+
+# ---------------------------------------------------------------- new leaders
+
+
+@story(Outcome.DONE)
+def a_new_leader_inherits_deaths_from_before_the_last_step(patch: pytest.MonkeyPatch) -> None:
+    def resume(right: Any, config: Any, inputs: failover.FailoverInputs, now_s: float) -> Any:
+        resumed = right(config, inputs, now_s)
+        archive = inputs.published and inputs.published.archive
+        if not archive:
+            return resumed
+        state = replace(resumed.state, deaths=archive.deaths, errors_seen=archive.errors_seen)
+        return resumed._replace(state=state)
+
+    wrap(patch, failover, "resume", resume)
+
+
+@story(Outcome.DRAINED)
+def a_new_leader_asks_a_frozen_writer_again(patch: pytest.MonkeyPatch) -> None:
+    """Each order to write begins the count of the probes anew."""
+
+    def carry_out(right: Any, state: node.NodeState, effect: ev.Effect, now_s: float) -> Any:
+        if isinstance(effect, ev.Persist):
+            others = {w: its for w, its in state.writers.items() if w != effect.worker}
+            state = replace(state, writers=others)
+        return right(state, effect, now_s)
+
+    wrap(patch, node, "_carry_out", carry_out)
+
+
+# ---------------------------------------------------------------- the reason for the end
+
+
+@story(Outcome.UNRECOVERABLE)
+def all_ranks_crash_after_a_single_error(patch: pytest.MonkeyPatch) -> None:
+    """The job blames the script, although the ranks had kept their state after the error."""
+    patch.setattr(recovery, "root_cause", lambda faults: faults[0] if faults else None)
+
+
+@story(Outcome.NODE_LOST)
+def a_node_joins_after_the_job_has_given_up(patch: pytest.MonkeyPatch) -> None:
+    """The check counts the nodes when the end is announced, and not when it is decided."""
+
+    def on_closed(right: Any, checks: OutcomeChecks, closed: Any) -> None:
+        checks._has_lacked_nodes = checks._lacks_nodes()
+        right(checks, closed)
+
+    wrap(patch, OutcomeChecks, "on_closed", on_closed)
+
+
+@story(Outcome.TRAIN_FUNCTION_FAILED)
+def a_rank_crashes_before_it_hears_of_its_plan(patch: pytest.MonkeyPatch) -> None:
+    """The check does not count the crash of a worker that has not entered a generation."""
+
+    def on_exit(right: Any, checks: OutcomeChecks, worker: Any, *rest: Any) -> None:
+        if checks.cluster.processes[worker].model is not None:
+            right(checks, worker, *rest)
+
+    wrap(patch, OutcomeChecks, "on_exit", on_exit)
+
+
+# ---------------------------------------------------------------- the tests
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_a_story_fails_only_without_its_fix(name: str) -> None:
+    outcome, undo = STORIES[name]
+    told = stories.load(stories.FOLDER / f"{name}.json")
+    for seed in (told.seed, *range(MAX_TIMINGS)):
+        result = told.run(seed)
+        assert result.violation is None, "\n".join([f"seed {seed}", *result.trace[-12:]])
+        with pytest.MonkeyPatch.context() as patch:
+            undo(patch)
+            if broken(told.run(seed)) == told.promise:
+                assert result.outcome is outcome
+                return
+    pytest.fail(f"the story no longer breaks the promise {told.promise!r} without its fix")
+
+
+def test_each_file_is_a_story() -> None:
+    assert {path.stem for path in stories.FOLDER.iterdir()} == STORIES.keys()
+
+
+def test_a_seed_that_fails_becomes_a_story(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    resume_too_early(monkeypatch)
+    stories.main(["0", "1"])
+    path = tmp_path / "story.json"
+    path.write_text(capsys.readouterr().out)
+    assert len(stories.load(path).faults) == 1
+    stories.main([str(path)])
+    assert "violation resume_point" in capsys.readouterr().out.splitlines()[-1]
