@@ -81,6 +81,10 @@ class Logs:
         self._filtered_files: list[TextIO] = []
         self.run_directory = os.path.dirname(self._begin_attempt(0).directory)
 
+    def _attempt(self, number: int) -> _Attempt:
+        """Return the files of an attempt. A node that had no ranks may have missed its start."""
+        return self._attempts.get(number) or self._begin_attempt(number)
+
     def _begin_attempt(self, number: int) -> _Attempt:
         environments: dict[int, dict[str, str]] = {
             local_rank: {
@@ -97,7 +101,8 @@ class Logs:
             if not self._attempts:
                 raise
             # The disk is full, so the processes write to the streams of the agent.
-            self._attempts[number] = _Attempt(LogsDest(), self._attempts[number - 1].directory)
+            newest = self._attempts[max(self._attempts)]
+            self._attempts[number] = _Attempt(LogsDest(), newest.directory)
             return self._attempts[number]
         error_file = destinations.error_files.get(0, "")
         if error_file and error_file != os.devnull:
@@ -139,7 +144,7 @@ class Logs:
 
     def of_slot(self, attempt_number: int, local_rank: int) -> WorkerLogs:
         """Return the files of the first process that an attempt starts for this local rank."""
-        attempt = self._attempts.get(attempt_number) or self._begin_attempt(attempt_number)
+        attempt = self._attempt(attempt_number)
         directory = os.path.join(attempt.directory, str(local_rank))
         with suppress(OSError):  # a full disk
             os.makedirs(directory, exist_ok=True)
@@ -155,7 +160,7 @@ class Logs:
 
     def of_worker(self, attempt_number: int, number: int) -> WorkerLogs:
         """Return the files of a spare or a replacement, in a directory named after its number."""
-        attempt = self._attempts[attempt_number]
+        attempt = self._attempt(attempt_number)
         directory = os.path.join(attempt.directory, f"worker_{number}")
         try:
             os.makedirs(directory, exist_ok=True)
@@ -178,7 +183,7 @@ class Logs:
     def take_slot(self, attempt_number: int, logs: WorkerLogs, local_rank: int) -> None:
         """Link the files of a spare or a replacement to its local rank, and show its output like
         that of the rank."""
-        attempt = self._attempts[attempt_number]
+        attempt = self._attempt(attempt_number)
         link = os.path.join(attempt.directory, str(local_rank), os.path.basename(logs.directory))
         try:
             os.symlink(os.path.join("..", os.path.basename(logs.directory)), link)
