@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 
 from multinode_tests.history import History
+from tests.jobs.recovery.harness import flatten
 
 NUM_SAMPLES = 480  # of train_script.py, which cannot be imported
 TOLERANCE = 1e-4
@@ -78,6 +79,7 @@ def one_rank_each(history: History) -> None:
 def same_losses(history: History, unbroken: History, *, exact: bool) -> None:
     """The same samples in the same steps, with the same losses."""
     got, expected = history.microbatches(), unbroken.microbatches()
+    assert expected, "the unbroken run has no steps"
     assert got.keys() == expected.keys()
     for step, microbatches in expected.items():
         assert got[step].keys() == microbatches.keys(), f"step {step} has other microbatches"
@@ -90,18 +92,20 @@ def same_losses(history: History, unbroken: History, *, exact: bool) -> None:
                 assert abs(a - b) <= 10 * TOLERANCE * max(1.0, abs(b)), f"step {step}: {a}, not {b}"
 
 
-def same_state(out: Path, unbroken: Path, *, exact: bool, tolerance: float = TOLERANCE) -> None:
-    """Final parameters, buffers, optimizer state, of every rank.
+def same_state(
+    out: Path, unbroken: Path, world_size: int, *, exact: bool, tolerance: float = TOLERANCE
+) -> None:
+    """Final parameters, buffers, optimizer state, of each of these ranks.
 
     tolerance: absolute and relative, unless exact.
     """
-    paths = sorted(out.glob("final-*.pt"))
-    assert paths, "no rank has written its final state"
-    for path in paths:
+    assert world_size > 0
+    for path in (out / f"final-{rank}.pt" for rank in range(world_size)):
+        assert path.exists(), f"{path.name} is missing"
         # Each rank has buffers of its own. Only jobs without buffers run on other numbers of ranks.
         same_rank = path.name if (unbroken / path.name).exists() else "final-0.pt"
-        expected = _flatten(torch.load(unbroken / same_rank, weights_only=True))
-        got = _flatten(torch.load(path, weights_only=True))
+        expected = flatten(torch.load(unbroken / same_rank, weights_only=True))
+        got = flatten(torch.load(path, weights_only=True))
         assert got.keys() == expected.keys()
         for name, value in expected.items():
             if name == ".rank":
@@ -112,13 +116,3 @@ def same_state(out: Path, unbroken: Path, *, exact: bool, tolerance: float = TOL
                 assert torch.equal(got[name], value), f"{path.name}: {name} differs"
             else:
                 torch.testing.assert_close(got[name], value, rtol=tolerance, atol=tolerance)
-
-
-def _flatten(state: object, name: str = "") -> dict[str, object]:
-    if isinstance(state, dict):
-        items = list(state.items())
-    elif isinstance(state, (list, tuple)):
-        items = list(enumerate(state))
-    else:
-        return {name: state}
-    return {k: v for key, value in items for k, v in _flatten(value, f"{name}.{key}").items()}

@@ -6,8 +6,6 @@ the runs that nothing has happened to.
 
 from __future__ import annotations
 
-import fcntl
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -15,12 +13,12 @@ import pytest
 import torch
 
 from multinode_tests import etcd as etcd_module
-from multinode_tests import hosts
+from multinode_tests import hosts, scheduled
 from multinode_tests.hosts import Host, Network
 from multinode_tests.jobs import SCRIPT, Job
 from multinode_tests.nemesis import Nemesis
 from multinode_tests.processes import WarmProcess
-from multinode_tests.scheduled import train_alone
+from tests.support.references import References
 from tests.support.warm import WarmServer
 
 
@@ -71,39 +69,28 @@ def nemesis(net: Network) -> Nemesis:
 
 @pytest.fixture(scope="session")
 def unbroken(
-    machine: None, warm: WarmServer, tmp_path_factory: pytest.TempPathFactory
+    machine: None, warm: WarmServer, references: References
 ) -> Callable[[int, tuple[str, ...]], Path]:
-    """The directory of a run that nothing has happened to: (ranks, arguments of the script).
+    """The directory of a run that nothing has happened to: (ranks, arguments of the script)."""
 
-    The first test that asks makes the run, for all processes of pytest-xdist.
-    """
-    shared = tmp_path_factory.getbasetemp()
-    if "PYTEST_XDIST_WORKER" in os.environ:
-        shared = shared.parent
+    def get(num_ranks: int, arguments: tuple[str, ...]) -> Path:
+        def make(out: Path) -> None:
+            with hosts.network(out / "hosts") as net:
+                host = net.add("alone", knows=["127.0.1.1 alone"])
+                argv = ["--standalone", f"--nproc-per-node={num_ranks}", SCRIPT, "--out", out]
+                process = WarmProcess(warm, host, "unbroken", [*argv, *arguments], out)
+                assert process.wait(180) == 0, process.seen()
 
-    def get(num_ranks: int, arguments: tuple[str, ...] = ()) -> Path:
-        name = f"unbroken-{num_ranks}{''.join(arguments)}"
-        with (shared / f"{name}.lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            if not (shared / name).exists():
-                out = tmp_path_factory.mktemp("unbroken")
-                with hosts.network(out / "hosts") as net:
-                    host = net.add("alone", knows=["127.0.1.1 alone"])
-                    argv = ["--standalone", f"--nproc-per-node={num_ranks}", SCRIPT, "--out", out]
-                    process = WarmProcess(
-                        warm, host, "unbroken", [*argv, *arguments, "--pause-s=0"], out
-                    )
-                    assert process.wait(180) == 0, process.seen()
-                (shared / name).symlink_to(out)  # only a complete run has this name
-        return shared / name
+        return references((SCRIPT, num_ranks, arguments), make)
 
     return get
 
 
 @pytest.fixture(scope="session")
-def expected(tmp_path_factory: pytest.TempPathFactory) -> list[torch.Tensor]:
+def expected(references: References) -> list[torch.Tensor]:
     """The final parameters of scheduled_script.py under plain `python`."""
-    return train_alone(tmp_path_factory.mktemp("alone"))
+    out = references(scheduled.SCRIPT, scheduled.train_alone)
+    return torch.load(out / "final.pt", weights_only=True)
 
 
 @pytest.fixture

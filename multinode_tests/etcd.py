@@ -11,7 +11,6 @@ import http.client
 import json
 import shutil
 import signal
-import time
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
@@ -54,6 +53,7 @@ class Etcd:
         self.directory = directory
         self.options = options
         self.members: dict[str, Command] = {}
+        self._stopped: set[str] = set()
         for host in self.hosts:
             self.start(host)
         self.wait_ready()
@@ -85,6 +85,7 @@ class Etcd:
         self.members[host.name] = Command(host, name, command, self.directory)
 
     def kill(self, host: Host) -> None:
+        self._stopped.discard(host.name)
         self.members.pop(host.name).kill()
 
     def kill_all(self) -> None:
@@ -101,33 +102,32 @@ class Etcd:
     def stop(self, host: Host) -> None:
         """SIGSTOP: it answers nobody and closes nothing."""
         self.members[host.name].signal(signal.SIGSTOP)
+        self._stopped.add(host.name)
 
     def go_on(self, host: Host) -> None:
         self.members[host.name].signal(signal.SIGCONT)
+        self._stopped.discard(host.name)
 
     def wait_ready(self) -> None:
         """Until each member that runs answers, and knows a leader."""
-        deadline_s = time.monotonic() + START_TIMEOUT_S
-        for host in self.hosts:
-            member = self.members.get(host.name)
-            if member is not None:
-                left_s = max(1.0, deadline_s - time.monotonic())
-                wait_until(
-                    lambda host=host: self._status(host).get("leader"),  # type: ignore[misc]
-                    f"{host.name} is ready",
-                    member.seen,
-                    left_s,
-                )
+        wait_until(
+            lambda: all(self._status(host).get("leader") for host in self._running()),
+            "etcd is ready",
+            lambda: "".join(member.seen() for member in self.members.values()),
+            START_TIMEOUT_S,
+        )
+
+    def _running(self) -> list[Host]:
+        return [host for host in self.hosts if host.name in self.members.keys() - self._stopped]
 
     def leader(self) -> Host:
         """Whose member leads."""
 
         def leads() -> Host | None:
-            for host in self.hosts:
-                if host.name in self.members:
-                    status = self._status(host)
-                    if status and status.get("leader") == status["header"]["member_id"]:
-                        return host
+            for host in self._running():
+                status = self._status(host)
+                if status and status.get("leader") == status["header"]["member_id"]:
+                    return host
             return None
 
         host = wait_until(leads, "a member leads")
@@ -166,22 +166,23 @@ class Etcd:
         return len(self.ask("lease/leases", {}).get("leases", []))
 
     def ask(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
-        """Of the first member that answers."""
-        for host in self.hosts:
-            if host.name in self.members:
-                answer = self._post(host, path, body)
-                if answer:
-                    return answer
+        """Of the first member that answers. Only the limit of the test ends the wait for it."""
+        for host in self._running():
+            if answer := self._post(host, path, body, timeout_s=None):
+                return answer
         raise AssertionError(f"no member of etcd answers {path}")
 
     def _status(self, host: Host) -> dict[str, Any]:
-        return self._post(host, "maintenance/status", {})
+        """Callers ask again, so an answer that is late does no harm."""
+        return self._post(host, "maintenance/status", {}, timeout_s=2)
 
-    def _post(self, host: Host, path: str, body: dict[str, Any]) -> dict[str, Any]:
+    def _post(
+        self, host: Host, path: str, body: dict[str, Any], timeout_s: float | None
+    ) -> dict[str, Any]:
         """{}: no answer."""
 
         def post() -> dict[str, Any]:
-            connection = http.client.HTTPConnection(host.address, CLIENT_PORT, timeout=2)
+            connection = http.client.HTTPConnection(host.address, CLIENT_PORT, timeout=timeout_s)
             try:
                 connection.request("POST", f"/v3/{path}", json.dumps(body))
                 answer = connection.getresponse()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,20 +36,22 @@ class Reader:
     def __init__(self, out: Path) -> None:
         self.out = out
         self._num_bytes: dict[Path, int] = {}  # that were parsed
-        self._lines: list[Line] = []
+        self._history = History(())
 
     def read(self) -> History:
         """All lines that are complete by now."""
+        lines: list[Line] = []
         for path in self.out.glob("diary-*.txt"):
             start = self._num_bytes.get(path, 0)
             with path.open("rb") as file:
                 file.seek(start)
                 added, newline, _ = file.read().rpartition(b"\n")
             if newline:
-                self._lines += parse(f"{added.decode()}\n", path.stem)
+                lines += parse(f"{added.decode()}\n", path.stem)
                 self._num_bytes[path] = start + len(added) + 1
-        self._lines.sort()
-        return History(tuple(self._lines))
+        if lines:
+            self._history = History(tuple(sorted([*self._history.lines, *lines])))
+        return self._history
 
 
 def parse(text: str, process: str) -> list[Line]:
@@ -79,24 +82,38 @@ class History:
     def of(self, *whats: str) -> Iterable[Line]:
         return (line for line in self.lines if line.what in whats)
 
-    @property
+    @cached_property
     def num_committed(self) -> int:
         """Steps that count, as far as any line says so."""
         return max((line.step + 1 for line in self.of("commit")), default=0)
 
-    @property
+    @cached_property
     def num_started(self) -> int:
         """Steps that a rank has begun."""
         return max((line.step + 1 for line in self.of("used")), default=0)
 
-    @property
+    @cached_property
     def generations(self) -> list[int]:
         return sorted({line.generation for line in self.of("enter")})
 
-    @property
+    @cached_property
     def world_sizes(self) -> dict[int, int]:
         """Of each generation that was entered."""
         return {line.generation: line.world_size for line in self.of("enter")}
+
+    @property
+    def world_size(self) -> int:
+        """Of the newest generation that was entered, or 0."""
+        return self.world_sizes[self.generations[-1]] if self.generations else 0
+
+    @property
+    def final_world_size(self) -> int:
+        """The size of the newest generation in which the function has returned, or 0.
+
+        A node may still join after that. Its ranks do not run the end of the function.
+        """
+        newest = max((line.generation for line in self.of("left")), default=-1)
+        return self.world_sizes.get(newest, 0)
 
     def ranks_of(self, host: str) -> dict[int, set[int]]:
         """Generation -> the ranks that a host had in it."""

@@ -192,7 +192,7 @@ class Host:
         holder, self._holder = self._holder, None
         if self.init_pid > 1 and _started_ticks(self.init_pid):
             os.kill(self.init_pid, signal.SIGKILL)
-        holder.wait(WAIT_S)
+        wait_until(lambda: holder.poll() is not None, f"{self.name} is down", timeout_s=WAIT_S)
         assert holder.stdout is not None
         holder.stdout.close()
         self.init_pid = 0

@@ -1,7 +1,8 @@
 """One job on several hosts: agents are started one by one, watched by their diaries, and judged.
 
 The one idea: every test ends with `finished`, which asks all checkers; what a test itself asserts
-is only what is special about its fault.
+is only what is special about its fault. Until then, the job trains only the steps that the waits of
+the test allow, so it cannot end before its fault.
 """
 
 from __future__ import annotations
@@ -18,15 +19,18 @@ from multinode_tests.etcd import Etcd
 from multinode_tests.history import History, Reader
 from multinode_tests.hosts import Host, Network
 from multinode_tests.processes import Command, Process, WarmProcess
+from tests.support.step_gate import STRIDE, StepGate
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
 
 SCRIPT = Path(__file__).with_name("train_script.py")
 JOB_TIMEOUT_S = 90.0
+STEPS = 60
+RUN = ("--steps", str(STEPS))
 CONF = "last_call_timeout=60,grow_delay=0"
 SHORT_LEASE = f"lease=6,{CONF}"
 """For faults that only the end of a lease tells. Elsewhere the lease is the usual one, which a busy
-machine does not let end."""
+machine does not let end. This one may end by mistake, so its tests count no generations."""
 LOST_ZYGOTE_CODE = 68
 _ids = itertools.count()
 
@@ -87,7 +91,7 @@ class Job:
         nnodes: str = "2",
         num_ranks: int = 1,
         conf: str = CONF,
-        arguments: Sequence[str] = (),
+        arguments: Sequence[str] = RUN,
         options: Sequence[str] = (),
         run_id: str | None = None,
         script: Path = SCRIPT,
@@ -102,6 +106,8 @@ class Job:
         self.out.mkdir(parents=True)
         self.agents: list[Agent] = []
         self._diaries = Reader(self.out)
+        last_step = int(self.arguments[self.arguments.index("--steps") + 1]) - 1
+        self.gate = StepGate(self.out, lambda: self.history.num_started, last_closed=last_step)
 
     def command_line(self, logs: Path, *more: str, **changed: Any) -> list[str]:
         """The arguments of resilient-run; changed: attributes of this job that are other here."""
@@ -152,60 +158,31 @@ class Job:
     def wait_until(
         self, condition: Callable[[], Any], what: str, timeout_s: float = JOB_TIMEOUT_S
     ) -> Any:
-        return wait_until(condition, what, self.seen, timeout_s)
+        return self.gate.wait_until(condition, what, self.seen, timeout_s)
 
-    def wait_committed(self, num_steps: int, timeout_s: float = JOB_TIMEOUT_S) -> History:
-        """Until so many steps are committed."""
+    def wait_progress(self, num_steps: int = 3) -> None:
+        """Until so many more steps are committed."""
+        goal = self.history.num_committed + num_steps
+        self.gate.allow(num_steps)
+        self.wait_until(lambda: self.history.num_committed >= goal, f"{goal} committed steps")
 
-        def reached() -> History | None:
-            history = self.history
-            return history if history.num_committed >= num_steps else None
-
-        return self.wait_until(reached, f"{num_steps} committed steps", timeout_s)
-
-    def wait_progress(self, num_steps: int = 3, timeout_s: float = JOB_TIMEOUT_S) -> History:
-        """Until so many more are."""
-        return self.wait_committed(self.history.num_committed + num_steps, timeout_s)
-
-    def wait_generation(self, generation: int, timeout_s: float = JOB_TIMEOUT_S) -> History:
-        """Until a rank has entered it, or a later one."""
-
-        def reached() -> History | None:
-            history = self.history
-            return history if max(history.generations, default=-1) >= generation else None
-
-        return self.wait_until(reached, f"generation {generation}", timeout_s)
-
-    def leader(self) -> Agent:
-        """The one whose journal has the newest decision, of those that run."""
-
-        def leads() -> Agent | None:
-            found = [
-                (agent.journal[-1].get("now_s", 0.0), number, agent)
-                for number, agent in enumerate(self.agents)
-                if agent.process.is_running and agent.leads
-            ]
-            return max(found)[2] if found else None
-
-        return self.wait_until(leads, "one leads")
+    def wait_world(self, size: int, timeout_s: float = JOB_TIMEOUT_S) -> None:
+        """Until a rank has entered a generation of this size, and none a later one."""
+        self.wait_until(lambda: self.history.world_size == size, f"a world of {size}", timeout_s)
 
     def agent_on(self, host: Host) -> Agent:
         """The newest one there."""
         return [agent for agent in self.agents if agent.host is host][-1]
-
-    def hurry(self) -> None:
-        """From now on steps take no longer than they must."""
-        (self.out / "hurry").touch()
 
     # ------------------------------------------------------------ afterwards
 
     def wait(self, *agents: Agent, code: int = 0, timeout_s: float = JOB_TIMEOUT_S) -> None:
         """Until these (or all that were not killed) have ended with that code.
 
-        With 0 the run is hurried to its end.
+        With 0, the job may run to its end.
         """
         if code == 0:
-            self.hurry()
+            self.gate.open()
         for agent in agents or self.agents:
             self.wait_until(lambda agent=agent: not agent.process.is_running, "all end", timeout_s)
             status = agent.process.status
@@ -236,7 +213,9 @@ class Job:
             checkers.one_world(history, num_stragglers=num_stragglers)
             checkers.one_rank_each(history)
             checkers.same_losses(history, expected, exact=exact)
-            checkers.same_state(self.out, unbroken, exact=exact, tolerance=tolerance)
+            checkers.same_state(
+                self.out, unbroken, history.final_world_size, exact=exact, tolerance=tolerance
+            )
             self.nothing_left(etcd)
         except AssertionError as error:
             raise AssertionError(f"{error}{self.seen()}") from None
@@ -266,9 +245,9 @@ def start(job: Job, *hosts: Host) -> list[Agent]:
     agents = [job.start(hosts[0])]
     job.wait_until(lambda: agents[0].said("this node leads"), "the first one leads")
     agents += [job.start(host) for host in hosts[1:]]
-    num_ranks = len(hosts) * job.num_ranks
-    job.wait_until(lambda: num_ranks in job.history.world_sizes.values(), "all of them train")
+    job.wait_world(len(hosts) * job.num_ranks)
     job.wait_progress(5)
+    job.gate.allow(STRIDE)  # the next fault may hit a step
     return agents
 
 

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from multinode_tests.hosts import Network
 from multinode_tests.processes import Command, environment
 from multinode_tests.scheduled import SCRIPT, WAIT_S, Scheduler, documented
+from tests.support import commands
 from tests.support.warm import ROOT
 
 PROGRAMS = ROOT / ".venv-kubernetes"
@@ -169,14 +170,14 @@ class Kubernetes(Scheduler):
 
     def run(self, lines: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run lines of the shell as the user, until one of them fails."""
-        return subprocess.run(
+        return commands.run(
             [*self.host.enter_command(), "bash", "-ec", lines],
             cwd=self.root,
             env=self._env,
             input=stdin,
             capture_output=True,
             text=True,
-            timeout=WAIT_S,
+            timeout_s=WAIT_S,
         )
 
     def ask(self, lines: str, stdin: str = "") -> str:

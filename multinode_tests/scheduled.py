@@ -34,12 +34,11 @@ def documented(page: str, pattern: str) -> str:
     return found[1]
 
 
-def train_alone(out: Path) -> list[torch.Tensor]:
-    """Return the final parameters of the script under plain `python`."""
+def train_alone(out: Path) -> None:
+    """Run the script under plain `python`."""
     (out / "hurry").touch()
     env = {**os.environ, **environment(), "OUT": str(out), "TMPDIR": str(out)}
     subprocess.run([sys.executable, SCRIPT], env=env, check=True)
-    return torch.load(out / "final.pt", weights_only=True)
 
 
 class Step(NamedTuple):

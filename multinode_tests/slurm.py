@@ -20,6 +20,7 @@ import psutil
 from multinode_tests.hosts import Network
 from multinode_tests.processes import Command, environment
 from multinode_tests.scheduled import SCRIPT, WAIT_S, Scheduler, documented
+from tests.support import commands
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT
 
@@ -108,14 +109,14 @@ class Slurm(Scheduler):
 
     def run(self, line: str) -> subprocess.CompletedProcess[str]:
         """Run a line of the shell as the user, on the host of the controller."""
-        return subprocess.run(
+        return commands.run(
             [*self.hosts["ctl"].enter_command(), "bash", "-c", line],
             cwd=self.work,
             env={**environment(), **self.env},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=WAIT_S,
+            timeout_s=WAIT_S,
         )
 
     def ask(self, line: str) -> str:

@@ -18,12 +18,16 @@ import pytest
 from multinode_tests.hosts import Host
 from multinode_tests.jobs import SHORT_LEASE, start
 from multinode_tests.nemesis import Nemesis
+from tests.support.forms import nightly, slow
+from tests.support.seeds import SEED
+from tests.support.step_gate import STRIDE
 
 NAMES = ("alpha", "beta", "gamma", "delta")
-PROGRESS_TIMEOUT_S = 90.0
+STEPS_PER_ROUND = 45
+"""Three faults, the time after them and the recovery take at most 15 strides of the gate."""
 TOLERANCE = 1e-2
-"""Of the final state: what another order of sums makes of it grows with the steps, thousands here.
-Losses, step by step, are compared as closely as everywhere."""
+"""Of the final state: what another order of sums makes of it grows with the steps, over a thousand
+here. Losses, step by step, are compared as closely as everywhere."""
 
 
 class Round:
@@ -41,7 +45,9 @@ class Round:
             # Some of them in the middle of the recovery from the one before.
             time.sleep(self.draw.choice([0.0, 0.1, 0.5, 1.5]))
             self.log.append(fault)
+            self.job.gate.allow(STRIDE)
             FAULTS[fault](self)
+            self.job.gate.allow(STRIDE)
         time.sleep(self.draw.choice([0.0, 1.0, 3.0, 7.0]))
         self.heal()
 
@@ -83,9 +89,10 @@ class Round:
         host = self.other_host()
         agent = self.job.agent_on(host).process.pid
         others = [pid for pid in host.pids() if pid != agent]
+        luck = self.draw.random()  # the later choices must not depend on the number of processes
         if others:
             try:
-                os.kill(self.draw.choice(others), signal.SIGKILL)
+                os.kill(others[int(luck * len(others))], signal.SIGKILL)
                 self.job.agent_on(host).may_lose_zygote = True
             except ProcessLookupError:
                 pass
@@ -161,19 +168,11 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize(
-    "num_rounds",
-    [
-        pytest.param(1, marks=[pytest.mark.slow, pytest.mark.timeout(300)]),
-        pytest.param(25, marks=[pytest.mark.slow, pytest.mark.timeout(1800)]),
-    ],
-)
+@pytest.mark.parametrize("num_rounds", [slow(3), nightly(25)])
 def test_random_faults(make_job, net, etcd3, nemesis, unbroken, num_rounds):
-    seed = int(os.environ.get("RESILIENT_SEED", random.randrange(1 << 30)))
-    print(f"RESILIENT_SEED={seed}")
-    draw = random.Random(seed)
+    draw = random.Random(SEED)
     hosts = [net.add(name) for name in NAMES]
-    num_steps = 150 + 100 * num_rounds
+    num_steps = STEPS_PER_ROUND * (1 + num_rounds)
     arguments = ("--steps", str(num_steps))
     job = make_job(
         etcd3,
@@ -183,20 +182,18 @@ def test_random_faults(make_job, net, etcd3, nemesis, unbroken, num_rounds):
         conf=SHORT_LEASE,
     )
     start(job, *hosts)
-    told = [f"seed {seed}"]
+    told = [f"seed {SEED}"]
     try:
         for _ in range(num_rounds):
-            if job.history.num_committed > num_steps - 50:
-                break
             one = Round(draw, job, etcd3, hosts, nemesis)
             told.append("")
             try:
                 one.run()
             finally:
                 told[-1] = " ".join(one.log)
-            job.wait_progress(5, PROGRESS_TIMEOUT_S)
-        while job.history.num_committed < num_steps - 100:  # short rounds leave thousands of steps
-            job.wait_progress(50, PROGRESS_TIMEOUT_S)
+            job.wait_progress(5)
+        while job.history.num_committed < num_steps - 100:  # the limit holds for 50 steps
+            job.wait_progress(50)
         job.finished(
             unbroken(2, arguments),
             exact=False,

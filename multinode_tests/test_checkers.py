@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
 from multinode_tests import checkers
 from multinode_tests.history import History, parse
@@ -152,6 +153,21 @@ def test_almost_the_same_loss():
     diaries.enter(0, 0)
     diaries.steps(0, 0, 60, loss="0x1.0000001p+0")
     check_all(diaries.history, unbroken(), exact=False)
+
+
+def test_no_losses_at_all():
+    with pytest.raises(AssertionError, match="no steps"):
+        checkers.same_losses(History(()), History(()), exact=True)
+
+
+@pytest.mark.parametrize(("weights", "text"), [([1.0], "is missing"), ([1.0, 2.0], "differs")])
+def test_the_final_state_of_the_second_rank(tmp_path, weights, text):
+    for name, of_ranks in {"out": weights, "unbroken": [1.0, 1.0]}.items():
+        (tmp_path / name).mkdir()
+        for rank, weight in enumerate(of_ranks):
+            torch.save({"weight": torch.tensor(weight)}, tmp_path / name / f"final-{rank}.pt")
+    with pytest.raises(AssertionError, match=f"final-1.pt.* {text}"):
+        checkers.same_state(tmp_path / "out", tmp_path / "unbroken", 2, exact=True)
 
 
 def test_a_line_that_was_not_written_whole():

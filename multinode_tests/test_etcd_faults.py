@@ -8,10 +8,8 @@ import time
 import pytest
 
 from multinode_tests.etcd import Etcd
-from multinode_tests.jobs import SHORT_LEASE, sizes, start
-
-STEPS = 60
-RUN = ("--steps", str(STEPS))
+from multinode_tests.jobs import RUN, STEPS, sizes, start
+from tests.support.forms import nightly
 
 
 @pytest.mark.parametrize("fault", ["kill", pytest.param("stop", marks=pytest.mark.slow)])
@@ -26,7 +24,7 @@ def test_etcd_loses_its_leader_and_then_a_host_is_lost(
     job.wait_progress(10)
     assert job.history.generations == [0]
     nemesis.kill(beta)
-    job.wait_generation(1)
+    job.wait_world(1)
     if fault == "stop":
         etcd3.go_on(member)
     history = job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd3)
@@ -43,26 +41,17 @@ def test_all_of_etcd_is_started_again(make_job, etcd3, alpha, beta, unbroken):
     assert history.generations == [0]
 
 
-@pytest.mark.parametrize(
-    ("away_s", "num_steps"),
-    [
-        (7, 120),
-        pytest.param(60, 1200, marks=[pytest.mark.slow, pytest.mark.timeout(240)]),
-    ],
-)
-def test_training_goes_on_while_etcd_is_away(
-    make_job, etcd, alpha, beta, unbroken, away_s, num_steps
-):
-    """For longer than the leases."""
-    arguments = ("--steps", str(num_steps))
-    job = make_job(etcd, arguments=arguments, conf=SHORT_LEASE)
+@pytest.mark.parametrize("away_s", [11, nightly(60)])
+def test_training_goes_on_while_etcd_is_away(make_job, etcd, alpha, beta, unbroken, away_s):
+    """For longer than the leases, which have 10 s."""
+    job = make_job(etcd, arguments=RUN)
     start(job, alpha, beta)
     etcd.kill_all()
-    gone_s = time.monotonic()
-    job.wait_until(lambda: time.monotonic() > gone_s + away_s, "the leases are over", away_s + 1)
-    job.wait_progress(5)
+    for _ in range(10):
+        time.sleep(away_s / 10)
+        job.wait_progress(1)
     etcd.start_all()
-    history = job.finished(unbroken(2, arguments), num_steps=num_steps, etcd=etcd)
+    history = job.finished(unbroken(2, RUN), num_steps=STEPS, etcd=etcd)
     assert history.generations == [0]
 
 
@@ -81,7 +70,7 @@ def test_a_host_is_lost_while_etcd_is_away(make_job, etcd, alpha, beta, nemesis,
 
 def test_etcd_comes_back_empty(make_job, etcd, alpha, beta):
     """What it had held is lost: the job ends, with one line that says so, and never as two."""
-    job = make_job(etcd, nnodes="1:2", arguments=("--steps", "400"))
+    job = make_job(etcd, nnodes="1:2", arguments=RUN)
     agents = start(job, alpha, beta)
     etcd.kill_all()
     etcd.start_all(empty=True)
@@ -123,7 +112,7 @@ def test_etcd_is_away_at_the_start(make_job, etcd, alpha, beta, unbroken):
 def test_asked_to_stop_while_etcd_is_away(make_job, etcd, alpha, beta):
     """It leaves in bounded time all the same."""
     patience = ("--shutdown-timeout=1", "--interrupt-timeout=1", "--kill-timeout=2")
-    job = make_job(etcd, arguments=("--steps", "2000"), options=patience)
+    job = make_job(etcd, arguments=RUN, options=patience)
     agents = start(job, alpha, beta)
     etcd.kill_all()
     for agent in agents:

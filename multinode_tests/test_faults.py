@@ -7,15 +7,11 @@ numbers of its ranks are lost with it.
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
-from multinode_tests.jobs import SHORT_LEASE, on_standby, sizes, start
-
-STEPS = 60
-RUN = ("--steps", str(STEPS))
-LONG_STEPS = 120
-LONG = ("--steps", str(LONG_STEPS))
-"""For faults that take their time: a lease has to end, a host to come back."""
+from multinode_tests.jobs import RUN, SHORT_LEASE, STEPS, on_standby, sizes, start
 
 
 def has_lease(etcd, name):
@@ -75,7 +71,8 @@ def test_a_host_without_power(make_job, etcd, alpha, beta, gamma, nemesis, unbro
     start(job, alpha, beta)
     on_standby(job, gamma)
     nemesis.power_off(beta)
-    job.finished(unbroken(2, RUN), num_steps=STEPS, etcd=etcd)
+    history = job.finished(unbroken(2, RUN), num_steps=STEPS, etcd=etcd)
+    assert history.ranks_of("gamma")
 
 
 @pytest.mark.slow
@@ -85,7 +82,7 @@ def test_two_hosts_are_killed_at_once(make_job, etcd, net, alpha, beta, gamma, n
     nemesis.kill(alpha)
     nemesis.kill(gamma)
     history = job.finished(unbroken(3, RUN), exact=False, num_steps=STEPS, etcd=etcd)
-    assert history.world_sizes[max(history.world_sizes)] == 1
+    assert history.world_size == 1
 
 
 @pytest.mark.parametrize("who", ["leader", pytest.param("other", marks=pytest.mark.slow)])
@@ -93,16 +90,16 @@ def test_a_host_is_frozen_past_its_lease_and_thawed(
     make_job, etcd, alpha, beta, nemesis, unbroken, who
 ):
     """The others go on without it; it comes back as a new incarnation, and is let in again."""
-    job = make_job(etcd, nnodes="1:2", arguments=LONG, conf=SHORT_LEASE)
+    job = make_job(etcd, nnodes="1:2", arguments=RUN, conf=SHORT_LEASE)
     start(job, alpha, beta)
     frozen = alpha if who == "leader" else beta
     nemesis.freeze(frozen)
-    job.wait_until(lambda: 1 in job.history.world_sizes.values(), "the other one goes on alone")
+    job.wait_world(1)
     job.wait_progress(5)
     nemesis.thaw(frozen)
-    job.wait_generation(2)
-    history = job.finished(unbroken(2, LONG), exact=False, num_steps=LONG_STEPS, etcd=etcd)
-    assert sizes(history) == [2, 1, 2]
+    job.wait_world(2)
+    job.wait_progress()
+    job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
 
 
 def test_below_the_minimum_the_job_waits(make_job, etcd, alpha, beta, nemesis, unbroken):
@@ -123,27 +120,28 @@ def test_below_the_minimum_the_job_waits(make_job, etcd, alpha, beta, nemesis, u
 
 
 def test_a_host_is_cut_off_and_healed(make_job, etcd, alpha, beta, nemesis, unbroken):
-    job = make_job(etcd, nnodes="1:2", arguments=LONG, conf=SHORT_LEASE)
+    job = make_job(etcd, nnodes="1:2", arguments=RUN, conf=SHORT_LEASE)
     start(job, alpha, beta)
     nemesis.isolate(beta)
-    job.wait_until(lambda: 1 in job.history.world_sizes.values(), "the other one goes on alone")
+    job.wait_world(1)
     job.wait_progress(5)
     nemesis.heal()
-    job.wait_generation(2)
-    history = job.finished(unbroken(2, LONG), exact=False, num_steps=LONG_STEPS, etcd=etcd)
-    assert sizes(history) == [2, 1, 2]
+    job.wait_world(2)
+    job.wait_progress()
+    job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
 
 
 @pytest.mark.slow
 def test_the_leader_is_cut_off_and_healed(make_job, etcd, alpha, beta, nemesis, unbroken):
-    job = make_job(etcd, nnodes="1:2", arguments=LONG, conf=SHORT_LEASE)
+    job = make_job(etcd, nnodes="1:2", arguments=RUN, conf=SHORT_LEASE)
     start(job, alpha, beta)
     nemesis.isolate(alpha)
-    job.wait_until(lambda: 1 in job.history.world_sizes.values(), "the other one goes on alone")
+    job.wait_world(1)
     job.wait_progress(5)
     nemesis.heal()
-    job.wait_generation(2)
-    job.finished(unbroken(2, LONG), exact=False, num_steps=LONG_STEPS, etcd=etcd)
+    job.wait_world(2)
+    job.wait_progress()
+    job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
 
 
 @pytest.mark.slow
@@ -174,13 +172,13 @@ def test_cut_off_from_etcd_for_less_than_a_lease(make_job, etcd, alpha, beta, ne
 
 def test_cut_off_from_etcd_for_longer(make_job, etcd, alpha, beta, nemesis, unbroken):
     """Who leads cannot know that it lives: it is counted as lost, and comes back with its state."""
-    job = make_job(etcd, arguments=LONG, conf=SHORT_LEASE)
+    job = make_job(etcd, arguments=RUN, conf=SHORT_LEASE)
     start(job, alpha, beta)
     nemesis.cut([beta], etcd.hosts)
     job.wait_until(lambda: not has_lease(etcd, "beta"), "its lease has ended")
     nemesis.heal()
-    history = job.finished(unbroken(2, LONG), num_steps=LONG_STEPS, etcd=etcd)
-    assert sizes(history) == [2, 2]
+    history = job.finished(unbroken(2, RUN), num_steps=STEPS, etcd=etcd)
+    assert len(history.ranks_of("beta")) > 1
 
 
 def test_cut_off_from_its_peers_only(make_job, etcd, alpha, beta, nemesis, unbroken):
@@ -188,7 +186,7 @@ def test_cut_off_from_its_peers_only(make_job, etcd, alpha, beta, nemesis, unbro
     job = make_job(etcd, nnodes="1:2", arguments=RUN, conf=SHORT_LEASE)
     start(job, alpha, beta)
     nemesis.cut([alpha], [beta])
-    job.wait_generation(1, 60)
+    job.wait_world(1, 60)
     job.wait_progress(3)
     nemesis.heal()
     job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
@@ -198,16 +196,15 @@ def test_cut_off_from_its_peers_only(make_job, etcd, alpha, beta, nemesis, unbro
 def test_a_leader_that_is_cut_off_from_its_peers_expels_none(
     make_job, etcd, alpha, beta, gamma, nemesis, unbroken
 ):
-    job = make_job(etcd, nnodes="2:3", arguments=LONG, conf=SHORT_LEASE)
+    job = make_job(etcd, nnodes="2:3", arguments=RUN, conf=SHORT_LEASE)
     leader, *_ = start(job, alpha, beta, gamma)
     nemesis.cut([alpha], [beta, gamma])
-    before = job.history.generations[-1]
-    job.wait_generation(before + 1, 60)
+    job.wait_world(2, 60)
     job.wait_progress(3)
     assert leader.said("it is this one that is cut off"), job.seen()
     assert not leader.said("continuing without it"), job.seen()
     nemesis.heal()
-    job.finished(unbroken(2, LONG), exact=False, num_steps=LONG_STEPS, etcd=etcd)
+    job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
 
 
 @pytest.mark.slow
@@ -217,7 +214,7 @@ def test_cut_off_one_way(make_job, etcd, alpha, beta, nemesis, unbroken):
     start(job, alpha, beta)
     nemesis.lose(beta, alpha)
     nemesis.lose(beta, etcd.hosts[0])
-    job.wait_until(lambda: 1 in job.history.world_sizes.values(), "the other one goes on alone")
+    job.wait_world(1)
     nemesis.heal()
     job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
 
@@ -230,7 +227,12 @@ def test_a_flapping_cable(make_job, etcd, alpha, beta, nemesis, unbroken):
     """
     job = make_job(etcd, arguments=RUN)
     start(job, alpha, beta)
-    nemesis.flap(beta, times=6, down_s=0.3, up_s=0.3)
+    for _ in range(6):
+        nemesis.isolate(beta)
+        job.gate.allow(3)
+        time.sleep(0.3)
+        nemesis.rejoin(beta)
+        time.sleep(0.3)
     history = job.finished(unbroken(2, RUN), num_steps=STEPS, etcd=etcd)
     assert history.generations == [0]
 
@@ -241,7 +243,7 @@ def test_a_slow_cable(make_job, etcd, alpha, beta, nemesis, unbroken):
     job = make_job(etcd, arguments=RUN)
     start(job, alpha, beta)
     nemesis.throttle(beta, 256)
-    history = job.wait_progress(10)
+    job.wait_progress(10)
     nemesis.heal()
     history = job.finished(unbroken(2, RUN), num_steps=STEPS, etcd=etcd)
     assert history.generations == [0]

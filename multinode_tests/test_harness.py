@@ -138,7 +138,7 @@ with socket.create_server((target, 9), family=family) as s:
     def took_s():
         def fetch():
             began_s, num_bytes = time.monotonic(), 0
-            with socket.create_connection((beta.address, 9), timeout=20) as connection:
+            with socket.create_connection((beta.address, 9)) as connection:
                 while data := connection.recv(100_000):
                     num_bytes += len(data)
             assert num_bytes == 100_000
@@ -175,7 +175,7 @@ def test_nobody_knows_a_name(two, tmp_path):
 
 def test_a_killed_host_is_empty_and_boots_again(net, tmp_path):
     host = net.add("alpha")
-    sleep = Command(host, "sleep", ["sh", "-c", "sleep 100 & sleep 100"], tmp_path)
+    sleep = Command(host, "sleep", ["sh", "-c", "sleep infinity & sleep infinity"], tmp_path)
     wait_until(lambda: len(host.pids()) == 3, "they run", host.processes)
     host.kill()
     assert sleep.wait() == -9
@@ -190,10 +190,11 @@ def test_a_killed_host_is_empty_and_boots_again(net, tmp_path):
 def test_a_clock_of_its_own(net):
     host = net.add("ahead", monotonic_shift_s=3600)
     code = "import time; print(time.monotonic())"
+    before_s = time.monotonic()
     there = subprocess.run(
         [*host.enter_command(), sys.executable, "-c", code], capture_output=True, check=True
     )
-    assert 3600 <= float(there.stdout) - time.monotonic() + 60 < 3720
+    assert before_s <= float(there.stdout) - 3600 <= time.monotonic()
 
 
 def test_what_a_killed_process_leaves_is_swept(machine, tmp_path):

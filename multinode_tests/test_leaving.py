@@ -6,9 +6,7 @@ import signal
 
 import pytest
 
-from multinode_tests.jobs import sizes, start
-
-RUN = ("--steps", "60")
+from multinode_tests.jobs import RUN, STEPS, on_standby, sizes, start
 
 
 @pytest.mark.parametrize("who", [0, pytest.param(1, marks=pytest.mark.slow)])
@@ -20,32 +18,28 @@ def test_one_is_asked_to_leave_and_the_others_are_enough(
     agents = start(job, alpha, beta)
     agents[who].signal(signal.SIGTERM)
     job.wait(agents[who], code=75)
-    job.wait(agents[1 - who])
-    history = job.history
     job.agents = [agents[1 - who]]
-    job.finished(unbroken(2, RUN), exact=False, num_steps=60, etcd=etcd)
+    history = job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
     assert sizes(history) == [2, 1]
 
 
 def test_one_is_asked_to_leave_and_a_standby_takes_over(
     make_job, etcd, alpha, beta, gamma, unbroken
 ):
-    from multinode_tests.jobs import on_standby
-
     job = make_job(etcd, arguments=RUN)
     agents = start(job, alpha, beta)
     standby = on_standby(job, gamma)
     agents[1].signal(signal.SIGTERM)
     job.wait(agents[1], code=75)
     job.agents = [agents[0], standby]
-    history = job.finished(unbroken(2, RUN), num_steps=60, etcd=etcd)
+    history = job.finished(unbroken(2, RUN), num_steps=STEPS, etcd=etcd)
     assert sizes(history) == [2, 2]
 
 
 @pytest.mark.parametrize("num_asked", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_without_those_who_leave_there_are_too_few(make_job, etcd, alpha, beta, num_asked):
     """The job is drained: each agent says so by its exit code."""
-    job = make_job(etcd, arguments=("--steps", "2000"))
+    job = make_job(etcd, arguments=RUN)
     agents = start(job, alpha, beta)
     for agent in agents[:num_asked]:
         agent.signal(signal.SIGTERM)
@@ -67,6 +61,7 @@ def test_the_script_fails_on_every_host(make_job, etcd, alpha, beta):
     """A bug of the user's: 1 everywhere, and one traceback, where the job was led."""
     job = make_job(etcd, arguments=("--steps", "30", "--raise-at", "10"))
     agents = [job.start(host) for host in (alpha, beta)]
+    job.gate.open()
     job.wait(*agents, code=1)
     assert any(agent.said("a bug in the user's code") for agent in agents), job.seen()
     job.nothing_left(etcd)
@@ -88,7 +83,6 @@ def test_a_node_that_starts_after_the_end_learns_that_the_job_is_done(make_job, 
     (stopped,) = start(job, alpha)
     stopped.signal(signal.SIGTERM)
     job.wait(stopped, code=75)
-    (job.out / "hurry").touch()
     job.wait(job.start(alpha))
     assert (job.out / "final-0.pt").exists()
     diaries = set(job.out.glob("diary-*"))

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
 from multinode_tests import hosts
 from multinode_tests.etcd import Etcd
-from multinode_tests.jobs import SHORT_LEASE, Job, sizes, start
+from multinode_tests.jobs import RUN, SHORT_LEASE, STEPS, Job, sizes, start
 from multinode_tests.nemesis import Nemesis
+from multinode_tests.processes import WarmProcess
+from tests.jobs.launcher.harness import without_state
 
-STEPS = 30
-RUN = ("--steps", str(STEPS))
 WITH_STATE = (*RUN, "--per-rank-state")
 
 
@@ -60,8 +57,7 @@ def test_two_jobs_in_one_etcd(make_job, etcd, alpha, beta, unbroken):
     """On the same hosts, too: they never meet."""
     jobs = [make_job(etcd, arguments=RUN) for _ in range(2)]
     for job in jobs:
-        for host in (alpha, beta):
-            job.start(host)
+        start(job, alpha, beta)
     for job in jobs:
         job.wait()
     for job in jobs:
@@ -73,15 +69,15 @@ def test_two_jobs_in_one_etcd(make_job, etcd, alpha, beta, unbroken):
 @pytest.mark.parametrize("option", ["--checkpoint-dir", "--log-dir"])
 @pytest.mark.parametrize(("nodes", "code"), [("--standalone", 2), ("--nnodes=2", 69)])
 def test_a_read_only_mount_is_a_mistake_only_if_the_job_has_one_node(
-    alpha, tmp_path, option, nodes, code
+    warm, alpha, tmp_path, option, nodes, code
 ):
     """Exit code 2 would tell a scheduler that the whole job has failed."""
     volume = tmp_path / "volume"
     volume.mkdir()
     hosts.run(*alpha.enter_command(), "mount", "-t", "tmpfs", "-o", "ro", "none", str(volume))
-    agent = [sys.executable, "-m", "resilient_run", nodes, f"{option}={volume}/run", __file__]
-    done = subprocess.run([*alpha.enter_command(), *agent], capture_output=True, text=True)
-    assert done.returncode == code and "cannot be written to" in done.stderr, done.stderr
+    argv = [nodes, f"{option}={volume}/run", __file__]
+    agent = WarmProcess(warm, alpha, "agent", argv, tmp_path)
+    assert agent.wait() == code and "cannot be written to" in agent.stderr, agent.seen()
 
 
 # ---------------------------------------------------------------- without etcd
@@ -124,7 +120,7 @@ def test_without_etcd_a_host_is_killed(make_job, alpha, beta, nemesis, unbroken)
 def test_without_etcd_the_host_that_serves_is_killed(make_job, alpha, beta, nemesis):
     """Nobody can decide any more: the others end, in bounded time, and say why."""
     conf = f"{SHORT_LEASE},join_timeout=10"
-    job = c10d(make_job, alpha, nnodes="1:2", arguments=("--steps", "400"), conf=conf)
+    job = c10d(make_job, alpha, nnodes="1:2", arguments=RUN, conf=conf)
     _, other = start(job, alpha, beta)
     nemesis.kill(alpha)
     job.wait(other, code=68, timeout_s=60)
@@ -141,7 +137,7 @@ def refused(agent, *texts, code=2):
     A line that says how busy the machine is does not count.
     """
     assert agent.process.wait() == code, agent.process.seen()
-    lines = [line for line in agent.process.stderr.splitlines() if line]
+    lines = [line for line in without_state(agent.process.stderr).splitlines() if line]
     assert len(lines) == 1, agent.process.seen()
     for text in texts:
         assert text in lines[0], lines[0]

@@ -26,7 +26,7 @@ from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from tests.support.waiting import pause
+from tests.support.step_gate import wait_for_step
 
 NUM_SAMPLES, NUM_FEATURES, NUM_CLASSES = 480, 20, 5
 BATCH_SIZE, NUM_REPLICAS = 4, 12
@@ -71,13 +71,7 @@ class Diary:
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--out", type=Path, required=True)
-    parser.add_argument("--steps", type=int, default=60)
-    parser.add_argument(
-        "--pause-s",
-        type=float,
-        default=0.05,
-        help="a step is longer by this and more near the end, until there is a file 'hurry'",
-    )
+    parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--raise-at", type=int, default=-1, help="the user's own bug")
     parser.add_argument(
         "--per-rank-state",
@@ -108,6 +102,7 @@ def main(job: resilient.Job) -> None:
             step = job.step
             if step > first_step:
                 DIARY.write("commit", job.generation, job.rank, step - 1)
+            wait_for_step(ARGS.out, step, job)
             if step == ARGS.raise_at:
                 raise ValueError("a bug in the user's code")
             losses = functional.cross_entropy(model(inputs), targets, reduction="none")
@@ -117,8 +112,6 @@ def main(job: resilient.Job) -> None:
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
-            if ARGS.pause_s:
-                pause(ARGS.out, ARGS.pause_s, ARGS.steps - 1 - step)
     state = {"net": model.state_dict(), "optimizer": optimizer.state_dict(), "rank": job.rank}
     torch.save(state, ARGS.out / f"final-{job.rank}.new")
     os.replace(ARGS.out / f"final-{job.rank}.new", ARGS.out / f"final-{job.rank}.pt")
