@@ -1,7 +1,7 @@
 """Many random faults in one run: no step lost or repeated, and nothing grows.
 
-The seed is printed with every failure; `RESILIENT_SEED=N` repeats the choices (the moments depend
-on the machine).
+`RESILIENT_SEED=N` repeats the choices, but the moments depend on the machine. test_signals.py has
+the other signals and targets.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from tests.jobs.recovery.harness import (
     assert_same_state,
     samples_by_step,
 )
+from tests.support.forms import nightly
+from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.any_device
@@ -139,30 +141,27 @@ def kill_at_random(job: Launch, draw: random.Random, num_kills: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_kills", [10, pytest.param(100, marks=pytest.mark.timeout(600))])
+@pytest.mark.parametrize("num_kills", [10, nightly(100)])
 def test_random_kills(launch, unbroken, num_kills):
-    seed = int(os.environ.get("RESILIENT_SEED", random.randrange(1 << 30)))
     job = launch("--spares=2", arguments=("--steps", "0"))
     job.wait_until(lambda: (job.out / "logs").exists() and job.journal(), "a journal")
     job.wait_until(lambda: steps_committed(job) >= 3, "three steps")
     kill_each_rank(job)
     first = usage_at_rest(job)
-    kill_at_random(job, random.Random(seed), num_kills)
+    kill_at_random(job, random.Random(SEED), num_kills)
     last = usage_at_rest(job)
     (job.out / "hurry").touch()
     run = job.wait_steps_to_the_end()
-    assert run.code == 0, f"seed {seed}\n{run.text()}"
+    assert run.code == 0, run.text()
     num_steps = len(samples_by_step(run.out))
     expected = unbroken("--steps", str(num_steps))
     assert_same_state(run, expected)
     assert_same_samples(run, expected)
     assert sorted(samples_by_step(run.out)) == list(range(num_steps))
     assert len([e for e in run.events("WorkerExited") if e["status"] == -9]) >= num_kills
-    assert last.num_fds <= first.num_fds + 4, f"seed {seed}: {first}, then {last}"
-    assert last.num_threads <= first.num_threads + 2, f"seed {seed}: {first}, then {last}"
-    assert last.unique_bytes <= first.unique_bytes + (32 << 20), (
-        f"seed {seed}: {first}, then {last}"
-    )
+    assert last.num_fds <= first.num_fds + 4, f"{first}, then {last}"
+    assert last.num_threads <= first.num_threads + 2, f"{first}, then {last}"
+    assert last.unique_bytes <= first.unique_bytes + (32 << 20), f"{first}, then {last}"
 
 
 @pytest.mark.slow
