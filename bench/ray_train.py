@@ -55,6 +55,9 @@ class MeasuredRay(ray_cluster.Ray):
             for a, b, c, d, host, pid in rows
         ]
 
+    def _next_step(self) -> int:
+        return 0  # ray_workload.py waits at no gate, and its log has no step numbers
+
     def wait_step(self, *, entered_after_s: float, min_world_size: int) -> StepEnd:
         """Wait for the first step of a train function that was entered after this time."""
 

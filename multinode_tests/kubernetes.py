@@ -146,8 +146,7 @@ class Kubernetes(Scheduler):
 
     def __init__(self, net: Network) -> None:
         self.host, self.root = net.add("kube"), net.directory
-        self.work = self.root / "shared" / JOB
-        self.work.mkdir(parents=True)
+        super().__init__(self.root / "shared" / JOB)
         self._env = {"PATH": PATH, "HOME": "/run", "TMPDIR": "/run"}
         self._env["KUBECONFIG"] = str(self.root / "kubeconfig")
         self._daemons: list[Command] = []
@@ -259,7 +258,6 @@ class Kubernetes(Scheduler):
         image = self.root / "image"
         digest = hashlib.sha256((image / "layer.tar").read_bytes()).hexdigest()
         env = {**environment(), "PATH": PATH, "TMPDIR": "/tmp", "OUT": f"/shared/{JOB}"}
-        env["PAUSE_S"] = "1"  # or the job would end before a pod that is cut off is replaced
         config = {
             "architecture": self.ask("dpkg --print-architecture"),
             "os": "linux",

@@ -31,8 +31,8 @@ class Ray(Scheduler):
     """
 
     def __init__(self, net: Network, **env: str) -> None:
-        self.net, self.work = net, net.directory / "work"
-        self.work.mkdir()
+        super().__init__(net.directory / "work")
+        self.net = net
         self.env = {"HOME": str(self.work), "OUT": str(self.work), "RAY_TMPDIR": SCRATCH}
         self.env |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_DEDUP_LOGS": "0", **env}
         self.env |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -17,13 +16,17 @@ from typing import NamedTuple, TypeVar
 import torch
 
 from multinode_tests.processes import environment
-from tests.support.waiting import wait_until
+from tests.support import commands
+from tests.support.step_gate import StepGate
 from tests.support.warm import ROOT
 
 T = TypeVar("T")
 SCRIPT = Path(__file__).with_name("scheduled_script.py")
 WAIT_S = 180.0
 """Schedulers notice some changes only every 30 s, and each start imports torch on every node."""
+LAST_STEP = 199
+LONGEST_PAUSE_S = 8.0
+"""Between the strides of the gate. Even waits of several minutes then leave steps to train."""
 
 
 def documented(page: str, pattern: str) -> str:
@@ -36,9 +39,8 @@ def documented(page: str, pattern: str) -> str:
 
 def train_alone(out: Path) -> None:
     """Run the script under plain `python`."""
-    (out / "hurry").touch()
     env = {**os.environ, **environment(), "OUT": str(out), "TMPDIR": str(out)}
-    subprocess.run([sys.executable, SCRIPT], env=env, check=True)
+    commands.run([sys.executable, SCRIPT], env=env, check=True)
 
 
 class Step(NamedTuple):
@@ -54,18 +56,26 @@ class Step(NamedTuple):
 class Scheduler:
     """The base class of a cluster on which the training script runs.
 
-    Attributes:
-        work: the directory that the script knows as OUT.
+    The script trains only while the test waits for something, and to its end after `hurry`.
+
+    Args:
+        work: a new directory, which the script knows as OUT.
     """
 
-    work: Path
+    def __init__(self, work: Path) -> None:
+        self.work = work
+        work.mkdir(parents=True)
+        self._gate = StepGate(work, self._next_step, LAST_STEP, LONGEST_PAUSE_S)
+
+    def _next_step(self) -> int:
+        return 1 + max((line.step for line in self.steps()), default=-1)
 
     def seen(self) -> str:
         """Return the output of the jobs and of the scheduler, for the message of a failure."""
         raise NotImplementedError
 
     def wait_until(self, condition: Callable[[], T], what: str) -> T:
-        return wait_until(condition, what, self.seen, WAIT_S)
+        return self._gate.wait_until(condition, what, self.seen, WAIT_S)
 
     def steps(self) -> list[Step]:
         path = self.work / "steps"
@@ -78,13 +88,15 @@ class Scheduler:
 
         def new() -> list[Step]:
             found = [line for line in self.steps()[first:] if line.world_size == world_size]
+            if found:
+                self._gate.allow(1)
             return found if len(found) >= 5 * world_size else []
 
         return self.wait_until(new, f"the job trains on {world_size} ranks")
 
     def hurry(self) -> None:
-        """Let the script run to its end without pauses."""
-        (self.work / "hurry").touch()
+        """Let the script run to its end."""
+        self._gate.open()
 
     def assert_parameters(self, expected: list[torch.Tensor], *, is_sharded: bool = False) -> None:
         """Compare every bit, except with FSDP2, whose sums depend on the number of ranks."""

@@ -3,9 +3,9 @@
 The environment variable OUT names a directory that all nodes share. The script uses these files:
 
     steps     Each rank appends a line for each step: STEP RANK WORLD_SIZE HOST PID.
-    hurry     The job waits in each step until the test has created this file. Without it, the job
-              would end before the test has caused its fault.
     final.pt  Rank 0 saves the parameters there in the end.
+
+The job waits before each step until the test allows it (tests/support/step_gate.py).
 
 With FSDP2=1 in the environment, the model is sharded. Otherwise the job is exact, so that its
 result does not depend on the number of ranks in any bit.
@@ -24,10 +24,9 @@ from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from tests.support.waiting import pause
+from tests.support.step_gate import wait_for_step
 
 NUM_STEPS, GLOBAL_BATCH_SIZE = 200, 48
-PAUSE_S = float(os.environ.get("PAUSE_S", "0.25"))
 OUT = Path(os.environ["OUT"])
 IS_SHARDED = os.environ.get("FSDP2") == "1"
 
@@ -48,6 +47,7 @@ def main(job: resilient.Job) -> int:
     for _ in job.epochs(max_steps=NUM_STEPS):
         for x, y in loader:
             step = job.step
+            wait_for_step(OUT, step, job)
             functional.cross_entropy(model(x), y).backward()
             if loader.step_due:
                 optimizer.step()
@@ -55,7 +55,6 @@ def main(job: resilient.Job) -> int:
                 where = f"{socket.gethostname()} {os.getpid()}"
                 with open(OUT / "steps", "a") as file:
                     file.write(f"{step} {job.rank} {job.world_size} {where}\n")
-                pause(OUT, PAUSE_S, NUM_STEPS - 1 - step)
     final = [value.full_tensor() if IS_SHARDED else value for value in net.state_dict().values()]
     if job.rank == 0:
         torch.save(final, OUT / "final.pt")

@@ -80,8 +80,7 @@ class Slurm(Scheduler):
         names = ("ctl", *NODES)
         known = [f"10.77.0.{number} {name}" for number, name in enumerate(names, start=1)]
         self.hosts = {name: net.add(name, knows=known) for name in names}
-        self.work = root / "work"
-        self.work.mkdir()
+        super().__init__(root / "work")
         shutil.copy(SCRIPT, self.work / "train.py")
         (self.work / "job.sh").write_text(documented("slurm", "#!/bin/bash"))
         (root / "slurm.conf").write_text(_CONFIGURATION.format(root=root, libraries=LIBRARIES))

@@ -85,7 +85,8 @@ def test_a_job_without_room_for_all_nodes_is_stopped_and_continues(ray, expected
     """The fourth task waits for a CPU in both calls, and must not keep them from returning."""
     driver = start(ray, num_nodes=3)
     driver.signal(signal.SIGINT)
-    assert driver.wait(WAIT_S) != 0 and "KeyboardInterrupt" in driver.stderr, driver.seen()
+    ray.wait_until(lambda: not driver.is_running, "the driver ends")
+    assert driver.status != 0 and "KeyboardInterrupt" in driver.stderr, driver.seen()
     ray.assert_saved_the_newest_step()
     assert_completes(ray, start(ray, num_nodes=3), expected, [True] * 4)
 

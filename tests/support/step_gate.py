@@ -6,6 +6,7 @@ steps is enough on every machine.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -45,10 +46,18 @@ class StepGate:
     Args:
         position: returns the first step that the job has not reached.
         last_closed: this step stays closed until `open`, so that the job cannot end too early.
+        longest_pause_s: see `wait_until`.
     """
 
-    def __init__(self, out: Path, position: Callable[[], int], last_closed: int) -> None:
+    def __init__(
+        self,
+        out: Path,
+        position: Callable[[], int],
+        last_closed: int,
+        longest_pause_s: float = math.inf,
+    ) -> None:
         self._link, self._position, self._last_closed = out / LINK, position, last_closed
+        self._longest_pause_s = longest_pause_s
         self._link.symlink_to("0")
 
     def allow(self, num_steps: int) -> None:
@@ -68,8 +77,8 @@ class StepGate:
     ) -> T:
         """Wait for something that the job may only do while it trains.
 
-        The job gets a few steps at once, and again after pauses that double. So even a long wait
-        uses up only few steps.
+        The job gets a few steps at once, and again after pauses that double up to the longest
+        one. So even a long wait uses up only few steps.
         """
         next_stride, pause_s = None, FIRST_PAUSE_S
 
@@ -78,7 +87,7 @@ class StepGate:
             value = condition()
             if not value and (next_stride is None or next_stride.has_passed()):
                 self.allow(STRIDE)
-                next_stride, pause_s = Deadline(pause_s), 2 * pause_s
+                next_stride, pause_s = Deadline(pause_s), min(2 * pause_s, self._longest_pause_s)
             return value
 
         return wait_until(holds, what, seen, timeout_s)
