@@ -20,7 +20,8 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim.swa_utils import AveragedModel, update_bn
 
 import resilient
-from tests.support.waiting import pause
+from tests.support.step_gate import wait_for_step
+from tests.support.waiting import is_last_step
 
 NUM_SAMPLES, NUM_FEATURES, NUM_CLASSES = 192, 12, 5  # an epoch has 8 steps
 VARIANTS = (
@@ -50,8 +51,7 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--variant", choices=VARIANTS, default="usual")
-    parser.add_argument("--steps", type=int, default=30)
-    parser.add_argument("--pause-s", type=float, default=0.0, help="made longer by this a step")
+    parser.add_argument("--steps", type=int, default=0, help="0: until the test says so")
     parser.add_argument("--exact", action="store_true")
     parser.add_argument("--fault", action="append", default=[])
     return parser.parse_args()
@@ -308,10 +308,11 @@ def main(job: resilient.Job) -> None:
             dist.all_reduce(loss)
             moments.at("logged")
 
-    for _ in job.epochs(max_steps=ARGS.steps):
+    for _ in job.epochs(max_steps=ARGS.steps or None):
         for inputs, targets, indexes in loader:
             batch = inputs.to(job.device), targets.to(job.device), indexes
             moments.step = step = job.step
+            wait_for_step(ARGS.out, step, job)
             if variant == "freeze" and step >= 6:
                 net.body.requires_grad_(False)
             if variant == "lbfgs":
@@ -346,9 +347,11 @@ def main(job: resilient.Job) -> None:
                     shown = functional.cross_entropy(outputs, SAMPLES.targets.to(job.device))
                     dist.all_reduce(shown)
                     net.train()
-            if ARGS.pause_s:
-                pause(ARGS.out, ARGS.pause_s, ARGS.steps - 1 - step)
             moments.at("before-fetch")
+            if not ARGS.steps and is_last_step(ARGS.out, step):
+                break
+        if not ARGS.steps and is_last_step(ARGS.out, job.step - 1):
+            break
         if variant == "epochs":
             scheduler.step()
     used.close()
