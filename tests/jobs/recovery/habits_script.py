@@ -16,7 +16,7 @@ from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_at_gate
 
 SAMPLES, STEPS = 52, 14  # two epochs on two ranks
 
@@ -27,7 +27,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--habit", required=True)
     parser.add_argument("--num-workers", type=int, default=0)
     parser.add_argument("--exact", action="store_true")
-    parser.add_argument("--strike", type=int, default=-1, help="in the evaluation of that step")
+    parser.add_argument(
+        "--strike", type=int, action="append", default=[], help="in the evaluation of that step"
+    )
     parser.add_argument(
         "--linger", type=int, action="append", default=[], help="rank 0 evaluates longer after it"
     )
@@ -101,8 +103,8 @@ class Best:
 
 def strike(job: resilient.Job, step: int) -> None:
     """Rank 1 is killed here, once."""
-    marker = ARGS.out / "struck"
-    if ARGS.strike == step and job.rank == 1 and not marker.exists():
+    marker = ARGS.out / f"struck-{step}"
+    if step in ARGS.strike and job.rank == 1 and not marker.exists():
         marker.touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -110,7 +112,7 @@ def strike(job: resilient.Job, step: int) -> None:
 def wait_aborted(job: resilient.Job) -> None:
     marker = ARGS.out / f"lingered-{job.step}"
     if not marker.exists():
-        wait_until(lambda: job._call.context.client.is_aborted(job.generation), "an abort")
+        wait_at_gate(lambda: job._call.context.client.is_aborted(job.generation))
         marker.touch()
 
 

@@ -43,8 +43,10 @@ def main(job: resilient.Job, out: Path, words: list[str]) -> None:
     if "thread" in words:
         with ThreadPoolExecutor() as pool:
             pool.submit(teacher.weight.data_ptr).result()
-    if "slow" in words and job.rank == 1 and job.generation:
-        time.sleep(3)
+    if "slow" in words and job.generation:
+        torch.distributed.barrier()  # the set-up of rank 0 includes the whole sleep
+        if job.rank == 1:
+            time.sleep(3)
     noise = torch.randn(WIDTH).to(job.device)
     model = fully_shard(net) if "fsdp" in words else DistributedDataParallel(net)
     if "late copy" in words and (job.rank == 1 or "on all ranks" in words):

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from tests.jobs.recovery.harness import Run
-from tests.support.forms import slow
+from tests.support.forms import gpu_sample, slow
 
 pytestmark = pytest.mark.any_device
 
@@ -30,7 +30,7 @@ def reached(job, place):
     marker = pathlib.Path(sys.argv[1], place)
     if job.rank == 1 and place in sys.argv and not marker.exists():
         marker.touch()
-        time.sleep(600) if "stop" in sys.argv else os.kill(os.getpid(), signal.SIGKILL)
+        time.sleep(1e6) if "stop" in sys.argv else os.kill(os.getpid(), signal.SIGKILL)
 
 @resilient.train(parallel=resilient.Parallel() if "mesh" in sys.argv else None)
 def main(job):
@@ -92,7 +92,7 @@ def assert_right(run: Run) -> None:
         assert logs[rank] == pytest.approx(expected, rel=1e-12), run.text()
 
 
-@pytest.mark.parametrize("layout", ["ddp", slow("mesh"), slow("fsdp")])
+@pytest.mark.parametrize("layout", ["ddp", gpu_sample("mesh"), gpu_sample("fsdp")])
 def test_kills_within_and_after_the_batches(launch, launcher, tmp_path, layout):
     """Replicas need only the memory checkpoints before the last step of each epoch for this."""
     every = f"--memory-checkpoint-every={2 if layout == 'fsdp' else 1000}"

@@ -28,14 +28,14 @@ KILL = "--inject=kill:rank=1,step=8"
         slow("section", True),
     ],
 )
-def test_it_goes_on_as_if_nothing_had_happened(launch, habit, exact):
+def test_it_goes_on_as_if_nothing_had_happened(launch, unbroken, habit, exact):
     arguments = ("--habit", habit, *(["--exact"] if exact else []))
     # Rank 1 reaches step 10 only with rank 0's gradients of step 9. So both ranks have committed
     # the evaluated step 8, and neither evaluates it again.
     kill = KILL.replace("step=8", "step=10") if habit == "evaluated" else KILL
     runs = [
-        launch(*injections, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
-        for injections in ((), (kill,))
+        unbroken(*arguments, script=SCRIPT, num_ranks=2),
+        launch(kill, script=SCRIPT, arguments=arguments, num_ranks=2).wait(),
     ]
     for run, num_generations in zip(runs, (1, 2), strict=True):
         assert run.code == 0 and run.generations == num_generations, run.text()
@@ -46,13 +46,12 @@ def test_it_goes_on_as_if_nothing_had_happened(launch, habit, exact):
 
 
 @pytest.mark.slow
-def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(launch):
+def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(launch, unbroken):
     """The evaluation comes before the commit. Rank 1 has committed the step, and is killed.
 
     The job has no checkpoint to return to, so rank 0 finishes the evaluation.
     """
     arguments = ("--habit", "evaluated")
-    unbroken = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()
     faults = (
         "--inject=kill:rank=1,step=5",
         "--inject=kill:rank=1,step=9",
@@ -64,20 +63,21 @@ def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(lau
     assert len(list(run.out.glob("lingered-*"))) == 2, run.text()
     steps = [its["plan"]["resume_point"]["step"] for its in run.effects("PublishPlan")[1:]]
     assert steps == [5, 9], run.text()
-    assert_same_state(run, unbroken)
+    assert_same_state(run, unbroken(*arguments, script=SCRIPT, num_ranks=2))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("step", "exact"), [(4, False), (4, True), (8, False), (8, True)])
-def test_an_evaluation_that_was_cut_short_is_made_again(launch, step, exact):
+@pytest.mark.parametrize("exact", [False, True])
+def test_an_evaluation_that_was_cut_short_is_made_again(launch, unbroken, exact):
     """And what follows from it (a rate, the best result) is that of an unbroken run."""
     arguments = ("--habit", "evaluation", *(["--exact"] if exact else []))
+    strikes = ("--strike=4", "--strike=8")
     runs = [
-        launch(script=SCRIPT, arguments=(*arguments, *more), num_ranks=2).wait()
-        for more in ((), ("--strike", str(step)))
+        unbroken(*arguments, script=SCRIPT, num_ranks=2),
+        launch(script=SCRIPT, arguments=(*arguments, *strikes), num_ranks=2).wait(),
     ]
     told = []
-    for run, num_generations in zip(runs, (1, 2), strict=True):
+    for run, num_generations in zip(runs, (1, 3), strict=True):
         assert run.code == 0 and run.generations == num_generations, run.text()
         lines = [(run.out / f"evaluated-{rank}").read_text().split("\n")[:-1] for rank in range(2)]
         assert [line.split()[0] for line in lines[0]] == ["4", "8", "12"]
@@ -169,7 +169,7 @@ def test_the_script_is_found_after_it_has_changed_its_directory(launcher, launch
     """Each rank continues in a new process. The path of the script is relative."""
     launcher.script(MOVES)
     run = launch("--inject=kill:rank=1,step=3", script="script.py", num_ranks=2).wait()
-    assert run.code == 0 and run.stdout.count("steps: 8") == 2, run.text()
+    assert run.code == 0 and not run.missed and run.stdout.count("steps: 8") == 2, run.text()
 
 
 VALIDATED = """

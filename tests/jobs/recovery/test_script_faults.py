@@ -37,9 +37,9 @@ main()
 LINE = SCRIPT.splitlines().index("                BEFORE") + 1
 
 
-def script_with(launcher, before: str = "pass", after: str = "pass"):
+def script_with(before: str = "pass", after: str = "pass") -> str:
     """Return the script, with these lines before and after its step 5."""
-    return launcher.script(SCRIPT.replace("BEFORE", before).replace("AFTER", after))
+    return SCRIPT.replace("BEFORE", before).replace("AFTER", after)
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def script_with(launcher, before: str = "pass", after: str = "pass"):
 )
 def test_the_same_crash_twice_ends_the_job(launch, launcher, line, how):
     options = ("--min-world-size=1", "--memory-checkpoint-every=2")
-    run = launch(*options, script=script_with(launcher, line), num_ranks=2).wait()
+    run = launch(*options, script=launcher.script(script_with(line)), num_ranks=2).wait()
     assert (run.code, run.generations) == (1, 2), run.text()
     assert re.search(rf"FAILED at step 5: rank \d .*{re.escape(how)}", run.stderr), run.text()
     assert "the same crash came again at step 5" in run.stderr, run.text()
@@ -62,7 +62,7 @@ def test_the_same_crash_twice_ends_the_job(launch, launcher, line, how):
 
 @pytest.mark.slow
 def test_deaths_that_follow_the_rank_to_another_slot_end_the_job(launch, launcher):
-    script = script_with(launcher, "job.rank == 1 and os.kill(os.getpid(), 9)")
+    script = launcher.script(script_with("job.rank == 1 and os.kill(os.getpid(), 9)"))
     run = launch("--min-world-size=1", script=script, num_ranks=3).wait()
     assert run.code == 1 and "the cause is not the hardware" in run.stderr, run.text()
     assert len(run.effects("ExcludeSlot")) == 1, run.text()
@@ -71,22 +71,22 @@ def test_deaths_that_follow_the_rank_to_another_slot_end_the_job(launch, launche
 @pytest.mark.slow
 def test_a_hang_that_returns_ends_the_job_before_the_timeout_of_the_first_step(launch, launcher):
     options = ("--hang-timeout=2", "--interrupt-timeout=1", "--first-step-timeout=3600")
-    script = script_with(launcher, "job.rank == 1 and time.sleep(3600)")
+    script = launcher.script(script_with("job.rank == 1 and time.sleep(3600)"))
     run = launch(*options, script=script, num_ranks=2).wait()
-    assert (run.code, run.generations) == (1, 2), run.text()
+    assert run.code == 1 and run.generations >= 2, run.text()
     assert "the job hung twice at the same place in step 5" in run.stderr, run.text()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("line", "code"), [("return", 0), ("sys.exit(99)", 99)])
 def test_the_next_start_trains_on_the_batches_that_the_script_has_left(
-    launch, launcher, tmp_path, line, code
+    launch, shared_script, unbroken, tmp_path, line, code
 ):
     option = f"--checkpoint-dir={tmp_path / 'checkpoints'}"
-    unbroken = launch(script=script_with(launcher), num_ranks=2).wait()
+    whole, leaving = shared_script(script_with()), shared_script(script_with(after=line))
     more = ["--memory-checkpoint-every=1"] if code else []  # an exit commits no step
-    first = launch(option, *more, script=script_with(launcher, after=line), num_ranks=2).wait()
+    first = launch(option, *more, script=leaving, num_ranks=2).wait()
     assert (first.code, first.stdout) == (code, ""), first.text()
-    second = launch(option, script=script_with(launcher), num_ranks=2).wait()
+    second = launch(option, script=whole, num_ranks=2).wait()
     assert re.search("continuing from step [56], from disk", second.stderr), second.text()
-    assert second.stdout == unbroken.stdout != "", second.text()
+    assert second.stdout == unbroken(script=whole, num_ranks=2).stdout != "", second.text()

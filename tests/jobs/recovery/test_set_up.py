@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from resilient.report.journal import read_journal
 from resilient.report.summary import summarize
 from tests.jobs.launcher.harness import Launcher
+from tests.support.forms import gpu_sample
+from tests.support.references import References
 
 pytestmark = pytest.mark.any_device
 
@@ -36,12 +37,13 @@ CASES = {  # the words for the script, the faults, and the last call of ranks 0 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CASES)
-def test_a_recovery_puts_fills_off(name: str, launcher: Launcher, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", [gpu_sample(its) if its == "on device" else its for its in CASES])
+def test_a_recovery_puts_fills_off(
+    name: str, launcher: Launcher, references: References, tmp_path: Path
+) -> None:
     words, faults, *pending = CASES[name]
 
-    def run(out: Path, faults: list[str]) -> tuple[list[str], list[dict[str, Any]]]:
-        out.mkdir()
+    def run(out: Path, faults: list[str]) -> None:
         job = launcher(
             "--standalone", "--nproc-per-node=2", "--memory-checkpoint-every=2",
             *(f"--inject={fault}" for fault in faults), SCRIPT, out, *words,
@@ -50,11 +52,12 @@ def test_a_recovery_puts_fills_off(name: str, launcher: Launcher, tmp_path: Path
         assert len(job.effects("PublishPlan")) > len(faults), job.stderr
         if faults and "build" in words:  # the survivor's state is intact, so no step is repeated
             assert job.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 5
-        calls = map(json.loads, (out / "calls.jsonl").read_text().splitlines())
-        return [(out / f"final-{rank}").read_text() for rank in range(2)], list(calls)
 
-    finals, calls = run(tmp_path / "broken", faults)
-    assert finals == run(tmp_path / "unbroken", [])[0]
+    run(tmp_path, faults)
+    unbroken = references((SCRIPT, words), lambda out: run(out, []))
+    for final in ("final-0", "final-1"):
+        assert (tmp_path / final).read_text() == (unbroken / final).read_text()
+    calls = list(map(json.loads, (tmp_path / "calls.jsonl").read_text().splitlines()))
     by_rank = [[call for call in calls if call["rank"] == rank] for rank in range(2)]
     assert [its[-1]["pending"] for its in by_rank] == pending
     if pending[1] == PUT_OFF and "fsdp" not in words:  # the survivor keeps its memory
@@ -68,5 +71,7 @@ def test_a_slow_set_up_is_reported_and_named_once(launcher: Launcher, tmp_path: 
     assert job.wait() == 0, job.stderr
     assert job.stderr.count("the script's set-up before job.protect() took") == 1, job.stderr
     (path,) = job.directory.rglob("journal.jsonl")
-    for recovery in summarize(read_journal(path)).recoveries:
+    recoveries = summarize(read_journal(path)).recoveries
+    assert len(recoveries) == 2
+    for recovery in recoveries:
         assert recovery.phases.set_up_s > 2  # rank 1 sleeps for 3 s, and rank 0 reports the time
