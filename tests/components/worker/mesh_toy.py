@@ -1,18 +1,16 @@
 """A small model on any mesh: tensor parallel blocks, FSDP2 or replicas, stages of a pipeline.
 
 Told by the environment: $OUT, $PARALLEL (arguments of Parallel, as Python), $STEPS, $TOY (words),
-$PACED (steps take longer and longer, until there is a file `hurry`), $FROZEN (blocks that are not
-trained), $NOISE (random numbers are added to the data). Writes a line for each entry
-and step, and at the end the whole parameters and optimizer state that its stage has.
+$GATES (steps at which the job waits for the test), $FROZEN (blocks that are not trained), $NOISE
+(random numbers are added to the data). Writes a line for each entry and step, and at the end the
+whole parameters and optimizer state that its stage has.
 """
 
 from __future__ import annotations
 
-import math
 import os
 import signal
-import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,14 +30,15 @@ from torch.distributed.tensor.parallel import (
 import resilient
 from resilient.state import reshard, restore, shard_checks
 from resilient.state.snapshot import local_of
-from tests.support.waiting import wait_at_most
+from tests.support.waiting import wait_at_gate
 
 OUT = Path(os.environ["OUT"])
 STEPS = int(os.environ.get("STEPS", "12"))
 TOY = os.environ.get("TOY", "").split()
+GATES = os.environ.get("GATES", "").split()
 PARALLEL = eval(f"resilient.Parallel({os.environ.get('PARALLEL', '')})")
 IS_BARE = bool(os.environ.get("BARE"))  # the job is not told about PARALLEL
-WIDTH, HIDDEN, NUM_BLOCKS, BATCH = 12, 20, 4, 24
+WIDTH, HIDDEN, NUM_BLOCKS, BATCH = 12, 20, 3, 24
 DATA = torch.randn(2 * BATCH + 12, WIDTH, generator=torch.Generator().manual_seed(3))
 """No number of replicas needs padding for these samples, so all meshes train the same model."""
 STEPS_PER_EPOCH = 3  # $STEPS is a multiple of it
@@ -123,11 +122,22 @@ def build(job: resilient.Job, mesh: DeviceMesh) -> nn.Module:
     return stage
 
 
-def pace(step: int) -> None:
-    """A run is not over before the test has done with it."""
-    ends_s = time.monotonic() + min(5.0, 0.02 * 1.2 ** max(0, step - STEPS // 3))
-    while "PACED" in os.environ and not (OUT / "hurry").exists() and time.monotonic() < ends_s:
-        time.sleep(0.01)
+def pass_gates(job: resilient.Job, first_step: int) -> None:
+    """Let rank 0 wait before a step of $GATES, until the test opens this gate or all of them.
+
+    The other ranks go on, so that a fault finds them in their collectives. A generation makes one
+    step before it waits, because the job could not grow otherwise.
+    """
+
+    def is_open(gate: str) -> bool:
+        job.log()  # this raises an exception after a fault
+        return (OUT / f"open-{gate}").exists() or (OUT / "hurry").exists()
+
+    for gate in GATES:
+        if job.step == max(int(gate), first_step + 1):
+            (OUT / f"gate-{gate}-{job.generation}-{job.rank}").touch()
+            if job.rank == 0:
+                wait_at_gate(partial(is_open, gate))
 
 
 def loss_of(x: Tensor, target: Tensor) -> Tensor:
@@ -157,14 +167,7 @@ def wait_for_others(kind: str, at: str, step: str) -> None:
     """Ranks that are to die at one moment all get there: the first one's death sends others out."""
     words = [word.split(":") for word in TOY]
     others = [":".join(word) for word in words if (word[0], word[1], word[3]) == (kind, at, step)]
-    deadline_s = time.monotonic() + 30
-    while not all(marker_of(word).exists() for word in others) and time.monotonic() < deadline_s:
-        time.sleep(0.001)
-
-
-def wait_for(condition: Callable[[], bool]) -> None:
-    """Only the test limits this wait. The job would treat a timeout error as a fault."""
-    wait_at_most(math.inf, condition)
+    wait_at_gate(lambda: all(marker_of(word).exists() for word in others))
 
 
 def fault(job: resilient.Job, where: str) -> None:
@@ -180,11 +183,11 @@ def fault(job: resilient.Job, where: str) -> None:
             MISTAKES[kind](job._call.context.protected)
             return
         if kind == "hold":  # until the test removes the marker
-            wait_for(lambda marker=marker: not marker.exists())
+            wait_at_gate(lambda marker=marker: not marker.exists())
             marker.touch()
             return
         if kind == "saved-kill":  # until a checkpoint is complete, and its hidden files are gone
-            wait_for(lambda: {path.name[:5] for path in OUT.parent.glob("disk/*")} == {"step-"})
+            wait_at_gate(lambda: {path.name[:5] for path in OUT.parent.glob("disk/*")} == {"step-"})
         if kind in ("kill", "saved-kill"):
             wait_for_others(kind, at, step)
             os.kill(os.getpid(), signal.SIGKILL)
@@ -192,7 +195,7 @@ def fault(job: resilient.Job, where: str) -> None:
             os.kill(os.getpid(), signal.SIGSTOP)
         if kind == "drain":
             os.kill(os.getpid(), signal.SIGTERM)
-            wait_for(lambda: job._call.context.client.is_aborted(job.generation))
+            wait_at_gate(lambda: job._call.context.client.is_aborted(job.generation))
             return
         if kind == "raise":
             raise OSError(f"struck {where}")
@@ -267,6 +270,7 @@ def main(job: resilient.Job) -> None:
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
     tell("entries", f"{os.getpid()} {job.generation} {job.rank} {sizes} {job.step}")
     fault(job, "entered")
+    first_step = job.step
     pp, p = mesh["pp"].size(), mesh.get_local_rank("pp")
     if pp > 1:
         stage = PipelineStage(model, p, pp, job.device, group=mesh.get_group("pp"))
@@ -276,6 +280,7 @@ def main(job: resilient.Job) -> None:
             step, x = job.step, x.to(job.device)
             if "NOISE" in os.environ:
                 x = x + torch.randn_like(x) / 10
+            pass_gates(job, first_step)
             fault(job, "forward")
             if pp > 1:
                 loss = pipeline.step(x, target=x)
@@ -292,7 +297,6 @@ def main(job: resilient.Job) -> None:
             scheduler.step()
             optimizer.zero_grad()
             fault(job, "end")
-            pace(step)
     found = {name: whole(tensor) for name, tensor in model.named_parameters()}
     for name, param in model.named_parameters():
         for slot, value in optimizer.state[param].items():

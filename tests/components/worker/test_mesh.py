@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,14 +29,14 @@ from resilient.errors import ConfigError
 from resilient.gradients.averaging import _without_common_parameters
 from resilient.gradients.weights import LossWeights
 from tests.components.worker.harness import BEGINNING, Agent, Worker
-from tests.components.worker.mesh_results import compare
+from tests.components.worker.mesh_results import ONE_RANK, Mesh, assert_all_struck, compare
 from tests.components.worker.ranks import run_ranks
 from tests.components.worker.stepping import BatchSchedule, Stepper
 from tests.support.forms import slow
+from tests.support.references import References
 from tests.support.warm import WarmServer
 
 TOY = Path(__file__).with_name("mesh_toy.py")
-Mesh = tuple[int, int, int]
 REPLICAS = "tensor=(1, 2), pipeline=(1, 2)"
 SHARDED = "tensor=(1, 2), pipeline=(1, 2), shard_data=True, copy_every=2"
 HYBRID = "tensor=(1, 2), shard_data=2, copy_every=2"
@@ -161,22 +162,21 @@ class Job:
 
         self.agent.wait(finished, "the end")
         self.agent.close()
+        assert_all_struck(self.out, self.environment.get("TOY", ""))
 
 
-@pytest.fixture(scope="module")
-def whole_runs(tmp_path_factory: pytest.TempPathFactory, warm: WarmServer) -> Callable[..., Job]:
-    """(parallel, mesh) -> a run in which nothing happens."""
-    known: dict[tuple[str, Mesh], Job] = {}
+@pytest.fixture
+def whole_runs(references: References, warm: WarmServer) -> Callable[..., Path]:
+    """Return a function that returns the directory of a run without faults."""
 
-    def run(parallel: str, mesh: Mesh) -> Job:
-        if (parallel, mesh) not in known:
-            out = tmp_path_factory.mktemp("whole")
+    def run(parallel: str = REPLICAS, mesh: Mesh = ONE_RANK, **environment: str) -> Path:
+        def make(out: Path) -> None:
             with Agent(out, warm) as agent:
-                job = Job(agent, out, parallel)
+                job = Job(agent, out, parallel, **environment)
                 job.enter(mesh, job.launch(size_of(mesh)))
                 job.finish()
-            known[parallel, mesh] = job
-        return known[parallel, mesh]
+
+        return references((__name__, parallel, mesh, sorted(environment.items())), make)
 
     return run
 
@@ -207,7 +207,7 @@ SHORT = ("fsdp",)
 
 @pytest.mark.parametrize("case", [case if case in SHORT else slow(case) for case in CASES])
 def test_another_mesh_goes_on_from_memory(
-    case: str, tmp_path: Path, warm: WarmServer, whole_runs: Callable[..., Job]
+    case: str, tmp_path: Path, warm: WarmServer, whole_runs: Callable[..., Path]
 ) -> None:
     """Every second rank from the last one on is killed, as many as the mesh gets smaller by."""
     parallel, meshes = CASES[case]
@@ -222,8 +222,9 @@ def test_another_mesh_goes_on_from_memory(
             f"{kind}:{where}:{rank}:{2 * number + 1}"
             for kind, rank in zip(kinds, ranks, strict=False)
         ]
+    steps = str(3 * math.ceil(2 * len(meshes) / 3))  # whole epochs, and two steps on each mesh
     with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, parallel, TOY=" ".join(faults))
+        job = Job(agent, tmp_path, parallel, TOY=" ".join(faults), STEPS=steps)
         alive = job.launch(size_of(meshes[0]))
         for number, mesh in enumerate(meshes):
             alive += job.launch(max(0, size_of(mesh) - len(alive)))
@@ -231,26 +232,20 @@ def test_another_mesh_goes_on_from_memory(
             if number + 1 < len(meshes):
                 alive = job.leave()
         job.finish()
-    compare(job.out, whole_runs(parallel, meshes[-1]).out, num_untold=len(meshes) - 1)
+    compare(job.out, whole_runs(STEPS=steps), num_untold=len(meshes) - 1)
 
 
 @pytest.mark.slow
-def test_a_stage_that_is_not_trained_takes_part(tmp_path: Path, warm: WarmServer) -> None:
+def test_a_stage_that_is_not_trained_takes_part(
+    tmp_path: Path, warm: WarmServer, whole_runs: Callable[..., Path]
+) -> None:
     """And its layers find their way to another mesh like any other."""
-    outs = []
-    for name, meshes in (("cut", [(2, 1, 1), (1, 1, 1)]), ("whole", [(1, 1, 1)])):
-        outs.append(tmp_path / name)
-        outs[-1].mkdir()
-        with Agent(outs[-1], warm) as agent:
-            toy = "raise:before:1:5" if name == "cut" else ""
-            job = Job(agent, outs[-1], REPLICAS, FROZEN="0 1", TOY=toy)
-            alive = job.launch(size_of(meshes[0]))
-            for mesh in meshes[:-1]:
-                job.enter(mesh, alive)
-                alive = job.leave()
-            job.enter(meshes[-1], alive)
-            job.finish()
-    compare(*outs, num_untold=1)
+    with Agent(tmp_path, warm) as agent:
+        job = Job(agent, tmp_path, REPLICAS, FROZEN="0", TOY="raise:before:1:5")
+        job.enter((2, 1, 1), job.launch(2))
+        job.enter(ONE_RANK, job.leave())
+        job.finish()
+    compare(job.out, whole_runs(FROZEN="0"), num_untold=1)
 
 
 SAME = {
@@ -261,52 +256,52 @@ SAME = {
     "hsdp": (HYBRID, (1, 4, 1)),
     "pp2-tp2": (COPIED, (2, 1, 2)),
 }
+AT_EACH_PLACE = (
+    "sever:forward:2:1", "kill:forward:1:3", "kill:after:1:5", "sever:after:2:7",
+    "sever:before:2:9", "kill:end:1:11", "kill:before:1:13", "sever:end:2:15",
+)  # fmt: skip
+"""No rank can be two steps ahead, so each fault has a generation of its own. The steps 5 and 11 are
+the last ones of their epochs."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("where", ["forward", "before", "after", "end"])
 @pytest.mark.parametrize("case", SAME)
 def test_on_the_same_mesh_the_bits_are_those_of_an_unbroken_run(
-    case: str, where: str, tmp_path: Path, warm: WarmServer, whole_runs: Callable[..., Job]
+    case: str, tmp_path: Path, warm: WarmServer, whole_runs: Callable[..., Path]
 ) -> None:
     parallel, mesh = SAME[case]
     with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, parallel, TOY=f"kill:{where}:1:5 sever:{where}:2:7")
+        job = Job(agent, tmp_path, parallel, TOY=" ".join(AT_EACH_PLACE), STEPS="18")
         alive = job.launch(size_of(mesh))
-        for _ in range(2):
+        for _ in AT_EACH_PLACE:
             job.enter(mesh, alive)
             alive = job.leave()
             alive += job.launch(size_of(mesh) - len(alive))
         job.enter(mesh, alive)
         job.finish()
-    compare(job.out, whole_runs(parallel, mesh).out, exactly=True, num_untold=2)
-
-
-SECOND = [
-    (case, kind, where)
-    if (case, kind, where) == ("fsdp", "kill", "check_restored")
-    else slow(case, kind, where)
-    for case in ("tp2-dp2", "fsdp")
-    for kind in ("kill", "raise")
-    for where in ("choose_offers", "_gather_states", "check_restored", "_begin_copies")
-]
+    expected = whole_runs(parallel, mesh, STEPS="18")
+    compare(job.out, expected, exactly=True, num_untold=len(AT_EACH_PLACE))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("case", "kind", "where"), SECOND)
+@pytest.mark.parametrize(
+    "where", ["choose_offers", "_gather_states", "check_restored", "_begin_copies"]
+)
+@pytest.mark.parametrize("kind", ["kill", "raise"])
+@pytest.mark.parametrize("case", ["tp2-dp2", "fsdp"])
 def test_a_second_fault_while_the_state_is_on_its_way(
     case: str,
     kind: str,
     where: str,
     tmp_path: Path,
     warm: WarmServer,
-    whole_runs: Callable[..., Job],
+    whole_runs: Callable[..., Path],
 ) -> None:
     """To a mesh of three, in which a rank is struck again; then to one of two."""
     parallel, mesh = SAME[case]
-    faults = f"kill:before:3:5 {kind}:{where}:{1 if case == 'fsdp' else 2}:FROM"
+    faults = f"kill:before:3:3 {kind}:{where}:{1 if case == 'fsdp' else 2}:FROM"
     with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, parallel, TOY=faults)
+        job = Job(agent, tmp_path, parallel, TOY=faults, STEPS="6")
         alive = job.launch(4)
         job.enter(mesh, alive)
         alive = job.leave()
@@ -314,7 +309,7 @@ def test_a_second_fault_while_the_state_is_on_its_way(
         alive = job.leave()
         job.enter((1, 2, 1), alive[:2] if kind == "raise" and case == "tp2-dp2" else alive)
         job.finish()
-    compare(job.out, whole_runs(parallel, (1, 2, 1)).out, num_untold=2)
+    compare(job.out, whole_runs(STEPS="6"), num_untold=2)
 
 
 # ---------------------------------------------------------------- who averages, and how much

@@ -1,11 +1,13 @@
 """The real command on meshes: nodes are lost and come back, and the mesh is laid out anew.
 
-What comes out is that of an unbroken run on the last mesh. In each job a rank is struck once more
-while the state is on its way.
+What comes out is that of an unbroken run. In each job a rank is struck once more while the state is
+on its way.
 """
 
 from __future__ import annotations
 
+import itertools
+import math
 import os
 import re
 import signal
@@ -17,24 +19,33 @@ from pathlib import Path
 
 import pytest
 
-from resilient import Parallel
 from resilient.ipc.node_memory import NodeMemory
 from resilient.state.checkpoint_files import check_files, summaries
 from resilient.state.writer_process import TITLE
 from tests.components.state.writing import scan
-from tests.components.worker.mesh_results import compare, losses_of
+from tests.components.worker.mesh_results import (
+    ONE_RANK,
+    Entry,
+    Mesh,
+    assert_all_struck,
+    compare,
+    entries_of,
+    losses_of,
+)
 from tests.jobs.launcher.harness import Launcher, Run
 from tests.jobs.recovery.nodes import Nodes
-from tests.support.forms import slow
+from tests.support.forms import gpu_sample, slow
+from tests.support.references import References
 from tests.support.waiting import wait_until
+from tests.support.warm import WarmServer
 
 pytestmark = pytest.mark.any_device
 
 TOY = Path(__file__).parents[2] / "components" / "worker" / "mesh_toy.py"
 PLAIN = Path(__file__).with_name("train_script.py")
-Mesh = tuple[int, int, int]
-STEPS = 60
-FEW_STEPS = 24  # where the faults strike at given steps
+STEPS = 9
+GATE = 4
+"""The number of steps that a job trains before the test strikes, and between two events."""
 
 
 @dataclass(frozen=True)
@@ -83,39 +94,49 @@ CHAINS = {
 }  # fmt: skip
 
 
+def environment_of(out: Path, parallel: str, **more: str) -> dict[str, str]:
+    return {"OUT": str(out), "STEPS": str(STEPS), "PARALLEL": parallel, **more}
+
+
+def newest_entries(out: Path) -> list[Entry]:
+    entries = entries_of(out)
+    newest = max((entry.generation for entry in entries), default=-1)
+    return [entry for entry in entries if entry.generation == newest]
+
+
+def is_at_gate(out: Path, step: int, mesh: Mesh) -> bool:
+    """Return whether the newest generation has this mesh, and all its ranks are at this gate."""
+    entries = [entry for entry in newest_entries(out) if entry.mesh == mesh]
+    gates = [out / f"gate-{step}-{entry.generation}-{entry.rank}" for entry in entries]
+    return sum(map(Path.exists, gates)) == math.prod(mesh)
+
+
 class MeshJob(Nodes):
     """Nodes that train the toy."""
 
-    def entries(self) -> list[tuple[int, int, int, Mesh]]:
-        """(pid, generation, rank, mesh) of each entry, as written."""
-        path = self.out / "entries"
-        found = []
-        for line in path.read_text().splitlines() if path.exists() else ():
-            pid, generation, rank, sizes, _ = line.split()
-            pp, dp, tp = map(int, sizes.split(","))
-            found.append((int(pid), int(generation), int(rank), (pp, dp, tp)))
-        return found
-
-    def wait_mesh(self, mesh: Mesh, after: int) -> int:
-        """Until a generation after that one trains on this mesh; which one."""
-        size = mesh[0] * mesh[1] * mesh[2]
-
-        def newest() -> int:
-            entries = self.entries()
-            last = max((generation for _, generation, _, _ in entries), default=-1)
-            return last if last > after and entries[-1][3] == mesh else -1
-
-        wait_until(lambda: self.ended() or newest() >= 0, f"a mesh of {mesh}", self.seen)
-        self.wait_world(size)
+    def wait_for(self, condition: Callable[[], object], what: str) -> None:
+        """Wait until the condition holds. Fail if an agent ends first."""
+        wait_until(lambda: self.ended() or condition(), what, self.seen)
         assert not self.ended(), self.seen()
-        return newest()
+
+    def wait_mesh(self, mesh: Mesh, after: int) -> None:
+        """Wait until a generation after that one has entered this mesh."""
+        self.wait_for(
+            lambda: any(
+                its.generation > after and its.mesh == mesh for its in entries_of(self.out)
+            ),
+            f"a mesh of {mesh}",
+        )
+
+    def wait_gate(self, step: int, mesh: Mesh) -> int:
+        """Wait until the job stands at this gate with this mesh, and return its generation."""
+        self.wait_for(lambda: is_at_gate(self.out, step, mesh), f"a mesh of {mesh} in step {step}")
+        return newest_entries(self.out)[0].generation
 
     def rank_of(self, agent) -> int:
         """The first rank in the newest generation that is below this agent; -1: none."""
-        newest = max(generation for _, generation, _, _ in self.entries())
-        pids = {pid: rank for pid, generation, rank, _ in self.entries() if generation == newest}
-        from_agent = [pids[pid] for pid in self._below(agent) if pid in pids]
-        return min(from_agent, default=-1)
+        below = self._below(agent)
+        return min((its.rank for its in newest_entries(self.out) if its.pid in below), default=-1)
 
     def writer(self, agent: Run) -> int:
         """Return the pid of the writer process of this agent."""
@@ -126,8 +147,7 @@ class MeshJob(Nodes):
 
     def strike(self, event: str) -> None:
         if event == "rank":
-            newest = max(generation for _, generation, _, _ in self.entries())
-            pid = next(pid for pid, g, rank, _ in self.entries() if (g, rank) == (newest, 1))
+            (pid,) = (its.pid for its in newest_entries(self.out) if its.rank == 1)
             os.kill(pid, signal.SIGKILL)
         elif event.startswith("-"):
             # Every second one from the end of the ring on: no two neighbours at once.
@@ -139,87 +159,83 @@ class MeshJob(Nodes):
                 self.start()
 
 
-@pytest.fixture(scope="module")
-def whole(warm, tmp_path_factory) -> Callable[[Chain], Path]:
-    """Where the unbroken run on a chain's last mesh left what it did."""
-    launcher = Launcher(warm, tmp_path_factory.mktemp("whole"))
-    runs: dict[tuple[bool | int, Mesh, int], Path] = {}
+@pytest.fixture
+def whole(warm: WarmServer, references: References) -> Callable[..., Path]:
+    """Return a function that returns the directory of an unbroken run. See `alone`."""
 
-    def get(chain: Chain, num_steps: int = STEPS) -> Path:
-        (pp, dp, tp) = chain.meshes[-1]
-        sharded = eval(f"Parallel({chain.parallel})", {"Parallel": Parallel}).shard_data
-        key = (sharded, (pp, dp, tp), num_steps)
-        if key not in runs:
-            runs[key] = out = tmp_path_factory.mktemp("unbroken")
-            parallel = f"tensor=({tp},), pipeline=({pp},), shard_data={sharded}"
-            agent = launcher(
-                "--standalone", f"--nproc-per-node={pp * dp * tp}", TOY,
-                env={"OUT": str(out), "STEPS": str(num_steps), "PARALLEL": parallel, "TOY": ""},
-            )  # fmt: skip
-            assert agent.wait(out) == 0, agent.stderr
-        return runs[key]
+    def get(parallel: str = "", mesh: Mesh = ONE_RANK, **more: str) -> Path:
+        def make(directory: Path) -> None:
+            launcher = Launcher(warm, directory)
+            try:
+                job = alone(launcher, directory / "out", mesh, parallel, **more)
+                assert job.wait(directory / "out") == 0, job.stderr
+                assert len(job.effects("PublishPlan")) == 1, job.stderr
+            finally:
+                launcher.clean_up()
+
+        variables = sorted(environment_of(Path(), parallel, **more).items())
+        return references((__name__, mesh, variables), make) / "out"
 
     return get
 
 
-def run_chain(chain: Chain, launcher: Launcher, etcd, out: Path, toy: str) -> MeshJob:
-    environment = {
-        "OUT": str(out), "STEPS": str(STEPS), "PARALLEL": chain.parallel, "TOY": toy, "PACED": "1",
-        "BARE": "1" if chain.is_bare else "",
-    }  # fmt: skip
+NO_HANGS = "--hang-timeout=off"
+"""A job stands at a gate for as long as the test needs."""
+ON_GPUS_TOO = ("fsdp", "tp2-less-a-rank", "pp2-or-dp")
+
+
+@pytest.mark.parametrize(
+    "name", [gpu_sample(name) if name in ON_GPUS_TOO else slow(name) for name in CHAINS]
+)
+def test_nodes_are_lost_and_come_back(name, launcher, etcd, whole, tmp_path):
+    chain, out, toy = CHAINS[name], tmp_path / "out", "raise:check_restored:0:FROM"
+    gates = [GATE * number for number in range(1, len(chain.meshes))]
+    # Each node that comes or goes may cause a generation with one step. An epoch has three steps.
+    num_nodes = 1 if chain.events[-1] == "rank" else abs(int(chain.events[-1]))
+    steps = str(3 * math.ceil((gates[-1] + num_nodes + 1) / 3))
+    environment = environment_of(
+        out, chain.parallel, STEPS=steps, GATES=" ".join(map(str, gates)), TOY=toy,
+        BARE="1" if chain.is_bare else "",
+    )  # fmt: skip
     job = MeshJob(
         launcher, etcd.endpoint, out, script=TOY, environment=environment, num_slots=chain.slots,
-        max_nodes=chain.nodes, options=("--replace=no",) if "rank" in chain.events else (),
+        max_nodes=chain.nodes, options=(NO_HANGS, *["--replace=no"] * ("rank" in chain.events)),
     )  # fmt: skip
     for _ in range(chain.nodes):
         job.start()
-    generation = job.wait_mesh(chain.meshes[0], -1)
-    for event, mesh in zip(chain.events, chain.meshes[1:], strict=True):
-        job.wait_steps(3)
+    for gate, event, (before, after) in zip(
+        gates, chain.events, itertools.pairwise(chain.meshes), strict=True
+    ):
+        generation = job.wait_gate(gate, before)
         job.strike(event)
-        generation = job.wait_mesh(mesh, generation)
-    job.wait_steps(2)
+        job.wait_mesh(after, generation)
+        (out / f"open-{gate}").touch()
     assert set(job.finish()) == {0}, job.seen()
-    return job
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", CHAINS)
-def test_nodes_are_lost_and_come_back(name, launcher, etcd, whole, tmp_path):
-    chain = CHAINS[name]
-    out = tmp_path / "out"
-    run_chain(chain, launcher, etcd, out, "raise:check_restored:0:FROM")
-    assert list(out.glob("struck-*")), "the second fault never struck"
-    compare(out, whole(chain), num_untold=len(chain.events))
+    assert {entry.mesh for entry in newest_entries(out)} == {chain.meshes[-1]}, job.seen()
+    assert_all_struck(out, toy)
+    compare(out, whole(STEPS=steps), num_untold=len(chain.events))
 
 
 @pytest.mark.slow
 def test_below_the_least_size_the_job_waits_and_goes_on_from_memory(
     launcher, etcd, whole, tmp_path
 ):
+    out = tmp_path / "out"
+    environment = environment_of(out, "min_world_size=3", GATES=str(GATE))
     job = MeshJob(
-        launcher, etcd.endpoint, tmp_path / "out", script=TOY,
-        environment={
-            "OUT": str(tmp_path / "out"), "STEPS": str(STEPS), "PARALLEL": "min_world_size=3",
-            "TOY": "", "PACED": "1",
-        },
-    )  # fmt: skip
+        launcher, etcd.endpoint, out, script=TOY, environment=environment, options=(NO_HANGS,)
+    )
     for _ in range(4):
         job.start()
-    generation = job.wait_mesh((1, 4, 1), -1)
-    job.wait_steps(3)
+    generation = job.wait_gate(GATE, (1, 4, 1))
     job.strike("-2")
-    wait_until(lambda: job.ended() or "no layout fits" in job.seen(), "the job waits", job.seen)
-    before = job.step
+    job.wait_for(lambda: "no layout fits" in job.seen(), "the job waits")
     job.start()
     job.wait_mesh((1, 3, 1), generation)
-    job.wait_steps(2)
     assert set(job.finish()) == {0}, job.seen()
-    assert {mesh for *_, mesh in job.entries()} == {(1, 4, 1), (1, 3, 1)}
-    lines = (job.out / "entries").read_text().splitlines()
-    begun = [int(line.split()[4]) for line in lines if int(line.split()[1]) > generation]
-    assert min(begun) >= before, "it went on from memory"
-    compare(job.out, whole(Chain("", 0, 0, ((1, 3, 1),), ())), num_untold=1)
+    later = {(its.mesh, its.step) for its in entries_of(out) if its.generation > generation}
+    assert later == {((1, 3, 1), GATE)}, "it went on from memory, and never on fewer ranks"
+    compare(out, whole(), num_untold=1)
 
 
 # ------------------------------------------------------------ requests to stop
@@ -228,18 +244,14 @@ def test_below_the_least_size_the_job_waits_and_goes_on_from_memory(
 def sharded_nodes(launcher: Launcher, etcd, out: Path, *options: str) -> MeshJob:
     """Return a job that trains one shard on each of three nodes. It makes no peer checkpoints, so
     each shard exists once."""
-    environment = {
-        "OUT": str(out), "STEPS": str(STEPS), "PARALLEL": "shard_data=True, copy_every=0",
-        "TOY": "", "PACED": "1",
-    }  # fmt: skip
+    environment = environment_of(out, "shard_data=True, copy_every=0", GATES=str(GATE))
     job = MeshJob(
         launcher, etcd.endpoint, out, script=TOY, environment=environment, max_nodes=3,
-        options=("--spares=0", *options),
+        options=("--spares=0", NO_HANGS, *options),
     )  # fmt: skip
     for _ in range(3):
         job.start()
-    job.wait_mesh((1, 3, 1), -1)
-    job.wait_steps(3)
+    job.wait_gate(GATE, (1, 3, 1))
     return job
 
 
@@ -253,7 +265,7 @@ def test_nodes_that_are_asked_to_leave_hand_over_their_shards(launcher, etcd, wh
     (job.out / "hurry").touch()
     assert staying.wait(job.out) == 0, job.seen()
     assert "was lost" not in job.seen()
-    compare(job.out, whole(Chain(SHARDED, 0, 0, ((1, 1, 1),), ())), num_untold=2)
+    compare(job.out, whole(), num_untold=2)
 
 
 @pytest.mark.slow
@@ -265,7 +277,7 @@ def test_a_stop_of_all_nodes_writes_the_newest_step(gap_s, launcher, etcd, tmp_p
         time.sleep(gap_s)
     assert [agent.wait() for agent in job.agents] == [75] * 3, job.seen()
     (written,) = summaries(str(tmp_path / "disk"), check_files)
-    assert written.step >= job.step > 0 and not written.problem, job.seen()
+    assert written.step >= max(job.step, GATE) and not written.problem, job.seen()
     assert "was lost" not in job.seen()
 
 
@@ -276,14 +288,9 @@ def alone(
     launcher: Launcher, out: Path, mesh: Mesh, parallel: str, *options: object, **more: str
 ) -> Run:
     """On one node, of as many ranks as the mesh."""
-    pp, dp, tp = mesh
     out.mkdir(exist_ok=True)
-    environment = {
-        "OUT": str(out), "STEPS": str(FEW_STEPS), "PARALLEL": parallel, "TOY": "", **more,
-    }  # fmt: skip
-    return launcher(
-        "--standalone", f"--nproc-per-node={pp * dp * tp}", *options, TOY, env=environment
-    )
+    arguments = ("--standalone", f"--nproc-per-node={math.prod(mesh)}", *options, TOY)
+    return launcher(*arguments, env=environment_of(out, parallel, **more))
 
 
 RESUMED = {
@@ -295,36 +302,31 @@ RESUMED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    "name",
-    RESUMED,
+    "name", [gpu_sample(name) if name == "fsdp-larger" else slow(name) for name in RESUMED]
 )
 def test_a_full_stop_and_a_start_on_another_mesh(name, launcher, whole, tmp_path):
     parallel, before, after = RESUMED[name]
     first, second = (
         parallel.format(pp=pp, tp=tp) for pp, _, tp in (before, after)
     )  # another limit of the same job
-    disk = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every", "7")
-    job = alone(launcher, tmp_path / "first", before, first, *disk, PACED="1", STEPS=str(STEPS))
-    losses = tmp_path / "first" / "losses-0"
-    if before[0] > 1:
-        losses = tmp_path / "first" / f"losses-{before[1] * before[2]}"
-    wait_until(lambda: losses.exists() and losses.read_text().count("\n") > 9, "some steps")
+    disk = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every", "3")
+    job = alone(launcher, tmp_path / "first", before, first, *disk, NO_HANGS, GATES="5")
+    wait_until(lambda: is_at_gate(tmp_path / "first", 5, before), "step 5", lambda: job.stderr)
     job.signal(signal.SIGTERM)
     assert job.wait() == 75, job.stderr
-    again = alone(launcher, tmp_path / "second", after, second, *disk, STEPS=str(STEPS))
+    again = alone(launcher, tmp_path / "second", after, second, *disk)
     assert again.wait(tmp_path / "second") == 0, again.stderr
     begun = min(losses_of(tmp_path / "second"))
-    assert begun > 7, "it began where the first one was stopped, not at a checkpoint before"
-    unbroken = whole(Chain(second, 0, 0, (after,), ()))
+    assert begun == 5, "it began where the first one was stopped, not at a checkpoint before"
+    unbroken = whole(second, after) if before == after else whole()
     compare(tmp_path / "second", unbroken, exactly=before == after, num_untold=begun)
 
 
 @pytest.mark.parametrize(
     ("parallel", "mesh", "kind", "steps"),
     [
-        slow("shard_data=True", (1, 2, 1), "kill", {6}),
+        gpu_sample("shard_data=True", (1, 2, 1), "kill", {6}),
         slow("tensor=(2,)", (1, 2, 2), "kill", {7, 8}),
         slow("tensor=(2,)", (1, 2, 2), "stop", {7, 8}),
     ],
@@ -336,16 +338,15 @@ def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
     options = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every=1000")
     options += ("--memory-checkpoint-every=3",)
     toy = f"drain:before:0:7 {kind}:persist_last:1:FROM"
-    job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy, STEPS="12")
+    job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy)
     assert job.wait() == 75, job.stderr
     (step,) = map(int, re.findall(r"step (\d+) is on disk", job.stderr))
     assert step in steps and re.search(r"rank 1 died \(SIGKILL\), at step [78]", job.stderr), (
         job.stderr
     )
-    again = alone(launcher, tmp_path / "second", mesh, parallel, *options, STEPS="12")
+    again = alone(launcher, tmp_path / "second", mesh, parallel, *options)
     assert again.wait() == 0, again.stderr
-    unbroken = whole(Chain(parallel, 0, 0, (mesh,), ()), 12)
-    compare(tmp_path / "second", unbroken, exactly=True, num_untold=step)
+    compare(tmp_path / "second", whole(parallel, mesh), exactly=True, num_untold=step)
 
 
 @pytest.mark.slow
@@ -354,13 +355,13 @@ def test_more_is_lost_than_the_copies_cover_and_it_goes_on_from_disk(launcher, w
     parallel, mesh = "shard_data=True, copy_every=0", (1, 3, 1)
     job = alone(
         launcher, tmp_path / "out", mesh, parallel, "--checkpoint-dir", tmp_path / "disk",
-        "--checkpoint-every", "10", "--memory-checkpoint-every=0", TOY="saved-kill:before:1:14",
+        "--checkpoint-every", "5", "--memory-checkpoint-every=0", TOY="saved-kill:before:1:7",
     )  # fmt: skip
     assert job.wait() == 0, job.stderr
     assert "shard 1 of 3 is lost" in job.stderr, job.stderr
     plan = job.effects("PublishPlan")[1]["plan"]
-    assert (plan["resume_point"]["kind"], plan["resume_point"]["step"]) == ("disk", 10)
-    compare(tmp_path / "out", whole(Chain(parallel, 0, 0, (mesh,), ()), FEW_STEPS), exactly=True)
+    assert (plan["resume_point"]["kind"], plan["resume_point"]["step"]) == ("disk", 5)
+    compare(tmp_path / "out", whole(SHARDED, mesh), exactly=True)
 
 
 @pytest.mark.slow
@@ -378,9 +379,9 @@ def test_a_lost_shard_without_a_checkpoint_ends_the_job_with_a_clear_word(launch
 def test_a_checkpoint_with_a_damaged_shard_is_named_and_the_one_before_is_used(
     launcher, whole, tmp_path
 ):
-    disk = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every", "6")
+    disk = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every", "4")
     mesh = (1, 2, 1)
-    job = alone(launcher, tmp_path / "first", mesh, SHARDED, *disk, STEPS="15")
+    job = alone(launcher, tmp_path / "first", mesh, SHARDED, *disk, STEPS="6")
     assert job.wait() == 0, job.stderr
     newest = sorted((tmp_path / "disk").glob("step-*"))[-1]
     data = next((newest / "shard-00001").glob("*.distcp"))
@@ -390,16 +391,15 @@ def test_a_checkpoint_with_a_damaged_shard_is_named_and_the_one_before_is_used(
     told = again.stderr + again.stdout
     assert f"checkpoint {newest.name} is skipped: shard-00001/" in told, told
     begun = min(losses_of(tmp_path / "second"))
-    assert begun < int(newest.name.split("-")[1])
-    unbroken = whole(Chain(SHARDED, 0, 0, (mesh,), ()), FEW_STEPS)
-    compare(tmp_path / "second", unbroken, exactly=True, num_untold=begun)
+    assert 0 < begun < int(newest.name.split("-")[1])
+    compare(tmp_path / "second", whole(SHARDED, mesh), exactly=True, num_untold=begun)
 
 
 @pytest.mark.slow
 def test_a_job_without_parallel_does_not_take_its_checkpoint(launcher, tmp_path):
     """Nor the other way about: each says what to do."""
     disk = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every", "6")
-    job = alone(launcher, tmp_path / "first", (1, 1, 1), "", *disk, STEPS="9")
+    job = alone(launcher, tmp_path / "first", (1, 1, 1), "", *disk)
     assert job.wait() == 0, job.stderr
     plain = launcher("--standalone", "--nproc-per-node=1", *disk, PLAIN, "--out", tmp_path)
     assert plain.wait() == 2
@@ -422,23 +422,21 @@ def resume_points(job: Run) -> list[tuple[str, int]]:
 @pytest.mark.parametrize(
     ("parallel", "mesh"),
     [
-        ("shard_data=True", (1, 2, 1)),
+        gpu_sample("shard_data=True", (1, 2, 1)),
         ("tensor=(2,)", (1, 2, 2)),
         ("pipeline=(2,)", (2, 1, 1)),
     ],
 )
-def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, tmp_path):
+def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, whole, tmp_path):
     """The second fault comes before a new checkpoint. Each replica has its own random numbers."""
     ranks = range(mesh[0] * mesh[1] * mesh[2])
-    later = kills(ranks, 7).replace("before", "after")
-    for name, toy in (("unbroken", ""), ("out", f"{kills(ranks, 7)} {later}")):
-        job = alone(
-            launcher, tmp_path / name, mesh, parallel, "--memory-checkpoint-every=3",
-            TOY=toy, STEPS="12", NOISE="1",
-        )  # fmt: skip
-        assert job.wait() == 0, job.stderr
+    toy = f"{kills(ranks, 7)} {kills(ranks, 7).replace('before', 'after')}"
+    out = tmp_path / "out"
+    job = alone(launcher, out, mesh, parallel, "--memory-checkpoint-every=3", TOY=toy, NOISE="1")
+    assert job.wait() == 0, job.stderr
     assert len(resume_points(job)) >= 2 and set(resume_points(job)) == {("memory", 6)}, job.stderr
-    compare(tmp_path / "out", tmp_path / "unbroken", exactly=True)
+    assert_all_struck(out, toy)
+    compare(out, whole(parallel, mesh, NOISE="1"), exactly=True)
 
 
 @pytest.mark.slow
@@ -447,11 +445,11 @@ def test_a_smaller_mesh_continues_from_the_memory_of_the_node(launcher, whole, t
     options = ("--memory-checkpoint-every=3", "--replace=no")
     job = alone(
         launcher, tmp_path / "out", (1, 3, 1), parallel, *options,
-        TOY="kill:before:1:7 kill:before:0:13",
+        TOY="kill:before:1:7 kill:before:0:13", STEPS="15",
     )  # fmt: skip
     assert job.wait() == 0, job.stderr
     assert resume_points(job) == [("memory", 6), ("memory", 12)], job.stderr
-    compare(tmp_path / "out", whole(Chain(parallel, 0, 0, ((1, 1, 1),), ()), FEW_STEPS))
+    compare(tmp_path / "out", whole(STEPS="15"))
 
 
 @pytest.mark.slow
@@ -459,18 +457,20 @@ def test_all_ranks_of_two_nodes_die_and_continue_from_memory(launcher, etcd, who
     """Each node has one shard, and its own writer process."""
     out, disk = tmp_path / "out", tmp_path / "disk"
     toy = kills(range(2), 7)
-    options = ("--memory-checkpoint-every=3", f"--checkpoint-dir={disk}", "--checkpoint-every=13")
+    options = ("--memory-checkpoint-every=3", f"--checkpoint-dir={disk}", "--checkpoint-every=8")
     job = MeshJob(
         launcher, etcd.endpoint, out, script=TOY, max_nodes=2,
-        environment={"OUT": str(out), "STEPS": str(FEW_STEPS), "PARALLEL": SHARDED, "TOY": toy},
-        options=options,
+        environment=environment_of(out, SHARDED, TOY=toy), options=options,
     )  # fmt: skip
     job.start()
     job.start()
     assert job.finish() == [0, 0], job.seen()
     assert {point for agent in job.agents for point in resume_points(agent)} == {("memory", 6)}
-    compare(out, whole(Chain(SHARDED, 0, 0, ((1, 2, 1),), ()), FEW_STEPS), exactly=True)
-    assert [(its.step, its.problem) for its in scan(disk)] == [(FEW_STEPS, ""), (13, "")]
+    compare(out, whole(SHARDED, (1, 2, 1)), exactly=True)
+    assert [(its.step, its.problem) for its in scan(disk)] == [(STEPS, ""), (8, "")]
+
+
+NOISY = {"STEPS": "12", "NOISE": "1"}
 
 
 def held_job(launcher: Launcher, etcd, out: Path, *options: str, toy: str = "") -> MeshJob:
@@ -479,13 +479,11 @@ def held_job(launcher: Launcher, etcd, out: Path, *options: str, toy: str = "") 
     The copies of step 6 have begun by then, so those before the last step of the second epoch have
     arrived, which are of step 5.
     """
-    environment = {
-        "OUT": str(out), "STEPS": "15", "PARALLEL": f"{SHARDED}, min_world_size=2", "NOISE": "1",
-        "TOY": f"hold:before:0:6 hold:before:1:6 {toy}",
-    }  # fmt: skip
+    toy = f"hold:before:0:6 hold:before:1:6 {toy}"
+    environment = environment_of(out, f"{SHARDED}, min_world_size=2", TOY=toy, **NOISY)
     job = MeshJob(
         launcher, etcd.endpoint, out, script=TOY, max_nodes=2, environment=environment,
-        options=options,
+        options=(NO_HANGS, *options),
     )  # fmt: skip
     job.start()
     job.start()
@@ -506,13 +504,10 @@ def release(job: MeshJob, step: int) -> None:
         marker.unlink()
 
 
-@pytest.fixture(scope="module")
-def with_noise(warm, tmp_path_factory) -> Path:
+@pytest.fixture
+def with_noise(whole) -> Path:
     """The unbroken run for `held_job`."""
-    out = tmp_path_factory.mktemp("noise")
-    job = alone(Launcher(warm, out), out / "out", (1, 2, 1), SHARDED, STEPS="15", NOISE="1")
-    assert job.wait() == 0, job.stderr
-    return out / "out"
+    return whole(SHARDED, (1, 2, 1), **NOISY)
 
 
 @pytest.mark.slow
@@ -532,8 +527,7 @@ def test_a_node_is_lost_together_with_all_ranks_of_the_other_one(
     os.kill(rank, signal.SIGKILL)
     job.start()
     assert job.finish() == [0, 0], job.seen()
-    entries = (job.out / "entries").read_text().splitlines()[2:]
-    assert {line.split()[4] for line in entries} in ({"8"}, {"10"}), job.seen()
+    assert {entry.step for entry in entries_of(job.out)[2:]} in ({8}, {10}), job.seen()
     compare(job.out, with_noise, exactly=True)
 
 
@@ -577,7 +571,7 @@ def test_a_job_that_stops_writes_the_shard_of_a_lost_node(launcher, etcd, with_n
     assert left.wait() == 75, job.seen()
     (written,) = scan(tmp_path / "disk")
     assert written.step in (5, 6)
-    again = alone(launcher, tmp_path / "again", (1, 2, 1), SHARDED, disk, STEPS="15", NOISE="1")
+    again = alone(launcher, tmp_path / "again", (1, 2, 1), SHARDED, disk, **NOISY)
     assert again.wait() == 0, again.stderr
     assert min(losses_of(tmp_path / "again")) == written.step
     compare(tmp_path / "again", with_noise, exactly=True, num_untold=written.step)
@@ -587,7 +581,7 @@ def test_a_job_that_stops_writes_the_shard_of_a_lost_node(launcher, etcd, with_n
 
 MISTAKES = {
     "swap": ("tensor=(2,)", (1, 2, 2), "up.weight"),
-    "forget": ("shard_data=True, copy_every=2", (1, 3, 1), "exp_avg"),
+    "forget": (SHARDED, (1, 3, 1), "exp_avg"),
 }
 
 
@@ -597,14 +591,14 @@ def test_a_state_that_is_not_whole_is_never_trained_on(kind, launcher, whole, tm
     """A rank's part is wrong just before the ranks compare what they have. Once: the next attempt
     is right, and ends as an unbroken run. Always: the job ends, and names what is wrong."""
     parallel, mesh, name = MISTAKES[kind]
-    toy, num_steps = f"raise:before:0:3 {kind}:check_restored:1:FROM", 6
-    job = alone(launcher, tmp_path / "once", mesh, parallel, TOY=toy, STEPS=str(num_steps))
+    toy = f"raise:before:0:3 {kind}:check_restored:1:FROM"
+    job = alone(launcher, tmp_path / "once", mesh, parallel, TOY=toy)
     assert job.wait() == 0, job.stderr
     assert len(job.effects("PublishPlan")) == 3, job.stderr
     told = [e["event"]["error"]["text"] for e in job.events("WorkerFailed")]
     (found,) = {text.splitlines()[-1] for text in told if "is inconsistent" in text}
     assert name in found, found
-    compare(tmp_path / "once", whole(Chain(parallel, 0, 0, (mesh,), ()), num_steps), exactly=True)
+    compare(tmp_path / "once", whole(parallel, mesh), exactly=True)
     job = alone(launcher, tmp_path / "always", mesh, parallel, TOY=toy, ALWAYS="1")
     assert job.wait() in (1, 70), job.stderr
     assert "is inconsistent" in job.stderr and name in job.stderr, job.stderr
@@ -621,6 +615,6 @@ CHANGES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("how", CHANGES)
 def test_a_model_that_is_another_one_in_the_next_generation_is_refused(how, launcher, tmp_path):
-    job = alone(launcher, tmp_path / "out", (1, 2, 1), "", TOY="raise:before:0:5", CHANGED=how)
+    job = alone(launcher, tmp_path / "out", (1, 2, 1), "", TOY="raise:before:0:2", CHANGED=how)
     assert job.wait() == 2, job.stderr
     assert CHANGES[how] in job.stderr, job.stderr
