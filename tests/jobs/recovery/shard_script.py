@@ -78,8 +78,8 @@ def fault(job: resilient.Job, at: str) -> None:
 def strike(job: resilient.Job, kind: str, at: str) -> None:
     if kind.startswith("late-"):  # once the ranks without a fault have committed this step
         healthy = set(map(str, range(job.world_size))) - {rank for _, _, rank, _ in FAULTS}
-        others = [ARGS.out / f"begun-{rank}" for rank in healthy]
-        wait_at_gate(lambda: all(f"{job.step + 1}\n" in o.read_text() for o in others))
+        others = [ARGS.out / f"committed-{rank}-{job.step + 1}" for rank in healthy]
+        wait_at_gate(lambda: all(map(Path.exists, others)))
     if kind in ("raise", "collective"):  # once every rank has committed the step before
         begun = [ARGS.out / f"begun-{rank}" for rank in range(job.world_size)]
         line = f"{job.step}\n"
@@ -120,6 +120,7 @@ def main(job: resilient.Job) -> None:
     job.protect(**modules, optimizer=optimizer, scheduler=scheduler, loader=loader)
     optimizer.register_step_pre_hook(lambda *_: fault(job, "copied"))
     optimizer.in_the_middle = lambda: fault(job, "middle")
+    job._call.steps.after_commit.append(lambda: note(f"committed-{job.rank}-{job.step}", ""))
     for _ in job.epochs(1):
         for x in loader:
             note(f"begun-{job.rank}", f"{job.step}")

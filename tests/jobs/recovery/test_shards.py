@@ -31,7 +31,10 @@ def broken(launch, whole, num_ranks: int, *faults: str, more=(), copies=ALL_COPI
     """A job with these faults, one after the other, which ends as the unbroken one."""
     expected = whole(*more, num_ranks=num_ranks)
     arguments = (*more, *(f"--fault={fault}" for fault in faults))
-    job = launch(copies, script=SCRIPT, arguments=arguments, num_ranks=num_ranks)
+    # The search for hangs would open a gate at which a fault waits in vain, and hide this.
+    job = launch(
+        copies, "--hang-timeout=off", script=SCRIPT, arguments=arguments, num_ranks=num_ranks
+    )
     run = job.wait()
     assert run.code == 0, run.text()
     struck = {int(path.name.split("-")[2]) for path in run.out.glob("struck-*")}
