@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from resilient.check import command
-from resilient.check.records import VARIABLE
+from resilient.check.records import VARIABLE, Recording
 from resilient.cli import main
 from tests.support.waiting import wait_at_most
 from tests.support.warm import WarmServer
@@ -30,6 +30,17 @@ class Verdict(NamedTuple):
 
 def _row_of(title: str) -> str:
     return " ".join(title.split()[:2])
+
+
+def _once_each(launch: Callable[..., Recording]) -> Callable[..., Recording]:
+    known: dict[str, Recording] = {}
+
+    def once(checkup: command.Checkup, *arguments: Any) -> Recording:
+        if repr(arguments) not in known:
+            known[repr(arguments)] = launch(checkup, *arguments)
+        return known[repr(arguments)]
+
+    return once
 
 
 @pytest.fixture(name="check")
@@ -54,13 +65,16 @@ def check_fixture(
         return warm.status_of(pid)
 
     def check(*arguments: object, only: Collection[str] | None = None) -> Verdict:
-        """Check a script. `only` has the rows whose runs follow the two runs without a fault."""
+        """Check a script. `only` has the rows whose runs are made after the first run."""
 
         def compare(checkup: command.Checkup, title: str, *more: Any) -> None:
             if only is None or _row_of(title) in only:
                 _COMPARE(checkup, title, *more)
 
         monkeypatch.setattr(command.Checkup, "_compare", compare)
+        if only is not None and not {"a second", "twice with"} & set(only):
+            # The second run has the arguments of the first one, and so gets its result.
+            monkeypatch.setattr(command.Checkup, "_launch", _once_each(command.Checkup._launch))
         if only is not None and "one rank" not in only:
             arguments = ("--fixed-size", *arguments)  # this row may have a reference of its own
         code = main(["check", "--timeout=100", *map(str, arguments)])

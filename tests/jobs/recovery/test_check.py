@@ -52,7 +52,7 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
     ("habits", "results"),
     [
         ("bfloat16", {"one rank": "equal within rounding"}),
-        ("fsdp timer", {"rank 0": "equal bits", "one rank": "equal within rounding"}),
+        ("fsdp timer", {"a second": "equal", "rank 0": "equal bits", "one rank": "equal within"}),
         ("shuffles dropout batch-norm", {"one rank": "equal within rounding"}),
         ("sampler", {"plain torch": "equal"}),
         ("augments workers", {"plain torch": "equal rates", "one rank": "equal rates"}),
@@ -87,7 +87,7 @@ def test_honest_differences_are_accepted(check, habits, results, has_all_runs):
 def test_wrong_scripts_are_found(check, habits, run, result, advice, has_all_runs):
     """What differs only on fewer ranks must have the right bits after a kill."""
     kills = ("rank 0", "rank 2")[: 1 + has_all_runs] if run == "one rank" else ()
-    only = None if has_all_runs else (run, *kills)
+    only = None if has_all_runs else (run, *kills, *["twice with"] * ("entropy" in habits))
     code, rows, text = check(SHORT, SCRIPT, *habits.split(), only=only)
     assert code == 1 and result in rows[run] and advice in text, text
     assert all(rows[kill] == "equal bits" for kill in kills), text
