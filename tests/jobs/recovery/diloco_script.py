@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import resilient
+from tests.support.waiting import wait_at_gate
 
 INNER_STEPS, BATCH_SIZE, NUM_EPOCHS, NUM_SAMPLES = 4, 5, 2, 200
 """On four ranks, an epoch has two whole rounds and a short one."""
@@ -89,7 +90,9 @@ def with_torchft(out: Path) -> None:
 
     dist.init_process_group("gloo")
     rank, world_size = dist.get_rank(), dist.get_world_size()
-    lighthouse = LighthouseServer("127.0.0.1:0", world_size) if rank == 0 else None
+    endless = timedelta(days=1)  # the test has a limit
+    limit = {"heartbeat_timeout_ms": endless // timedelta(milliseconds=1)}
+    lighthouse = LighthouseServer("127.0.0.1:0", world_size, **limit) if rank == 0 else None
     ports = [lighthouse and lighthouse.address().rpartition(":")[2]]
     dist.broadcast_object_list(ports)
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -99,7 +102,7 @@ def with_torchft(out: Path) -> None:
         ProcessGroupGloo(), lambda state: None, dict, world_size, use_async_quorum=False,
         rank=0, world_size=1, store_addr="127.0.0.1", store_port=store.port, hostname="127.0.0.1",
         lighthouse_addr=f"http://127.0.0.1:{ports[0]}", replica_id=str(rank), init_sync=False,
-        timeout=timedelta(seconds=60),
+        timeout=endless, quorum_timeout=endless, connect_timeout=endless,
     )  # fmt: skip
     outer = torch.optim.SGD(model.parameters(), 0.7, 0.9, nesterov=True)
     with DiLoCo(manager, [model], optimizer, outer, INNER_STEPS, pin_memory=False):
@@ -126,6 +129,7 @@ def main(job: resilient.Job, args: argparse.Namespace) -> None:
     if args.mistake == "late-init":
         nn.init.zeros_(net[0].weight)
     log = (args.out / f"batches-{os.getpid()}.txt").open("a", buffering=1)
+    kill = dict(enumerate(args.kill)).get(job.generation)
     for epoch in job.epochs(NUM_EPOCHS):
         if epoch == 1:
             net[0].requires_grad_(not args.freeze)
@@ -133,10 +137,10 @@ def main(job: resilient.Job, args: argparse.Namespace) -> None:
             torch.save(net[0].weight.cpu(), args.out / f"middle-{job.rank}.pt")
         for index, (x, y, numbers) in enumerate(loader, loader.num_done):
             print(job.generation, job.step, epoch, *numbers.tolist(), file=log)
-            if [job.generation, job.rank, epoch, index] == [0, *args.kill]:
+            if [job.rank, epoch, index] == kill:
                 os.kill(os.getpid(), signal.SIGKILL)
             if args.wait_for_abort and (job.generation, job.step) == (0, 1):
-                job._call.context.client.wait_abort(0, 60)
+                wait_at_gate(lambda: job._call.context.client.is_aborted(0))
             if index % args.step_every == 0:
                 optimizer.zero_grad()
             nn.functional.cross_entropy(model(x.to(job.device)), y.to(job.device)).backward()
@@ -151,8 +155,8 @@ def main(job: resilient.Job, args: argparse.Namespace) -> None:
                 job.stop()
             if (epoch, index) == (1, 6) and args.stop == "signal":
                 (args.out / "waits").touch()
-                job._call.context.client.wait_abort(0, 60)
-        if [job.generation, job.rank, epoch, -1] == [0, *args.kill]:
+                wait_at_gate(lambda: job._call.context.client.is_aborted(0))
+        if [job.rank, epoch, -1] == kill:
             os.kill(os.getpid(), signal.SIGKILL)
     torch.save([its.detach().cpu() for its in net.parameters()], args.out / f"final-{job.rank}.pt")
 
@@ -162,7 +166,10 @@ if __name__ == "__main__":
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--group-size", type=int)
     parser.add_argument("--outer", type=float, nargs=2, default=[0.7, 0.9])
-    parser.add_argument("--kill", type=int, nargs=3, default=[], help="rank, epoch and batch")
+    parser.add_argument(
+        "--kill", type=int, nargs=3, action="append", default=[],
+        help="rank, epoch and batch; one for each generation",
+    )  # fmt: skip
     parser.add_argument("--leave-after", type=int)
     parser.add_argument("--leave-out", type=int, nargs=2, help="rank and batch without a step")
     parser.add_argument("--step-every", type=int, default=1, help="accumulates by hand")

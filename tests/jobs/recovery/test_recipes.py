@@ -15,6 +15,13 @@ from tests.support.warm import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.frameworks]
 NUM_STEPS = 30
+WANDB = {
+    "WANDB_MODE": "offline",
+    "WANDB_ERROR_REPORTING": "false",
+    # These limits are on the wall clock. The test has a limit of its own.
+    "WANDB__SERVICE_WAIT": "86400",
+    "WANDB_INIT_TIMEOUT": "86400",
+}
 
 PROGRAM = """
 import types
@@ -83,7 +90,7 @@ def run_loggers(
     lines = [line for title in titles for line in recipe(title).splitlines()]
     before = [" " * 4 + line for line in lines if line.endswith("# before the loop")]
     each = [" " * 12 + line for line in lines if line.endswith("# in each step")]
-    assert len(before) + len(each) == len(lines)
+    assert before and each and len(before) + len(each) == len(lines)
     body = LOGGING_LOOP.format(
         rate=recipe("Rates"), before="\n".join(before), each="\n".join(each), batches=batches
     )
@@ -95,7 +102,7 @@ def run_loggers(
         "--inject=kill:rank=1,step=25",
         script=write_program(directory, imports, body, "fully_shard"),
         num_ranks=3,
-        env={"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "HOME": str(directory)},
+        env={**WANDB, "HOME": str(directory)},
     ).wait()
     assert run.code == 0 and run.generations == 3, run.text()
     assert "without protection" not in run.stderr, run.text()
