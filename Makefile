@@ -89,10 +89,10 @@ test-security: $(VENV)/.dev ## test the claims of docs/operate/security.md
 
 # Of the tests with frameworks, this runs one for each of them.
 test-gpu: gpu-venv ## test on GPUs, or on emulated ones, and write build/gpu-report.txt
-	$(GPU_PYTEST) -m 'not slow' -k 'not frameworks or fp16'
+	$(GPU_PYTEST) -m 'not slow and (gpu or not frameworks)'
 
 test-gpu-sample: gpu-venv ## also run the slow GPU tests, and a sample of the slow tests for any device
-	$(GPU_PYTEST) -m 'not nightly and (not slow or gpu or gpu_sample)'
+	$(GPU_PYTEST) -m 'not nightly and (gpu_sample or gpu and not slow or not frameworks and (gpu or not slow))'
 
 test-gpu-all: gpu-venv ## run all tests that can run on GPUs
 	$(GPU_PYTEST)

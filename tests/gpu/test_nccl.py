@@ -38,6 +38,7 @@ from resilient.ipc import wire
 from resilient.devices import groups
 from resilient.devices import nccl
 from resilient.worker.agent_client import AgentClient
+from tests.support.waiting import ENDLESS_S
 
 OUT = Path(os.environ["OUT"])
 link = AgentClient.from_environment()
@@ -61,7 +62,7 @@ while True:
         dist.all_reduce(ones)
         (OUT / f"blocked-{generation}").touch()
         torch.accelerator.synchronize()
-    assert link.wait_abort(generation, threading.TIMEOUT_MAX)
+    assert link.wait_abort(generation, ENDLESS_S)
     link.send(ev.WorkerInterrupted(wire.SELF, generation, 0, ()))
     del ones
     groups.leave()
@@ -158,6 +159,7 @@ def test_messages_arrive_after_an_abort_has_interrupted_a_batch_of_them(python: 
         """
         import torch.distributed as dist
         from resilient.devices import groups, nccl
+        from tests.support.waiting import ENDLESS_S
         device = groups.pick_device(0)
 
         def send_to_itself():
@@ -171,7 +173,7 @@ def test_messages_arrive_after_an_abort_has_interrupted_a_batch_of_them(python: 
             groups.join_alone(device)
             assert send_to_itself() == [1, 1, 1]
             nccl.aborts.begin()
-            assert nccl.aborts.wait(1e6)  # the test has a limit
+            assert nccl.aborts.wait(ENDLESS_S)
             with pytest.raises(RuntimeError, match="aborted"):
                 send_to_itself()
             groups.leave()

@@ -4,27 +4,21 @@
 SITE := $(shell $(PYTHON) -c "import sysconfig; print(sysconfig.get_path('platlib'))")
 OUT  := $(SITE)/gpu_emulator
 INCLUDES := $(addprefix -isystem $(SITE)/,torch/include nvidia/cu13/include nvidia/nccl/include)
-LINK := $(CXX) -std=c++20 -O1 -shared -fPIC -pthread $(INCLUDES)
 # A file gets its name only when it is whole. Otherwise make would keep what a killed build has left.
-PUBLISH = mv $@.part $@
+link = $(CXX) -std=c++20 -O1 -shared -fPIC -pthread $(INCLUDES) -o $@.part $(1) && mv $@.part $@
 
 $(SITE)/gpu_emulator.pth: __init__.py $(OUT)/kernels.so $(OUT)/runtime.so $(OUT)/nvml.so
-	@cp __init__.py $(OUT)
-	@echo 'import gpu_emulator; gpu_emulator.activate()' >$@.part
-	@$(PUBLISH)
+	@cp __init__.py $(OUT) && echo 'import gpu_emulator; gpu_emulator.activate()' >$@.part && mv $@.part $@
 
 # torch opens the driver and NVML by name. It finds a library with this name that is already loaded.
 $(OUT)/runtime.so: runtime.cpp nccl.cpp emulator.h | $(OUT)
-	@$(LINK) -o $@.part runtime.cpp nccl.cpp -Wl,-soname,libcuda.so.1
-	@$(PUBLISH)
+	@$(call link,runtime.cpp nccl.cpp -Xlinker -soname=libcuda.so.1)
 
 $(OUT)/nvml.so: $(OUT)/runtime.so
-	@$(LINK) -o $@.part -Wl,-soname,libnvidia-ml.so.1,--no-as-needed $<
-	@$(PUBLISH)
+	@$(call link,-Xlinker -soname=libnvidia-ml.so.1 -Xlinker --no-as-needed $<)
 
 $(OUT)/kernels.so: kernels.cpp emulator.h $(SITE)/torch/version.py | $(OUT)
-	@$(LINK) -o $@.part $< -L$(SITE)/torch/lib -ltorch_cpu -lc10 -lc10_cuda
-	@$(PUBLISH)
+	@$(call link,$< -L$(SITE)/torch/lib -ltorch_cpu -lc10 -lc10_cuda)
 
 $(OUT):
 	@command -v $(CXX) >/dev/null || { echo 'the emulator needs g++: apt-get install g++'; exit 1; }

@@ -71,6 +71,15 @@ def without_state(stderr: str) -> str:
     return "".join(line for line in lines if not line.startswith("resilient-run: warn: host."))
 
 
+def event_of(record: dict[str, Any]) -> dict[str, Any]:
+    """Return the event of a record of the journal. The header has an event without a type.
+
+    Equal events of several ranks are merged into an `Alike` if they happen to arrive together.
+    """
+    event = record.get("event", {"type": None})
+    return event["event"] if event["type"] == "Alike" else event
+
+
 @dataclass
 class Run:
     """One run of resilient-run."""
@@ -106,7 +115,7 @@ class Run:
 
     def events(self, name: str) -> list[dict[str, Any]]:
         """Return the records of the journal with this type of event."""
-        return [record for record in self.journal[1:] if record["event"]["type"] == name]
+        return [record for record in self.journal[1:] if event_of(record)["type"] == name]
 
     def effects(self, name: str) -> list[dict[str, Any]]:
         every = [effect for record in self.journal[1:] for effect in record["effects"]]

@@ -15,7 +15,7 @@ import msgspec
 import torch
 
 from resilient.control.model import Plan
-from tests.jobs.launcher.harness import Launcher, wait_steps_to_the_end
+from tests.jobs.launcher.harness import Launcher, event_of, wait_steps_to_the_end
 from tests.jobs.launcher.harness import Run as Agent
 from tests.support.waiting import wait_until
 
@@ -53,7 +53,7 @@ class Run:
         return cls(max(codes), stdout, stderr, out, journal)
 
     def events(self, kind: str) -> list[dict]:
-        return [line["event"] for line in self.journal if line.get("event", {}).get("type") == kind]
+        return [event for event in map(event_of, self.journal) if event["type"] == kind]
 
     def effects(self, kind: str) -> list[dict]:
         return [e for line in self.journal for e in line.get("effects", ()) if e["type"] == kind]

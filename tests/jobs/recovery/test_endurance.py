@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from resilient_run.workers.rank_pages import NUM_KEPT
-from tests.jobs.launcher.harness import is_alive
+from tests.jobs.launcher.harness import event_of, is_alive
 from tests.jobs.recovery.harness import (
     Launch,
     assert_same_samples,
@@ -107,8 +107,7 @@ def wait_step(job: Launch, beyond: int = 0) -> None:
 
 def steps_reached(job: Launch) -> int:
     """Return the most steps that a rank had committed when it left a generation or died."""
-    events = (line.get("event", {}) for line in job.journal())
-    return max((event.get("event", event).get("step") or 0 for event in events), default=0)
+    return max((event_of(line).get("step") or 0 for line in job.journal()), default=0)
 
 
 def usage_at_rest(job: Launch) -> Usage:

@@ -111,9 +111,7 @@ def wait_all_reach(job: Launch, step: int) -> None:
 
 def num_steps_of(run: Run) -> int:
     """Return the steps of the job, without those in a checkpoint of the framework."""
-    events = (line.get("event", {}) for line in run.journal)
-    inner = (event.get("event", event) for event in events)  # equal events may come as one `Alike`
-    return max(event["step"] for event in inner if event.get("type") == "WorkerFinished")
+    return max(event["step"] for event in run.events("WorkerFinished"))
 
 
 def assert_resumed(run: Run, step: int) -> None:

@@ -32,7 +32,7 @@ def test_the_program_of_the_page_loses_a_rank(launch, page):
     assert results(run.stdout) == results(unbroken.stdout)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_the_reward_of_the_pretrained_model_rises(launch, emulated_gpus):
     """This downloads two models. On a GPU, transformers would download compiled kernels, too."""
