@@ -16,7 +16,6 @@ T = TypeVar("T")
 WAIT_S = 30.0
 POLL_S = 0.01
 LONGEST_POLL_S = 0.05
-LAST_STEP_PAUSE_S = 15.0
 ENDLESS = 1_000_000
 """A step count so large that the job runs until the test stops it. See `is_last_step`."""
 ENDLESS_S = 3600
@@ -106,16 +105,6 @@ def wait_at_gate(is_open: Callable[[], object]) -> None:
     started_s = time.monotonic()
     while not is_open():
         time.sleep(_pause_s(started_s))
-
-
-def pause(out: Path, seconds: float, steps_left: int) -> None:
-    """Make a step longer, until the test creates the file `hurry` in `out`.
-
-    The last steps are the longest, which gives a test on a slow machine more time.
-    """
-    until_s = time.monotonic() + max(seconds, LAST_STEP_PAUSE_S / (1 + steps_left))
-    while time.monotonic() < until_s and not (out / "hurry").exists():
-        time.sleep(min(seconds, 0.1))
 
 
 def is_last_step(out: Path, step: int) -> bool:
