@@ -60,13 +60,14 @@ test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, sev
 	+@$(EACH) lint test-cpu test-frameworks test-gpu-sample
 
 test-nightly: export RESILIENT_SEED ?= $(shell date -u +%Y%m%d)
-test-nightly: ## run every test with new seeds: also the long runs, the schedulers, and all cases on GPUs
+test-nightly: ## do the same with new seeds, and add the long runs, the schedulers, and all cases on GPUs
 	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-gpu-all test-slurm test-kubernetes test-ray
 
 test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
 	+$(BIN)/python -m tests.support.busy 8 $(EACH) test
 
 test-cpu: $(VENV)/.dev ## run the quick and the slow tests on CPUs, with those on several hosts (root)
+	@test $$(id -u) = 0 || { echo 'Run this as root: the tests on several hosts would all be skipped.'; exit 1; }
 	$(PYTEST) $(PARALLEL) -m '$(BY_DAY) not scheduler and not frameworks' tests multinode_tests
 
 test-frameworks: $(VENV)-frameworks/.frameworks ## test Hugging Face Trainer, Accelerate and Lightning
@@ -91,7 +92,7 @@ test-security: $(VENV)/.dev ## test the claims of docs/operate/security.md
 test-gpu: gpu-venv ## test on GPUs, or on emulated ones, and write build/gpu-report.txt
 	$(GPU_PYTEST) -m 'not slow and (gpu or not frameworks)'
 
-test-gpu-sample: gpu-venv ## also run the slow GPU tests, and a sample of the slow tests for any device
+test-gpu-sample: gpu-venv ## also run a sample of the slow tests and of the frameworks on GPUs
 	$(GPU_PYTEST) -m 'not nightly and (gpu_sample or gpu and not slow or not frameworks and (gpu or not slow))'
 
 test-gpu-all: gpu-venv ## run all tests that can run on GPUs

@@ -168,7 +168,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("num_rounds", [slow(3), nightly(25)])
+@pytest.mark.parametrize("num_rounds", [slow(3, timeout_s=300), nightly(25)])
 def test_random_faults(make_job, net, etcd3, nemesis, unbroken, num_rounds):
     draw = random.Random(SEED)
     hosts = [net.add(name) for name in NAMES]

@@ -41,7 +41,7 @@ def test_all_of_etcd_is_started_again(make_job, etcd3, alpha, beta, unbroken):
     assert history.generations == [0]
 
 
-@pytest.mark.parametrize("away_s", [11, nightly(60)])
+@pytest.mark.parametrize("away_s", [11, nightly(60, timeout_s=240)])
 def test_training_goes_on_while_etcd_is_away(make_job, etcd, alpha, beta, unbroken, away_s):
     """For longer than the leases, which have 10 s."""
     job = make_job(etcd, arguments=RUN)

@@ -61,6 +61,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - name: Make room for the environments
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - name: Install a second release of etcd
+        run: sudo apt-get -q update && sudo apt-get -q install -y --no-install-recommends etcd-server
       # The seed is the date. The header of each run of pytest says how to repeat it.
       - run: sudo --preserve-env=PIP_NO_CACHE_DIR,PIP_EXTRA_INDEX_URL env "PATH=$PATH" make test-nightly
       - name: Keep the outcome and the time of each test

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 import torch
 
+from tests.support import commands
 from tests.support.warm import ROOT
 
 pytestmark = pytest.mark.slow
@@ -44,7 +44,7 @@ def report_of(tmp_path: Path, *arguments: str) -> str:
     (tmp_path / "test_it.py").write_text(TESTS)
     command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "--gpu-report=out/report"]
     path = os.pathsep.join([str(ROOT), str(ROOT / "launcher")])
-    subprocess.run([*command, *arguments], cwd=tmp_path, env={**os.environ, "PYTHONPATH": path})
+    commands.run([*command, *arguments], cwd=tmp_path, env={**os.environ, "PYTHONPATH": path})
     return (tmp_path / "out/report").read_text()
 
 

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,7 @@ SPINS = "import time\nwhile time.process_time() < {}: pass"
 
 @pytest.mark.parametrize(
     ("ran_s", "waited_s", "counted_s"),
-    [(0, 0, 10), (20, 0, 10), (2, 8, 2), (4, 36, 2), (0, 10, 0), (80, 0, 10)],
+    [(0, 0, 10), (20, 0, 10), (2, 8, 2), (4, 36, 2), (0, 10, 0.1), (80, 0, 10)],
     ids=["stands still", "spins", "one waits", "four wait", "never runs", "many cores"],
 )
 def test_how_much_of_ten_seconds_counts(ran_s: float, waited_s: float, counted_s: float) -> None:
@@ -33,6 +34,15 @@ def test_how_much_of_ten_seconds_counts(ran_s: float, waited_s: float, counted_s
 def test_a_command_that_stands_still_or_spins_uses_up_its_limit(code: str) -> None:
     with pytest.raises(AssertionError, match=r"did not end within 0\.5 s"):
         commands.run([sys.executable, "-S", "-c", code], timeout_s=0.5)
+
+
+def test_the_clock_stands_still_while_it_is_stopped() -> None:
+    with clock.stopped():
+        before_s = clock.now_s()
+        time.sleep(clock.SAMPLE_S)
+        assert clock.now_s() == before_s  # the limit of a test reads the clock at such a moment
+    time.sleep(clock.SAMPLE_S)
+    assert clock.now_s() > before_s
 
 
 STARVED = f"""

@@ -27,7 +27,8 @@ SEEDS_A_TEST = {1: 250, 2: 200, 3: 150, 4: 80, 5: 60, 8: 30, 12: 20}
 ten of one node, so each case takes about as long as any other."""
 
 NUM_NIGHTLY_CASES = dict.fromkeys(SEEDS_A_TEST, 4) | {8: 12}
-FIRST_NEW_SEED = (SEED + 1) * 100_000
+FIRST_NEW_SEED = SEED * 100_000 + 50_000
+"""The other nightly job of the workflow begins at SEED * 100,000."""
 
 
 def describe(result: Result, num_nodes: int) -> str:
@@ -61,7 +62,7 @@ def new_seeds() -> Iterator[Any]:
     first = FIRST_NEW_SEED
     for num_nodes, num_seeds in SEEDS_A_TEST.items():
         for _ in range(NUM_NIGHTLY_CASES[num_nodes]):
-            yield nightly(num_nodes, range(first, first + num_seeds))
+            yield nightly(num_nodes, range(first, first + num_seeds), timeout_s=600)
             first += num_seeds
 
 
@@ -72,7 +73,10 @@ def new_seeds() -> Iterator[Any]:
         *((num_nodes, range(12)) for num_nodes in (1, 2, 3)),
         *(slow(num_nodes, range(12, 40)) for num_nodes in (1, 2, 3)),
         *(slow(8, range(first, first + 25)) for first in (25, 50)),
-        *(slow(num_nodes, range(10_000, 10_000 + num)) for num_nodes, num in SEEDS_A_TEST.items()),
+        *(
+            slow(num_nodes, range(10_000, 10_000 + num), timeout_s=600)
+            for num_nodes, num in SEEDS_A_TEST.items()
+        ),
         *new_seeds(),
     ],
     ids=str,

@@ -12,12 +12,14 @@ MIN_CHECKERS = 16
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_mistake_is_found(name: str) -> None:
     assert find(name) is not None, f"{MAX_SEEDS} seeds did not notice: {MUTANTS[name].mistake}"
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_many_promises_find_something() -> None:
     found = [one for one in map(find, MUTANTS) if one is not None]
     assert len(found) >= MIN_MUTATIONS

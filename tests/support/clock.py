@@ -16,6 +16,8 @@ from typing import NamedTuple
 
 NUM_CORES = 2
 """The cores of the idle machine for which the limits were chosen."""
+MAX_SLOWDOWN = 100
+"""The clock never runs slower than this, so that even a test that never gets a processor ends."""
 SAMPLE_S = 0.5
 """The clock advances in steps of this length. Whoever waits must read it about this often, because
 Linux forgets how long a thread has waited when the thread ends."""
@@ -34,6 +36,7 @@ class _Sample(NamedTuple):
 
 _followed: dict[int, bool] = {}
 _last = _Sample(time.monotonic(), 0.0, {})
+_is_stopped = False
 
 
 def follow(pid: int, *, with_descendants: bool = True) -> None:
@@ -53,25 +56,27 @@ def now_s() -> float:
             before = last.usages.get(name, _Usage())
             ran_s += max(0.0, usage.ran_s - before.ran_s)
             waited_s += max(0.0, usage.waited_s - before.waited_s)
-        _last = _Sample(wall_s, last.clock_s + counted_s(passed_s, ran_s, waited_s), usages)
+        step_s = 0.0 if _is_stopped else counted_s(passed_s, ran_s, waited_s)
+        _last = _Sample(wall_s, last.clock_s + step_s, usages)
     return _last.clock_s
 
 
 def counted_s(passed_s: float, ran_s: float, waited_s: float) -> float:
     """Return how much of an interval counts, given the sums over all threads of the test."""
-    return min(passed_s, max(passed_s - waited_s, ran_s / NUM_CORES))
+    return min(passed_s, max(passed_s - waited_s, ran_s / NUM_CORES, passed_s / MAX_SLOWDOWN))
 
 
 @contextlib.contextmanager
 def stopped() -> Iterator[None]:
     """Stop the clock while the test waits for another test, which has limits of its own."""
-    global _last
-    clock_s = now_s()
+    global _is_stopped
+    now_s()
+    _is_stopped = True
     try:
         yield
     finally:
         now_s()
-        _last = _last._replace(clock_s=clock_s)
+        _is_stopped = False
 
 
 class Deadline:
@@ -90,7 +95,7 @@ def _read_usages() -> dict[str, _Usage]:
     """Return the usage of each thread of this process, its descendants and the followed ones."""
     # The host of a virtual machine can take a processor away, which no thread counts as waiting.
     stolen_s = int(_read("/proc/stat").split(maxsplit=9)[8]) / os.sysconf("SC_CLK_TCK")
-    usages = {"stolen": _Usage(waited_s=stolen_s)}
+    usages = {"stolen": _Usage(waited_s=stolen_s / (os.cpu_count() or 1))}
     pending = [(os.getpid(), True), *_followed.items()]
     while pending:
         pid, with_descendants = pending.pop()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import subprocess
+import tempfile
 from collections.abc import Sequence
 from typing import Any
 
@@ -25,19 +26,20 @@ def run(
     """Do the same as `subprocess.run`. Without `timeout_s`, only the limit of the test holds."""
     if capture_output:
         keywords |= {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    if input is not None:
-        keywords["stdin"] = subprocess.PIPE
-    with subprocess.Popen(list(map(str, command)), **keywords) as process:
-        outputs = communicate(process, timeout_s, input)
+    with tempfile.TemporaryFile() as file:
+        if input is not None:  # `Popen.communicate` stops writing to a pipe at its first timeout
+            file.write(input.encode() if isinstance(input, str) else input)
+            file.seek(0)
+            keywords["stdin"] = file
+        with subprocess.Popen(list(map(str, command)), **keywords) as process:
+            outputs = communicate(process, timeout_s)
     result = subprocess.CompletedProcess(process.args, process.returncode, *outputs)
     if check:
         result.check_returncode()
     return result
 
 
-def communicate(
-    process: subprocess.Popen[Any], timeout_s: float = math.inf, input: str | bytes | None = None
-) -> tuple[Any, Any]:
+def communicate(process: subprocess.Popen[Any], timeout_s: float = math.inf) -> tuple[Any, Any]:
     """Wait for the end of a process, and return its stdout and its stderr.
 
     Raises:
@@ -47,9 +49,8 @@ def communicate(
     try:
         while True:
             try:
-                return process.communicate(input, timeout=SAMPLE_S)
+                return process.communicate(timeout=SAMPLE_S)
             except subprocess.TimeoutExpired as seen:
-                input = None  # the process object keeps it
                 if deadline.has_passed():
                     raise AssertionError(
                         f"{process.args!r} did not end within {timeout_s:g} s; "

@@ -17,14 +17,18 @@ NUM_KILLS = int(os.environ.get("RESILIENT_TEST_KILLS", "20"))
 """The number of times that a checkpoint test kills a process at a random moment."""
 
 
-def slow(*values: Any) -> Any:
+def _limit(timeout_s: float | None) -> list[pytest.MarkDecorator]:
+    return [pytest.mark.timeout(timeout_s)] if timeout_s else []
+
+
+def slow(*values: Any, timeout_s: float | None = None) -> Any:
     """Return a case of a parametrized test that only `make test-all` runs."""
-    return pytest.param(*values, marks=pytest.mark.slow)
+    return pytest.param(*values, marks=[pytest.mark.slow, *_limit(timeout_s)])
 
 
-def nightly(*values: Any) -> Any:
+def nightly(*values: Any, timeout_s: float | None = None) -> Any:
     """Return a case of a parametrized test that only `make test-nightly` runs."""
-    return pytest.param(*values, marks=pytest.mark.nightly)
+    return pytest.param(*values, marks=[pytest.mark.nightly, *_limit(timeout_s)])
 
 
 def gpu_sample(*values: Any) -> Any:

@@ -32,7 +32,7 @@ from tests.support.warm import WarmServer, start_server
 MARK = "RESILIENT_TEST_SESSION"
 LEFTOVER_WAIT_S = 10.0
 SLOW_TIMEOUT_S = 1800
-"""The limit of a slow test. pyproject.toml has that of the others."""
+"""The limit of a slow test. pyproject.toml has that of the others, and of frameworks on CPUs."""
 COST = "processor_s"
 """The property of a test in the JUnit file that has its processor time."""
 
@@ -61,7 +61,10 @@ def pytest_report_header() -> str:
     return "seed: fixed" if IS_FIXED else f"seed: RESILIENT_SEED={SEED}"
 
 
+@pytest.hookimpl(tryfirst=True)  # the plugin of Hypothesis reads its seed in the same hook
 def pytest_configure(config: pytest.Config) -> None:
+    if not IS_FIXED:
+        config.option.hypothesis_seed = str(SEED)
     if config.getoption("device", "cpu") == "cpu":  # multinode_tests has no such option
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
@@ -97,7 +100,9 @@ def references() -> References:
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.get_closest_marker("nightly"):
         item.add_marker("slow")
-    if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+    markers = {marker.name for marker in item.iter_markers()}
+    is_framework_on_cpu = "frameworks" in markers and item.config.getoption("device", "") != "cuda"
+    if "slow" in markers and "timeout" not in markers and not is_framework_on_cpu:
         item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
 
 

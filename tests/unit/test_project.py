@@ -17,6 +17,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import commands
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -36,9 +38,9 @@ def test_the_torch_of_the_matrix_reaches_the_tests() -> None:
     """Otherwise each row of the matrix would pass with the torch of constraints.txt."""
     environment = {"PATH": os.environ["PATH"], "TORCH": "9.9.9"}
     command = ["make", "--dry-run", "test"]
-    commands = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
-    assert "torch==9.9.9/' constraints.txt >.venv-torch-9.9.9/constraints.txt" in commands
-    assert ".venv-torch-9.9.9/bin/python -m pytest" in commands
+    recipes = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
+    assert "torch==9.9.9/' constraints.txt >.venv-torch-9.9.9/constraints.txt" in recipes
+    assert ".venv-torch-9.9.9/bin/python -m pytest" in recipes
 
 
 # Each stand-in calls `reach` when it has done half of its work. If STOP names this point, it kills
@@ -101,7 +103,7 @@ def clone(tmp_path: Path) -> Path:
 
 def make(clone: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
     path = f"{clone / 'bin'}:{os.environ['PATH']}"
-    return subprocess.run(
+    return commands.run(
         ["make", *arguments],
         cwd=clone,
         env={"PATH": path, "REAL_PYTHON": sys.executable, "PRETEND": "pass", **variables},

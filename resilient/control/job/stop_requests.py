@@ -12,7 +12,7 @@ in three steps:
 3. It is *released* when no rank needs its state any more.
 
 If the whole job stops before the third step, the node stays, and writes its part of the last step.
-If the other nodes lose the state while the node is still there, it gets ranks for one more
+If no other copy and no checkpoint is left while the node is still there, it gets ranks for one more
 generation, and then begins again with the first step (`KeepNodes` in recovery.py).
 """
 

@@ -1,6 +1,5 @@
 """Options for etcd: what is wrong is said in one line, before anything connects."""
 
-import subprocess
 import sys
 
 import pytest
@@ -12,6 +11,7 @@ from resilient.rendezvous.etcd.options import (
     connect,
     etcd_options,
 )
+from tests.support import commands
 
 
 @pytest.mark.parametrize(
@@ -134,5 +134,5 @@ def test_without_grpc_there_is_a_hint_and_options_can_be_read():
         except ConfigError as error:
             print(error)
     """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    done = commands.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert "pip install grpcio protobuf" in done.stdout, done

@@ -214,7 +214,8 @@ def test_the_traceback_of_an_error_that_the_job_survives(launch: Launcher) -> No
 def test_the_flight_recorder_shows_a_wait_that_no_stack_shows(launch: Launcher) -> None:
     """Both ranks are at the same line of the script, and neither has a frame of torch."""
     line = (
-        "time.sleep(99 * ((job.step, job.rank, job.generation) == (3, 1, 0))); "
+        "(job.step, job.rank) == (3, 1) and not os.path.exists('hung') "
+        "and (os.mkdir('hung'), time.sleep(3600)); "
         "torch.distributed.all_reduce(torch.ones(1), async_op=True).get_future().wait()"
     )
     text = MANAGED.replace("if job.step == 3 and job.rank == 1: STEP", line)

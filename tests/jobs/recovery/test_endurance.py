@@ -140,7 +140,7 @@ def kill_at_random(job: Launch, draw: random.Random, num_kills: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_kills", [10, nightly(100)])
+@pytest.mark.parametrize("num_kills", [10, nightly(100, timeout_s=600)])
 def test_random_kills(launch, unbroken, num_kills):
     job = launch("--spares=2", arguments=("--steps", "0"))
     job.wait_until(lambda: (job.out / "logs").exists() and job.journal(), "a journal")

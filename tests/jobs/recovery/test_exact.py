@@ -86,7 +86,8 @@ def test_without_exact_the_batches_are_the_same_and_the_sums_in_another_order(
 
 
 @pytest.mark.parametrize(
-    ("num_faults", "net"), [gpu_sample(8, "transformer"), nightly(100, "convolutional")]
+    ("num_faults", "net"),
+    [gpu_sample(8, "transformer"), nightly(100, "convolutional", timeout_s=1200)],
 )
 def test_random_faults(launcher, etcd, unbroken, tmp_path, num_faults, net):
     """Ranks are killed, frozen and told to raise; nodes are lost, down to one, and come back."""
