@@ -63,7 +63,8 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
     ],
 )
 def test_honest_differences_are_accepted(check, habits, results, has_all_runs):
-    code, rows, text = check(SHORT, SCRIPT, *habits.split(), only=None if has_all_runs else results)
+    only = None if has_all_runs else (*results, "rank 0")
+    code, rows, text = check(SHORT, SCRIPT, *habits.split(), only=only)
     assert code == 0, text
     assert all(rows[run].startswith(result) for run, result in results.items()), text
 
