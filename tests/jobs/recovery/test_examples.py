@@ -77,9 +77,10 @@ def test_the_demo(tmp_path: Path) -> None:
     assert not list((tmp_path / "empty").iterdir())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.gpu
 def test_the_demo_of_a_mesh(tmp_path: Path) -> None:
+    """A long run: it takes ten processor minutes on emulated GPUs."""
     if torch.cuda.device_count() < 8:
         pytest.skip("needs 8 GPUs")
     command = f"{sys.executable} {ROOT}/examples/mesh_demo.py --steps 160"
