@@ -95,12 +95,13 @@ def same_losses(history: History, unbroken: History, *, exact: bool) -> None:
 def same_state(
     out: Path, unbroken: Path, world_size: int, *, exact: bool, tolerance: float = TOLERANCE
 ) -> None:
-    """Final parameters, buffers, optimizer state, of each of these ranks.
+    """Final parameters, buffers, optimizer state, of these ranks and of any other that has them.
 
     tolerance: absolute and relative, unless exact.
     """
     assert world_size > 0
-    for path in (out / f"final-{rank}.pt" for rank in range(world_size)):
+    required = {out / f"final-{rank}.pt" for rank in range(world_size)}
+    for path in sorted({*required, *out.glob("final-*.pt")}):
         assert path.exists(), f"{path.name} is missing"
         # Each rank has buffers of its own. Only jobs without buffers run on other numbers of ranks.
         same_rank = path.name if (unbroken / path.name).exists() else "final-0.pt"

@@ -160,14 +160,17 @@ def test_no_losses_at_all():
         checkers.same_losses(History(()), History(()), exact=True)
 
 
-@pytest.mark.parametrize(("weights", "text"), [([1.0], "is missing"), ([1.0, 2.0], "differs")])
-def test_the_final_state_of_the_second_rank(tmp_path, weights, text):
+@pytest.mark.parametrize(
+    ("weights", "world_size", "text"),
+    [([1.0], 2, "is missing"), ([1.0, 2.0], 2, "differs"), ([1.0, 2.0], 1, "differs")],
+)
+def test_the_final_state_of_the_second_rank(tmp_path, weights, world_size, text):
     for name, of_ranks in {"out": weights, "unbroken": [1.0, 1.0]}.items():
         (tmp_path / name).mkdir()
         for rank, weight in enumerate(of_ranks):
             torch.save({"weight": torch.tensor(weight)}, tmp_path / name / f"final-{rank}.pt")
     with pytest.raises(AssertionError, match=f"final-1.pt.* {text}"):
-        checkers.same_state(tmp_path / "out", tmp_path / "unbroken", 2, exact=True)
+        checkers.same_state(tmp_path / "out", tmp_path / "unbroken", world_size, exact=True)
 
 
 def test_a_line_that_was_not_written_whole():

@@ -120,7 +120,7 @@ class RunOfTwo(Run):
 def test_the_comparison_of_states_needs_each_rank(tmp_path: Path) -> None:
     expected = RunOfTwo(tmp_path / "expected", 1.0, 2.0)
     assert_same_state(RunOfTwo(tmp_path / "same", 1.0, 2.0), expected)
-    for weights in [(), (1.0,), (1.0, 1.0)]:
+    for weights in [(), (1.0,), (1.0, 1.0), (1.0, 2.0, 3.0)]:
         with pytest.raises(AssertionError, match=r"has no state|weight differs"):
             assert_same_state(RunOfTwo(tmp_path / str(weights), *weights), expected)
 

@@ -210,11 +210,13 @@ def flatten(state: object, name: str = "") -> dict[str, object]:
 def assert_same_state(run: Run, unbroken: Run, *, tolerance: float | None = None) -> None:
     """Check that both runs end with the same parameters, buffers and optimizer state.
 
-    Each rank of the last generation must have written its state. Without a tolerance, the tensors
-    must be bitwise equal.
+    Each rank of the last generation must have written its state. A state that a rank of an earlier
+    generation has written is compared as well. Without a tolerance, the tensors must be bitwise
+    equal.
     """
     assert run.out != unbroken.out
-    for rank in range(run.world_size):
+    written = {int(path.stem.split("-")[1]) for path in run.out.glob("final-*.pt")}
+    for rank in sorted({*range(run.world_size), *written}):
         assert (run.out / f"final-{rank}.pt").exists(), f"rank {rank} has no state\n{run.text()}"
         same_rank = rank if rank < unbroken.world_size else 0
         got = flatten(final_state(run.out, rank))
