@@ -149,6 +149,8 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
             draft.do(action)
         case Wait(kind, text):
             is_new = not draft.state.waits_for(kind)
+            if draft.state.waits_for(*FOR_CUT_OFF) and kind not in FOR_CUT_OFF:
+                draft.set_recovery(scan_needed=True)  # no worker may be ready to look now
             draft.set(wait=action)
             if is_new and kind is WaitKind.NODES:
                 staff(draft)
