@@ -96,7 +96,7 @@ test-gpu-sample: gpu-venv ## also run a sample of the slow tests and of the fram
 	$(GPU_PYTEST) -m 'not nightly and (gpu_sample or gpu and not slow or not frameworks and (gpu or not slow))'
 
 test-gpu-all: gpu-venv ## run all tests that can run on GPUs
-	$(GPU_PYTEST)
+	$(GPU_PYTEST) --timeout 1800
 
 gpu-venv: $(GPU_VENV)/.gpu
 	$(if $(HAS_GPU),,@$(MAKE) --silent -j 2 -C tests/gpu/emulator PYTHON=$(abspath $(<D))/bin/python)

@@ -19,6 +19,7 @@ from typing import Any
 from multinode_tests.hosts import Host, Network
 from multinode_tests.processes import Command
 from tests.components.rendezvous.etcd_server import any_binary
+from tests.support.calls import wait_result
 from tests.support.waiting import wait_until
 
 CLIENT_PORT, PEER_PORT = 2379, 2380
@@ -166,23 +167,21 @@ class Etcd:
         return len(self.ask("lease/leases", {}).get("leases", []))
 
     def ask(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
-        """Of the first member that answers. Only the limit of the test ends the wait for it."""
+        """Of the first member that answers."""
         for host in self._running():
-            if answer := self._post(host, path, body, timeout_s=None):
+            if answer := self._post(host, path, body):
                 return answer
         raise AssertionError(f"no member of etcd answers {path}")
 
     def _status(self, host: Host) -> dict[str, Any]:
-        """Callers ask again, so an answer that is late does no harm."""
-        return self._post(host, "maintenance/status", {}, timeout_s=2)
+        return self._post(host, "maintenance/status", {})
 
-    def _post(
-        self, host: Host, path: str, body: dict[str, Any], timeout_s: float | None
-    ) -> dict[str, Any]:
+    def _post(self, host: Host, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """{}: no answer."""
 
         def post() -> dict[str, Any]:
-            connection = http.client.HTTPConnection(host.address, CLIENT_PORT, timeout=timeout_s)
+            # This timeout only ends the thread of a question that was given up.
+            connection = http.client.HTTPConnection(host.address, CLIENT_PORT, timeout=60)
             try:
                 connection.request("POST", f"/v3/{path}", json.dumps(body))
                 answer = connection.getresponse()
@@ -193,7 +192,10 @@ class Etcd:
             finally:
                 connection.close()
 
-        return self.network.within(post)
+        try:
+            return wait_result(self.network.within, post, timeout_s=2)
+        except AssertionError:
+            return {}
 
 
 def _base64(data: bytes) -> str:

@@ -90,7 +90,7 @@ def test_a_host_is_frozen_past_its_lease_and_thawed(
     make_job, etcd, alpha, beta, nemesis, unbroken, who
 ):
     """The others go on without it; it comes back as a new incarnation, and is let in again."""
-    job = make_job(etcd, nnodes="1:2", arguments=RUN, conf=SHORT_LEASE)
+    job = make_job(etcd, nnodes="1:2", arguments=RUN)
     start(job, alpha, beta)
     frozen = alpha if who == "leader" else beta
     nemesis.freeze(frozen)
@@ -99,7 +99,8 @@ def test_a_host_is_frozen_past_its_lease_and_thawed(
     nemesis.thaw(frozen)
     job.wait_world(2)
     job.wait_progress()
-    job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
+    history = job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
+    assert sizes(history) == [2, 1, 2]
 
 
 def test_below_the_minimum_the_job_waits(make_job, etcd, alpha, beta, nemesis, unbroken):
@@ -120,7 +121,7 @@ def test_below_the_minimum_the_job_waits(make_job, etcd, alpha, beta, nemesis, u
 
 
 def test_a_host_is_cut_off_and_healed(make_job, etcd, alpha, beta, nemesis, unbroken):
-    job = make_job(etcd, nnodes="1:2", arguments=RUN, conf=SHORT_LEASE)
+    job = make_job(etcd, nnodes="1:2", arguments=RUN)
     start(job, alpha, beta)
     nemesis.isolate(beta)
     job.wait_world(1)
@@ -128,7 +129,8 @@ def test_a_host_is_cut_off_and_healed(make_job, etcd, alpha, beta, nemesis, unbr
     nemesis.heal()
     job.wait_world(2)
     job.wait_progress()
-    job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
+    history = job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
+    assert sizes(history) == [2, 1, 2]
 
 
 @pytest.mark.slow
@@ -172,13 +174,13 @@ def test_cut_off_from_etcd_for_less_than_a_lease(make_job, etcd, alpha, beta, ne
 
 def test_cut_off_from_etcd_for_longer(make_job, etcd, alpha, beta, nemesis, unbroken):
     """Who leads cannot know that it lives: it is counted as lost, and comes back with its state."""
-    job = make_job(etcd, arguments=RUN, conf=SHORT_LEASE)
+    job = make_job(etcd, arguments=RUN)
     start(job, alpha, beta)
     nemesis.cut([beta], etcd.hosts)
     job.wait_until(lambda: not has_lease(etcd, "beta"), "its lease has ended")
     nemesis.heal()
     history = job.finished(unbroken(2, RUN), num_steps=STEPS, etcd=etcd)
-    assert len(history.ranks_of("beta")) > 1
+    assert sizes(history) == [2, 2] and len(history.ranks_of("beta")) == 2
 
 
 def test_cut_off_from_its_peers_only(make_job, etcd, alpha, beta, nemesis, unbroken):

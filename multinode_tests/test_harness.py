@@ -14,6 +14,7 @@ import pytest
 from multinode_tests import hosts
 from multinode_tests.nemesis import Nemesis
 from multinode_tests.processes import Command
+from tests.support.calls import wait_result
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT
 
@@ -144,7 +145,7 @@ with socket.create_server((target, 9), family=family) as s:
             assert num_bytes == 100_000
             return time.monotonic() - began_s
 
-        return net.within(fetch)
+        return wait_result(net.within, fetch, timeout_s=20)
 
     def reaches():
         try:

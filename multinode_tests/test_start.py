@@ -57,7 +57,10 @@ def test_two_jobs_in_one_etcd(make_job, etcd, alpha, beta, unbroken):
     """On the same hosts, too: they never meet."""
     jobs = [make_job(etcd, arguments=RUN) for _ in range(2)]
     for job in jobs:
-        start(job, alpha, beta)
+        for host in (alpha, beta):
+            job.start(host)
+    for job in jobs:
+        job.wait_world(2)
     for job in jobs:
         job.wait()
     for job in jobs:

@@ -49,7 +49,8 @@ def test_a_fault_while_the_communicator_is_created_costs_no_survivor(launch, unb
     options = (KILL, "--first-step-timeout=10") if how == "stop" else (KILL,)
     run = launch(*options, script=SABOTAGE, arguments=arguments).wait()
     assert run.code == 0 and (run.out / "creations-0").stat().st_size >= 3, run.text()
-    assert run.generations == 3 or how == "stop", run.text()  # the short timer may strike again
+    # On a busy machine, the short timer may also end a healthy generation.
+    assert run.generations in ((3, 4) if how == "stop" else (3,)), run.text()
     assert len({entry["pid"] for rank in (2, 3) for entry in entries_of(run, rank)}) == 2
     assert run.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 4
     assert_same_state(run, unbroken())

@@ -73,6 +73,7 @@ def new_seeds() -> Iterator[Any]:
         *((num_nodes, range(12)) for num_nodes in (1, 2, 3)),
         *(slow(num_nodes, range(12, 40)) for num_nodes in (1, 2, 3)),
         *(slow(8, range(first, first + 25)) for first in (25, 50)),
+        *(nightly(8, range(first, first + 25)) for first in range(75, 300, 25)),
         *(
             slow(num_nodes, range(10_000, 10_000 + num), timeout_s=600)
             for num_nodes, num in SEEDS_A_TEST.items()

@@ -16,6 +16,7 @@ from resilient.errors import ConfigError
 from resilient.health import custom_checks
 from resilient.health.checks import Check, Verdict
 from tests.support import commands
+from tests.support.calls import wait_result
 from tests.support.waiting import ENDLESS_S, wait_until
 
 FUNCTIONS = """
@@ -109,7 +110,7 @@ def test_what_hangs_is_killed_with_all_that_it_started(tmp_path: Path, monkeypat
     what = script(tmp_path, "sleep 777 & echo $! > new; mv new child; wait\n")
     count_time_from(tmp_path / "child", monkeypatch)
     runs = [custom_checks.start(each, timeout_s=1.0) for each in (what, "lab_checks:hangs")]
-    checks = [check for run in runs for check in run.result()]
+    checks = wait_result(lambda: [check for run in runs for check in run.result()], timeout_s=10)
     assert [check.verdict for check in checks] == [Verdict.UNKNOWN] * 2
     assert "has not answered in 1 s" in checks[0].reason
     wait_gone(tmp_path / "child")

@@ -15,6 +15,7 @@ from resilient.health import gpu
 from resilient.health.checks import Check, Verdict
 from resilient.health.gpu import ProbeStatus
 from tests.components.health.conftest import H100, PLAIN
+from tests.support.calls import wait_result
 from tests.support.waiting import ENDLESS_S, wait_until
 
 
@@ -115,7 +116,7 @@ def test_a_driver_that_hangs_holds_up_nobody_and_may_come_back(nvml, gpus, monke
     monkeypatch.setattr(gpu, "HANG_S", 0.3)
     nvml(H100, hang=True)
     for _ in range(2):
-        readings = gpus.read()  # its own timeout is endless
+        readings = wait_result(gpus.read, timeout_s=10)  # its own timeout is endless
         assert readings.state is ProbeStatus.STUCK and "has not answered in" in readings.problem
     (check,) = gpus.checks()
     assert (check.name, check.verdict) == ("gpu.answers", Verdict.EXCLUDE)

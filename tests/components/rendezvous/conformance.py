@@ -192,7 +192,8 @@ class Agents:
         return self
 
     def campaign(self, i: int, timeout_s: float = ENDLESS_S) -> asyncio.Task[int]:
-        return asyncio.ensure_future(self.of[i].campaign(self.leases[i], timeout_s=timeout_s))
+        campaign = self.of[i].campaign(self.leases[i], timeout_s=timeout_s)
+        return asyncio.ensure_future(wait_for(campaign, SOON_S))
 
 
 class Conformance:

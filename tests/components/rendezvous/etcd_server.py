@@ -175,17 +175,18 @@ class EtcdCluster:
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S) -> None:
         """Until every member that runs answers, and knows a leader."""
-        for member in self.members:
-            if member.process is None:
-                continue
-            log = member.directory.with_suffix(".log")
+        running = [member for member in self.members if member.process is not None]
+
+        def is_ready(member: Member) -> bool:
             with closing(EtcdAdmin([member.endpoint], tls=self.client_tls)) as client:
-                wait_until(
-                    partial(_knows_leader, client),
-                    f"{member.name} is ready",
-                    log.read_text,
-                    timeout_s,
-                )
+                return _knows_leader(client)
+
+        wait_until(
+            lambda: all(map(is_ready, running)),
+            "etcd is ready",
+            lambda: "".join(its.directory.with_suffix(".log").read_text() for its in running),
+            timeout_s,
+        )
 
     def signal(self, index: int, signum: int) -> None:
         """Returns after SIGSTOP only when no thread of the server runs any more."""

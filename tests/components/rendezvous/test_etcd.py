@@ -619,7 +619,7 @@ def test_a_lease_that_nobody_renews_ends(server: etcd_server.EtcdCluster) -> Non
         since_s = time.monotonic()
         lease = await Persistent(agent).register("n0", 1)  # its lease may end before it is used
         assert lease.ttl_s == grant.call_args.args[0] == 2
-        assert await take(stream, 2) == [
+        assert await wait_for(take(stream, 2), 6) == [
             rdzv.NodeArrived("n0", lease.incarnation, 1),
             rdzv.NodeGone("n0", lease.incarnation),
         ]
@@ -806,8 +806,9 @@ def test_who_lets_go_is_rid_of_everything(server: etcd_server.EtcdCluster) -> No
         reading = asyncio.ensure_future(take(stream, 1000))
         stuck = [asyncio.ensure_future(agent.report(lease, [(n, READY)])) for n in range(1, 50)]
         await asyncio.sleep(0)
-        await soon(agent.close())
-        ended = await soon(asyncio.gather(waiting, reading, *stuck, return_exceptions=True))
+        ending = asyncio.gather(agent.close(), waiting, reading, *stuck, return_exceptions=True)
+        closed, *ended = await wait_for(ending, 2)
+        assert closed is None
         for error in ended[:2]:
             assert isinstance(error, RendezvousTimeout), error
         assert all(error is None or isinstance(error, RendezvousTimeout) for error in ended)

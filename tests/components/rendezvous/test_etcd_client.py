@@ -24,6 +24,8 @@ from tests.components.rendezvous import etcd_server
 from tests.components.rendezvous.certificates import Authority
 from tests.components.rendezvous.etcd_admin import EtcdAdmin
 from tests.support import waiting
+from tests.support.calls import wait_result
+from tests.support.clock import Deadline
 from tests.support.forms import slow
 from tests.support.waiting import ENDLESS_S
 
@@ -254,7 +256,7 @@ def test_the_leader_of_three_is_lost(
 
         def put(number: int) -> int:
             with suppress(ec.OutcomeUnknown):
-                return client.put(key, b"%d" % number)
+                return wait_result(client.put, key, b"%d" % number, timeout_s=15)
             return 0
 
         start = wait_until(partial(put, -1), "a first write")
@@ -265,8 +267,10 @@ def test_the_leader_of_three_is_lost(
             cluster.kill(leader)
         else:
             cluster.signal(leader, signal.SIGSTOP)
+        deadline = Deadline(40)
         for number in range(30):
-            wait_until(partial(put, number), f"write {number}", timeout_s=40)
+            while not put(number):
+                assert not deadline.has_passed(), f"the outcome of write {number} stays unknown"
         last = b"29"
         wait_until(lambda: watching.values[-1:] == [last], "the last event")
         seen = [int(value) for value in watching.values if value is not None]

@@ -101,7 +101,7 @@ def test_etcd_is_restarted_and_nothing_is_lost(one: etcd_server.EtcdCluster) -> 
             with pytest.raises(
                 RendezvousTimeout, match=r"127\.0\.0\.1:.*(refused|no answer).*, tried for"
             ):
-                await wait_for(call())
+                await wait_for(call(), 3)
         cluster.start()
         await persist(lambda: agent.write(lease, term, published(0)))
         await persist(lambda: agent.report(lease, [(1, READY)]))
@@ -150,9 +150,9 @@ def test_etcd_stands_still_and_calls_end_in_time(
             await wait_until_async(
                 lambda: pool._threads and not pool._work_queue.qsize(), "the calls are on their way"
             )
-            await wait_for(leaving.close())
-            for error in await wait_for(asyncio.gather(*tasks, return_exceptions=True)):
-                assert isinstance(error, RendezvousTimeout)
+            ending = asyncio.gather(leaving.close(), *tasks, return_exceptions=True)
+            closed, *errors = await wait_for(ending, 2)
+            assert closed is None and all(isinstance(e, RendezvousTimeout) for e in errors), errors
         finally:
             cluster.signal(0, signal.SIGCONT)
         await persist(lambda: agent.write(lease, term, published(0)))

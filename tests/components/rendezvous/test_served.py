@@ -1283,6 +1283,7 @@ def test_a_slow_name_server_is_asked_once_at_a_time(monkeypatch: pytest.MonkeyPa
             monkeypatch.setattr(client_module, "CONNECT_S", ENDLESS_S)
             answers.set()
             await client.register("n0", 1)
+            assert asked == ["node0.cluster"], "the late answer was not used"
 
     run(test())
 

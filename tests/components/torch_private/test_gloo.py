@@ -21,6 +21,8 @@ from tests.components.worker.harness import Agent, Worker
 from tests.components.worker.ranks import run_ranks
 from tests.support.warm import WarmServer
 
+OUT_S = 3.0
+
 WORKER = """
 import os, signal, sys, time
 import torch, torch.distributed as dist
@@ -132,7 +134,7 @@ def test_blocked_threads_come_out_and_form_a_new_world(
             agent.wait_all(ev.WorkerStepped, 0, others)
         agent.wait(lambda: all(is_waiting(worker) for worker in others), "the others to block")
         agent.abort(0, *others)
-        agent.wait(lambda: all(w.of(ev.Persisted) for w in others), "the others to come out")
+        agent.wait(lambda: all(w.of(ev.Persisted) for w in others), "them to come out", OUT_S)
         for worker in others:
             _, answer = worker.messages[-1]
             assert answer.step == 0, "it came out before the abort: nothing was shown"

@@ -257,11 +257,11 @@ SAME = {
     "pp2-tp2": (COPIED, (2, 1, 2)),
 }
 AT_EACH_PLACE = (
-    "sever:forward:2:1", "kill:forward:1:3", "kill:after:1:5", "sever:after:2:7",
-    "sever:before:2:9", "kill:end:1:11", "kill:before:1:13", "sever:end:2:15",
+    "kill:forward:1:2", "kill:before:1:5", "kill:after:1:8", "kill:end:1:11",
+    "sever:forward:2:13", "sever:before:2:15", "sever:after:2:17", "sever:end:2:19",
 )  # fmt: skip
-"""No rank can be two steps ahead, so each fault has a generation of its own. The steps 5 and 11 are
-the last ones of their epochs."""
+"""No rank can be two steps ahead, so each fault has a generation of its own. Each kill comes in the
+last step of an epoch."""
 
 
 @pytest.mark.slow
@@ -271,7 +271,7 @@ def test_on_the_same_mesh_the_bits_are_those_of_an_unbroken_run(
 ) -> None:
     parallel, mesh = SAME[case]
     with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, parallel, TOY=" ".join(AT_EACH_PLACE), STEPS="18")
+        job = Job(agent, tmp_path, parallel, TOY=" ".join(AT_EACH_PLACE), STEPS="21")
         alive = job.launch(size_of(mesh))
         for _ in AT_EACH_PLACE:
             job.enter(mesh, alive)
@@ -279,7 +279,7 @@ def test_on_the_same_mesh_the_bits_are_those_of_an_unbroken_run(
             alive += job.launch(size_of(mesh) - len(alive))
         job.enter(mesh, alive)
         job.finish()
-    expected = whole_runs(parallel, mesh, STEPS="18")
+    expected = whole_runs(parallel, mesh, STEPS="21")
     compare(job.out, expected, exactly=True, num_untold=len(AT_EACH_PLACE))
 
 
@@ -299,9 +299,9 @@ def test_a_second_fault_while_the_state_is_on_its_way(
 ) -> None:
     """To a mesh of three, in which a rank is struck again; then to one of two."""
     parallel, mesh = SAME[case]
-    faults = f"kill:before:3:3 {kind}:{where}:{1 if case == 'fsdp' else 2}:FROM"
+    faults = f"kill:before:3:5 {kind}:{where}:{1 if case == 'fsdp' else 2}:FROM"
     with Agent(tmp_path, warm) as agent:
-        job = Job(agent, tmp_path, parallel, TOY=faults, STEPS="6")
+        job = Job(agent, tmp_path, parallel, TOY=faults, STEPS="9")
         alive = job.launch(4)
         job.enter(mesh, alive)
         alive = job.leave()
@@ -309,7 +309,7 @@ def test_a_second_fault_while_the_state_is_on_its_way(
         alive = job.leave()
         job.enter((1, 2, 1), alive[:2] if kind == "raise" and case == "tp2-dp2" else alive)
         job.finish()
-    compare(job.out, whole_runs(STEPS="6"), num_untold=2)
+    compare(job.out, whole_runs(STEPS="9"), num_untold=2)
 
 
 # ---------------------------------------------------------------- who averages, and how much

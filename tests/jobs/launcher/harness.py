@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.clock import SAMPLE_S
-from tests.support.waiting import wait_at_most, wait_until
+from tests.support.waiting import WAIT_S, wait_at_most, wait_until
 from tests.support.warm import WarmServer
 
 
@@ -141,14 +141,14 @@ class Run:
     def signal(self, signum: int) -> None:
         os.kill(self.pid, signum)
 
-    def wait(self, out: Path | None = None) -> int:
+    def wait(self, out: Path | None = None, timeout_s: float = WAIT_S) -> int:
         """Wait for the end, and return the exit code or the negative signal number.
 
         For `out`, see `wait_steps_to_the_end`.
         """
         if out is not None:
             wait_steps_to_the_end(self._ended, out, self._seen, self.warm)
-        wait_until(self._ended, "the run ends", self._seen, wakes=self.warm)
+        wait_until(self._ended, "the run ends", self._seen, timeout_s, self.warm)
         assert self.status is not None
         return self.status
 

@@ -15,6 +15,7 @@ import psutil
 import pytest
 
 from tests.jobs.launcher.harness import Launcher
+from tests.support import calls
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT
 
@@ -64,7 +65,7 @@ def test_prometheus_answers_every_query_of_the_dashboard(launch: Launcher, tmp_p
     def wait_result(query: str) -> Any:
         def ask() -> Any:
             url = f"http://{address}/api/v1/query?query={urllib.parse.quote(query)}"
-            with urllib.request.urlopen(url) as answer:
+            with calls.wait_result(urllib.request.urlopen, url, timeout_s=10) as answer:
                 return json.load(answer)["data"]["result"]
 
         return wait_until(ask, f"a result of {query}")

@@ -312,10 +312,14 @@ def test_a_stopped_rank_is_named_and_replaced(launch: Launcher) -> None:
     def is_replaced() -> bool:
         return any(line["rank"] == 1 and line["pid"] != pid for line in lines(run, "start"))
 
+    def stopped() -> list[object]:
+        return [worker for hung in run.events("WorkersHung") for worker in hung["event"]["stopped"]]
+
+    wait_until(stopped, "the stop is noticed", run._seen)
+    wait_until(lambda: run.events("WorkerExited"), "the rank is killed", run._seen, timeout_s=4)
     wait_until(is_replaced, "another process has rank 1", run._seen)
     (exited,) = run.events("WorkerExited")
-    stopped = [worker for hung in run.events("WorkersHung") for worker in hung["event"]["stopped"]]
-    assert stopped == [exited["event"]["worker"]]
+    assert stopped() == [exited["event"]["worker"]]
     (launch.base / "finish").touch()
     assert run.wait() == 0, run.stderr
     assert re.search(r"recovery \d: rank 1 is stopped \(SIGSTOP\), at step", run.stderr), run.stderr

@@ -15,6 +15,7 @@ import psutil
 import pytest
 
 from tests.support import commands
+from tests.support.calls import wait_result
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT
 
@@ -31,6 +32,7 @@ if os.fork() == 0:              # ends at once, and leaves a child behind
     os._exit(0)
 os.wait()
 orphan = f"/proc/{int(os.read(reading, 20))}"  # also there while the orphan is a zombie
+print("the orphan ends", flush=True)
 wait_at_gate(lambda: not os.path.exists(orphan))
 print("no zombies, below process", os.getppid(), flush=True)
 """
@@ -65,9 +67,12 @@ def as_process_1(script_text: str, directory: Path) -> Iterator[subprocess.Popen
 
 def test_process_1_leaves_no_zombies(tmp_path: Path) -> None:
     with as_process_1(SCRIPT, tmp_path) as process:
+        assert process.stdout is not None
+        lines = (line for line in process.stdout if "orphan" in line or "zombies" in line)
+        assert "the orphan ends" in wait_result(next, lines, "", timeout_s=60)
+        assert "no zombies, below process" in wait_result(next, lines, "", timeout_s=10)
         printed, _ = commands.communicate(process, 60)
     assert process.returncode == 0, printed
-    assert "no zombies, below process" in printed
 
 
 def test_process_1_obeys_sigterm_during_its_imports(tmp_path: Path) -> None:

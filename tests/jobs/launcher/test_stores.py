@@ -16,7 +16,8 @@ from resilient.health.threads import in_thread
 from resilient_run.agent.stores import Stores
 from resilient_run.network.addresses import listen
 from tests.components.rendezvous.etcd_server import free_port
-from tests.support.waiting import ENDLESS_S, wait_until
+from tests.support.calls import wait_result
+from tests.support.waiting import ENDLESS_S
 
 SOON_S = 10.0
 
@@ -45,9 +46,7 @@ def close() -> Iterator[list[Stores]]:
 
 def soon(call: Callable[..., Any], *arguments: object) -> Any:
     """Return the result of a call of torch, whose own timeout would run on the wall clock."""
-    future = in_thread(call, *arguments)
-    wait_until(future.done, f"the end of {call}", timeout_s=SOON_S)
-    return future.result()
+    return wait_result(call, *arguments, timeout_s=SOON_S)
 
 
 def client(host: str, port: int) -> dist.TCPStore:

@@ -305,7 +305,8 @@ def test_the_grace_time_holds_when_a_peer_fails(launch: Launcher) -> None:
     run = launch(*options, "script.py", "go", env=ENDLESS_GRACE)
     run.wait_line("up", 2)
     (launch.base / "go").touch()
-    assert run.wait() == 4
+    wait_until(lambda: run.events("WorkerExited"), "rank 0 fails", run._seen)
+    assert run.wait(timeout_s=4) == 4
     failed, killed = run.events("WorkerExited")
     assert killed["event"]["status"] == -9 and killed["now"] - failed["now"] >= 1.0
 
@@ -333,7 +334,7 @@ def test_asked_to_stop_twice(launch: Launcher, signum: signal.Signals) -> None:
     assert run.stdout.count("term") == 2
     # The same signal within half a second counts once, so the second may need a second attempt.
     wait_until(lambda: run.events("DrainRequested")[1:] or run.signal(signum), "forced")
-    assert run.wait() == 128 + signum
+    assert run.wait(timeout_s=10) == 128 + signum
 
 
 def test_user_signals_are_passed_on(launch: Launcher) -> None:

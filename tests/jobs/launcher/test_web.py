@@ -9,6 +9,7 @@ import re
 import signal
 import socket
 import sys
+import time
 import urllib.request
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +28,8 @@ from resilient_run.output.metrics import Metrics
 from resilient_run.rendezvous_options import RendezvousOptions
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.launcher.test_managed import FAKE, wait_spare, wait_started, wait_step
-from tests.support.waiting import ENDLESS_S, wait_until, wait_until_async
+from tests.support.calls import wait_result
+from tests.support.waiting import ENDLESS_S, wait_for, wait_until, wait_until_async
 from tests.support.warm import WarmServer
 
 ANY: Any = None
@@ -46,7 +48,7 @@ def test_the_page_and_the_metrics_agree_with_the_journal(
     assert f"metrics for Prometheus are at {address}/metrics\n" in run.stderr
 
     def ask(path: str) -> str:
-        with urllib.request.urlopen(address + path) as answer:
+        with wait_result(urllib.request.urlopen, address + path, timeout_s=10) as answer:
             text: str = answer.read().decode()
             return text
 
@@ -123,6 +125,15 @@ def test_mistakes_in_the_options_are_one_line(
     server = web.Web(options, str(tmp_path / "journal.jsonl"), dict, print)
     with pytest.raises(ConfigError, match="pip install prometheus-client"):
         asyncio.run(server.start())
+
+
+def test_the_end_waits_until_an_open_page_has_asked_again(tmp_path: Path) -> None:
+    """A page asks once a second."""
+    server = web.Web(OPTIONS, str(tmp_path / "journal.jsonl"), dict, print)
+    began_s = time.monotonic()
+    server._asked_s = began_s + ENDLESS_S  # this stays recent, however late the next line runs
+    asyncio.run(wait_for(server.end(), 10))
+    assert time.monotonic() - began_s > 1
 
 
 @pytest.mark.security

@@ -95,7 +95,8 @@ def draw_rounds(draw: random.Random, *, with_etcd: bool) -> list[Round]:
         second = followers[:1] if len(rounds) % 2 else []
         faults = [fault for fault in faults if fault not in second]
         rounds.append(Round("step" if len(rounds) % 3 else "checkpoint", (first, *second)))
-    return [*rounds, Round("last step", (draw.choice(ending),))]
+    # The data workers end with the loop.
+    return [*rounds, Round("last step", (draw.choice([f for f in ending if f.target != "data"]),))]
 
 
 # ---------------------------------------------------------------- the processes

@@ -157,11 +157,11 @@ def test_uploads_that_are_killed(
     def upload() -> None:
         Storage(url, KEEP).upload(disk)
 
-    for newest in (1, 2):  # from now on, each upload also removes an old copy
-        save(disk, newest)
+    for step in (1, 2):  # from now on, each upload also removes an old copy
+        save(disk, step)
         upload()
     save(disk, 3)
-    num_calls, num_killed = killed(upload, sys.maxsize), 0
+    num_calls, num_killed, newest = killed(upload, sys.maxsize), 0, 3
     for step in range(4, 4 + NUM_KILLS):
         save(disk, step)
         at_call = dice.randint(1, num_calls)
@@ -198,7 +198,7 @@ def test_an_s3_server_that_is_killed(
             time.sleep(dice.uniform(0, 1.5 * took_s))  # the random moment
             s3.kill()
         num_failed += upload.exception() is not None
-        if not num_failed:  # the measured upload may have waited for a processor
+        if not num_failed and step >= 8:  # the measured upload may have waited for a processor
             took_s /= 2
         s3.start()
         found = downloaded_step(s3.url, tmp_path / f"empty-{step}")

@@ -9,6 +9,7 @@ import pytest
 
 from resilient.cli import main as resilient_command
 from tests.jobs.recovery.harness import kill_at_once
+from tests.support.waiting import wait_until
 
 playwright = pytest.importorskip("playwright.sync_api")
 CHROMIUM = shutil.which("chromium")
@@ -59,7 +60,7 @@ def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
     """To see the screenshots, run pytest with `-o tmp_path_retention_policy=all`."""
 
     def wait_for_text(selector: str, text: str | re.Pattern[str]) -> None:
-        page.locator(selector, has_text=text).wait_for()
+        wait_until(page.locator(selector, has_text=text).first.is_visible, f"{text} in {selector}")
 
     end = tmp_path / "end"
     script = launcher.script(SCRIPT)
@@ -108,6 +109,6 @@ def test_the_page_shows_the_step_of_the_ranks_while_steps_are_repeated(
     job.wait_until(lambda: "recovered in" in job.output(), "the recovery has ended")
     page.goto(re.findall(r"the job is shown at (\S+)", job.output())[0])
     figures = re.compile("^Steps25of 40,000.*the last at step 35.*with repeated steps")
-    page.locator("#figures", has_text=figures).wait_for()
+    wait_for_text("#figures", figures)
     end.touch()
     assert job.wait().code == 0

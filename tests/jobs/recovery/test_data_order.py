@@ -283,7 +283,8 @@ def test_a_source_that_hangs_holds_no_recovery_up(launch, unbroken_batches, sour
     )  # fmt: skip
     run = job.wait()
     assert run.code == 0, run.text()
-    assert run.generations >= 2 and (run.out / "harm-0").exists(), run.text()
+    assert run.generations in (2, 3), run.text()  # the short timer may give a false alarm
+    assert (run.out / "harm-0").exists()
     assert batches_of(run.out) == unbroken_batches(*arguments)
 
 

@@ -380,9 +380,9 @@ def test_a_slot_that_stays_slow_is_excluded(launch, unbroken):
     def has_shrunk() -> bool:
         return list(microbatches_of(job.out).values()).count(["6", "6"]) >= 3
 
-    wait_until(lambda: job.ended() or has_shrunk(), "two ranks train", job.output, timeout_s=90)
+    wait_until(lambda: job.ended() or has_shrunk(), "two ranks train", job.output, timeout_s=60)
     (job.out / "hurry").touch()
-    run = job.wait()
+    run = job.wait(30)
     assert run.code == 0 and run.generations == 3, run.text()
     assert "is excluded: it is slow with a new process, too" in run.stderr, run.text()
     assert_two_ranks_share_the_batches(unbroken, run.out)

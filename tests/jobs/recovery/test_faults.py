@@ -27,6 +27,7 @@ pytestmark = pytest.mark.any_device
 
 HANG = "--hang-timeout=2"
 """On a busy machine, this timer can also end a healthy generation. The bits must still be right."""
+MAX_FALSE_ALARMS = 2
 ENTER = "--first-step-timeout=10"
 SHORT = ("--steps=12",)
 STEADY = (*SHORT, "--no-dropout", "--no-batch-norm")
@@ -46,7 +47,7 @@ def recovered(
     run = job.wait()
     assert run.code == 0 and not run.missed, run.text()
     if HANG in options:
-        assert run.generations >= generations, run.text()
+        assert generations <= run.generations <= generations + MAX_FALSE_ALARMS, run.text()
     else:
         allowed = generations if isinstance(generations, tuple) else (generations,)
         assert run.generations in allowed, run.text()
@@ -91,7 +92,8 @@ def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
     assert occur_in_order(num_asked, [len(abort["workers"]) for abort in aborts]), aborts
     place = r"(?:is stopped \(SIGSTOP\)|has been in main \(train_script\.py:\d+\) for \d+ s)"
     began = re.findall(rf"recovery \d+: rank (\d) {place}; ranks? .* waits? for it", run.stderr)
-    assert occur_in_order(hung, began), run.text()
+    num_false_alarms = run.generations - 1 - len(kinds)
+    assert occur_in_order(hung, began) and len(began) <= len(hung) + num_false_alarms, run.text()
     if "raise" in kinds:
         failed = run.events("WorkerFailed")
         (raised,) = (event for event in failed if "injected fault" in event["error"]["text"])

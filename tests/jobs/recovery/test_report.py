@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import commands
+from tests.support import clock, commands
 from tests.support.warm import ROOT
 
 TRAIN = """
@@ -69,7 +69,7 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
     """The command itself: it begins and ends as an interpreter does."""
     script = tmp_path / "script.py"
     script.write_text(TRAIN)
-    began_s = time.monotonic()
+    began_s, clock_began_s = time.monotonic(), clock.now_s()
     done = commands.run(
         [
             *(sys.executable, "-m", "resilient_run.cli", "--standalone", "--nproc-per-node=2"),
@@ -83,6 +83,7 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
         timeout_s=100,
     )
     stderr, command_s = done.stderr, time.monotonic() - began_s
+    counted_share = (clock.now_s() - clock_began_s) / command_s  # less than 1 on a busy machine
     assert done.returncode == 0, stderr
     value = json.loads(look("report", "--json", str(tmp_path / "logs")))
     assert value["outcome"] == "done"
@@ -94,7 +95,7 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
     phases = recovery["phases_s"]
     assert phases and all(span is not None and span >= 0 for span in phases.values()), phases
     assert sum(phases.values()) == pytest.approx(recovery["total_s"], abs=1e-6)
-    assert 0 < recovery["total_s"] < command_s
+    assert 0 < recovery["total_s"] < command_s and recovery["total_s"] * counted_share < 30
     assert 0 < value["effective_training_time_ratio"] < 1
     report = look("report", str(tmp_path / "logs"))
     assert "recovery 1: rank 1 died (SIGKILL), at step 5" in report

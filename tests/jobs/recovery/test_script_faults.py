@@ -73,7 +73,7 @@ def test_a_hang_that_returns_ends_the_job_before_the_timeout_of_the_first_step(l
     options = ("--hang-timeout=2", "--interrupt-timeout=1", "--first-step-timeout=3600")
     script = launcher.script(script_with("job.rank == 1 and time.sleep(3600)"))
     run = launch(*options, script=script, num_ranks=2).wait()
-    assert run.code == 1 and run.generations >= 2, run.text()
+    assert run.code == 1 and run.generations in (2, 3), run.text()  # one may be a false alarm
     assert "the job hung twice at the same place in step 5" in run.stderr, run.text()
 
 

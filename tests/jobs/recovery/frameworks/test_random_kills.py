@@ -41,7 +41,8 @@ def arguments_of(name: str, num_steps: int) -> tuple[str, ...]:
     return (options(num_train_epochs=num_epochs), "--no-stop", "--no-flos")
 
 
-@pytest.mark.parametrize("num_kills", [7, nightly(35)])
+# Several short jobs, because one long job comes close to the time limit of a test.
+@pytest.mark.parametrize("num_kills", [7, nightly(10), nightly(11), nightly(13)])
 @pytest.mark.parametrize("name", PACKAGES)
 def test_random_kills(launch, unbroken, name, num_kills):
     check_random_kills(launch, unbroken, name, num_kills)
@@ -62,7 +63,8 @@ def check_random_kills(launch, unbroken, name: str, num_kills: int, *more: str) 
     """
     arguments = (*arguments_of(name, num_kills * STEPS_PER_KILL), *more)
     gated = (*arguments, f"--gate-every={STEPS_PER_KILL}")
-    job, draw = launch(script=script_of(name), arguments=gated, num_ranks=2), random.Random(SEED)
+    job = launch(script=script_of(name), arguments=gated, num_ranks=2)
+    draw = random.Random(SEED + num_kills)
     for gate in range(0, num_kills * STEPS_PER_KILL, STEPS_PER_KILL):
         wait_all_reach(job, gate + draw.randint(1, STEPS_PER_KILL - 3))
         time.sleep(draw.uniform(0, 0.03))
