@@ -56,26 +56,26 @@ def page():
     assert urls and all(url.startswith(("http://127.0.0.1:", "file:")) for url in urls), urls
 
 
+def wait_for_text(page, selector: str, text: str | re.Pattern[str]) -> None:
+    wait_until(page.locator(selector, has_text=text).first.is_visible, f"{text} in {selector}")
+
+
 def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
     """To see the screenshots, run pytest with `-o tmp_path_retention_policy=all`."""
-
-    def wait_for_text(selector: str, text: str | re.Pattern[str]) -> None:
-        wait_until(page.locator(selector, has_text=text).first.is_visible, f"{text} in {selector}")
-
     end = tmp_path / "end"
     script = launcher.script(SCRIPT)
     job = launch("--dashboard=0", script=script, arguments=(str(end),), num_ranks=2)
     job.wait_until(lambda: "the job is shown at" in job.output(), "the address of the page")
     page.goto(re.findall(r"the job is shown at (\S+)", job.output())[0])
-    wait_for_text("#ranks", "Compute")
-    wait_for_text("#stops", "No fault so far")
-    wait_for_text("#figures", re.compile(r"of 20,000Time left\d+ .*at .* a step"))
+    wait_for_text(page, "#ranks", "Compute")
+    wait_for_text(page, "#stops", "No fault so far")
+    wait_for_text(page, "#figures", re.compile(r"of 20,000Time left\d+ .*at .* a step"))
     kill_at_once(job, 1)
-    wait_for_text("#stops", "Rank 1 died (SIGKILL)")
+    wait_for_text(page, "#stops", "Rank 1 died (SIGKILL)")
     job.wait_until(lambda: "recovered in" in job.output(), "the recovery has ended")
-    wait_for_text("#stops .row", re.findall("recovered in (.*)", job.output())[0])
-    wait_for_text("#copies", "Memory")
-    wait_for_text("#ranks", "Compute")
+    wait_for_text(page, "#stops .row", re.findall("recovered in (.*)", job.output())[0])
+    wait_for_text(page, "#copies", "Memory")
+    wait_for_text(page, "#ranks", "Compute")
     page.screenshot(path=tmp_path / "desktop.png", full_page=True)
     page.set_viewport_size({"width": 360, "height": 740})
     page.screenshot(path=tmp_path / "phone.png", full_page=True)
@@ -86,8 +86,8 @@ def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
     report = tmp_path / "report.html"
     assert resilient_command(["report", "--html", str(report), str(job.process.logs)]) == 0
     page.goto(report.as_uri())
-    wait_for_text("#state", "Finished")
-    wait_for_text("#stops", "Rank 1 died (SIGKILL)")
+    wait_for_text(page, "#state", "Finished")
+    wait_for_text(page, "#stops", "Rank 1 died (SIGKILL)")
     last_point = page.inner_text("#curve output")
     page.keyboard.press("Tab")
     page.keyboard.press("Home")
@@ -109,6 +109,6 @@ def test_the_page_shows_the_step_of_the_ranks_while_steps_are_repeated(
     job.wait_until(lambda: "recovered in" in job.output(), "the recovery has ended")
     page.goto(re.findall(r"the job is shown at (\S+)", job.output())[0])
     figures = re.compile("^Steps25of 40,000.*the last at step 35.*with repeated steps")
-    wait_for_text("#figures", figures)
+    wait_for_text(page, "#figures", figures)
     end.touch()
     assert job.wait().code == 0
