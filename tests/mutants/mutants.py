@@ -39,6 +39,7 @@ class Mutant(NamedTuple):
 DISK = "tests/components/state/test_disk.py::"
 PROTECT = "tests/components/state/test_protect.py::"
 SHARDED = "tests/components/state/test_sharded.py::"
+DATA = "tests/components/worker/test_data.py::"
 EXCHANGE = "tests/components/worker/test_exchange.py::"
 SAMPLERS = "tests/components/worker/test_samplers.py::"
 STEPS = "tests/components/worker/test_steps.py::"
@@ -100,7 +101,26 @@ MUTANTS = {
         new="pass",
         killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
     ),
+    "the directory of the first shard gets no fsync": Mutant(
+        "resilient/state/checkpoint_writer.py",
+        old="_sync(shard_dir(pending, shard, num_shards))",
+        new="pass",
+        killer=DISK + "test_the_directories_of_all_shards_are_durable",
+    ),
     # ------------------------------------------------------------ steps and epochs
+    "a rank does not record its state at the end of an epoch": Mutant(
+        "resilient/training/steps.py",
+        old="has voted\n            self._protected.rank_state.keep(self.step, is_complete=True)",
+        new="has voted\n            pass",
+        killer=STEPS + "test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch",
+    ),
+    "a rank does not record what its optimizer has drawn": Mutant(
+        "resilient/training/steps.py",
+        old="self._hooks.append(optimizer.register_step_post_hook(keep))",
+        new="pass",
+        killer=STEPS
+        + "test_a_rank_records_what_its_optimizer_draws_if_the_script_exchanges_the_gradients",
+    ),
     "a rank does not record its state before others may commit": Mutant(
         "resilient/training/steps.py",
         old="if not self.votes.in_each_step:",
@@ -144,6 +164,18 @@ MUTANTS = {
         old="generators.write(now.generators)",
         new="pass",
         killer=SAMPLERS + "test_a_repeated_draw_leaves_the_global_generators_as_they_are",
+    ),
+    "a repeated draw changes the generator of the sampler": Mutant(
+        "resilient/data/sampling.py",
+        old="self.write(now.attributes)",
+        new="pass",
+        killer=SAMPLERS + "test_a_repeated_draw_leaves_the_generator_of_the_sampler_as_it_is",
+    ),
+    "each epoch draws the same augmentations": Mutant(
+        "resilient/data/indexed.py",
+        old="batch_seed(self.division.seed, self.epoch, step)",
+        new="batch_seed(self.division.seed, 0, step)",
+        killer=DATA + "test_each_epoch_draws_other_numbers_for_the_same_samples",
     ),
     # ------------------------------------------------------------ the gradients
     "the gradients of a mesh are summed": Mutant(

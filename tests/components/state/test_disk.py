@@ -136,6 +136,17 @@ def test_all_files_are_durable_before_a_checkpoint_has_its_name(tmp_path, monkey
     assert tmp_path.stat().st_ino in after, "the new name is not durable"
 
 
+def test_the_directories_of_all_shards_are_durable(tmp_path, monkeypatch):
+    synced = set()
+    checkpoint_writer.write_record(tmp_path, 3, 0, b"x")
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.add(os.fstat(fd).st_ino))
+    checkpoint_writer.leave_shard(DiskRequest(str(tmp_path), 1, 1, 2), make_snapshot(3))
+    checkpoint_writer.save(DiskRequest(str(tmp_path), 1, 0, 2), make_snapshot(3))
+    paths = list(step_dir(tmp_path, 3).rglob("*"))
+    assert sum(path.is_dir() for path in paths) == 2
+    assert not [path for path in paths if path.stat().st_ino not in synced]
+
+
 def test_dcp_itself_reads_it(tmp_path):
     path = save(tmp_path, 4)
     target = {"model.weight": torch.zeros(300, 40)}

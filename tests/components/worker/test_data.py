@@ -275,6 +275,11 @@ def test_tensors_and_messages_larger_than_the_pipe_arrive_whole():
     assert [row[0].item() for row in flat(batches)] == list(range(16))
 
 
+def test_each_epoch_draws_other_numbers_for_the_same_samples():
+    samples = flat(make(Random(8), shuffle=False, exact=True), num_epochs=2)
+    assert len({tuple(sample.tolist()) for sample in samples}) == 16
+
+
 def test_what_is_drawn_in_data_workers_depends_on_the_microbatch_only():
     def drawn(**options: Any) -> list[Any]:
         batches = make(Random(32), None, 2, num_replicas=4, exact=True, **options)

@@ -314,6 +314,16 @@ def test_a_repeated_draw_leaves_the_global_generators_as_they_are():
     assert torch.equal(torch.get_rng_state(), before)
 
 
+def test_a_repeated_draw_leaves_the_generator_of_the_sampler_as_it_is():
+    generator = torch.Generator().manual_seed(0)
+    shuffler = Shuffler(RandomSampler(DATA, generator=generator), None, DATA)
+    drawn, start = shuffler.draw_together()
+    torch.rand(3, generator=generator)
+    before = generator.get_state()
+    assert shuffler.repeat(start) == drawn
+    assert torch.equal(generator.get_state(), before)
+
+
 class KeepsItsShare(DistributedSampler):
     def __init__(self, dataset):
         super().__init__(dataset, num_replicas=2, rank=0)

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.fsdp import fully_shard
@@ -20,9 +21,11 @@ from resilient.control.model import ResumeKind, ResumePoint
 from resilient.devices.generation import GenerationContext
 from resilient.errors import Interrupted
 from resilient.state.protect import Protected
+from resilient.state.rank_state import record_of
 from resilient.training.call import TrainCall
 from resilient.training.context import NoAgent, ProcessContext
 from resilient.training.injector import Injector
+from resilient.training.votes import Votes
 from tests.components.worker.ranks import run_ranks
 from tests.support.waiting import wait_until
 
@@ -53,6 +56,11 @@ class Process:
 
     def abort(self) -> None:
         self.context.client.is_aborted = lambda generation: generation == self._generation
+
+    def has_recorded_its_generator(self, step: int) -> bool:
+        """Return whether a successor would find the present random state for this step."""
+        data = self.context.page.kept(step)
+        return bool(data) and record_of(data).generators.torch == bytes(torch.get_rng_state())
 
     def steps_offered(self) -> list[int]:
         return [its.step for its in self.context.protected.state_copies()]
@@ -101,6 +109,44 @@ def find_records(rank: int) -> list[bool]:
 def test_a_rank_records_its_state_before_its_gradients_leave(tmp_path):
     """The others can then commit the step. If the rank dies, its successor needs this record."""
     assert run_ranks(tmp_path, 2, find_records) == [[True], [True]]
+
+
+class NoisySGD(torch.optim.SGD):
+    def step(self) -> None:
+        torch.rand(3)
+
+
+def find_record_after_the_optimizer(rank: int) -> bool:
+    process = Process(rank, 2)
+    with process.enter() as job:
+        model = nn.Linear(4, 4)
+        optimizer = NoisySGD(model.parameters(), lr=0.1)
+        job.protect(model=model, optimizer=optimizer)
+        model(DATA).sum().backward()
+        for param in model.parameters():
+            dist.all_reduce(param.grad)
+        optimizer.step()
+        return process.has_recorded_its_generator(1)
+
+
+def test_a_rank_records_what_its_optimizer_draws_if_the_script_exchanges_the_gradients(tmp_path):
+    assert run_ranks(tmp_path, 2, find_record_after_the_optimizer) == [True, True]
+
+
+def test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch(monkeypatch):
+    process, found = Process(), []
+    with process.enter() as job:
+        model = nn.Linear(4, 4)
+        optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.1), job.loader(DATA, 4)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for _ in job.epochs(2):
+            for x in loader:
+                train_on(x, model, optimizer)
+            torch.rand(3)
+            monkeypatch.setattr(
+                Votes, "wait_for_all", lambda _: found.append(process.has_recorded_its_generator(3))
+            )
+    assert found[0]
 
 
 def lose_a_shard_before_the_optimizer(rank: int, gate: Path) -> list[int] | None:
