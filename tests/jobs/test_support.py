@@ -46,7 +46,7 @@ def test_the_clock_stands_still_while_it_is_stopped() -> None:
 
 
 STARVED = f"""
-import os, sys, time, pytest
+import os, sys, threading, time, pytest
 from tests.support import commands
 
 @pytest.mark.timeout(2)
@@ -54,6 +54,19 @@ def test_starves():
     began_s = time.monotonic()
     commands.run([sys.executable, "-S", "-c", {SPINS.format(0.5)!r}], timeout_s=2, check=True)
     assert time.monotonic() - began_s > 2, "the wall clock would have allowed this, too"
+
+def work():
+    while time.thread_time() < 0.02:
+        pass
+
+@pytest.mark.timeout(2)
+def test_starves_in_short_threads():
+    began_s = time.monotonic()
+    for _ in range(30):
+        thread = threading.Thread(target=work)
+        thread.start()
+        thread.join()
+    assert time.monotonic() - began_s > 2
 
 @pytest.mark.timeout(1)
 def test_stands_still():
@@ -80,7 +93,7 @@ def test_the_limits_forgive_the_waiting_for_a_processor(tmp_path: Path) -> None:
     variables = {**os.environ, "PYTHONPATH": path, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = commands.run(command, cwd=tmp_path, env=variables, stdout=subprocess.PIPE, text=True)
     assert "FAILED test_it.py::test_stands_still - Failed: Timeout" in done.stdout, done.stdout
-    assert "1 failed, 1 passed" in done.stdout, done.stdout
+    assert "1 failed, 2 passed" in done.stdout, done.stdout
 
 
 def test_a_reference_run_is_made_once_and_a_failed_one_is_not_kept(tmp_path: Path) -> None:

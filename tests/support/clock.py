@@ -20,7 +20,8 @@ MAX_SLOWDOWN = 100
 """The clock never runs slower than this, so that even a test that never gets a processor ends."""
 SAMPLE_S = 0.5
 """The clock advances in steps of this length. Whoever waits must read it about this often, because
-Linux forgets how long a thread has waited when the thread ends."""
+Linux forgets how long a thread has waited when the thread ends. That part is estimated."""
+TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 class _Usage(NamedTuple):
@@ -32,10 +33,11 @@ class _Sample(NamedTuple):
     wall_s: float
     clock_s: float
     usages: dict[str, _Usage]
+    total_s: float  # the processor time, with that of the threads and children that have ended
 
 
 _followed: dict[int, bool] = {}
-_last = _Sample(time.monotonic(), 0.0, {})
+_last = _Sample(time.monotonic(), 0.0, {}, 0.0)
 _is_stopped = False
 
 
@@ -50,14 +52,17 @@ def now_s() -> float:
     last, wall_s = _last, time.monotonic()
     passed_s = wall_s - last.wall_s
     if passed_s >= SAMPLE_S:
-        usages = _read_usages()
+        usages, total_s = _read_usages()
         ran_s = waited_s = 0.0
         for name, usage in usages.items():
             before = last.usages.get(name, _Usage())
             ran_s += max(0.0, usage.ran_s - before.ran_s)
             waited_s += max(0.0, usage.waited_s - before.waited_s)
+        # Threads that have ended are taken to have waited as long as any thread does now.
+        unseen_s = max(0.0, total_s - last.total_s - ran_s)
+        ran_s, waited_s = ran_s + unseen_s, waited_s + unseen_s * _num_waiting_per_core()
         step_s = 0.0 if _is_stopped else counted_s(passed_s, ran_s, waited_s)
-        _last = _Sample(wall_s, last.clock_s + step_s, usages)
+        _last = _Sample(wall_s, last.clock_s + step_s, usages, total_s)
     return _last.clock_s
 
 
@@ -91,19 +96,29 @@ class Deadline:
         return now_s() >= self._end_s and time.monotonic() >= self._wall_end_s
 
 
-def _read_usages() -> dict[str, _Usage]:
-    """Return the usage of each thread of this process, its descendants and the followed ones."""
+def _num_waiting_per_core() -> float:
+    num_runnable = int(_read("/proc/loadavg").split()[3].partition(b"/")[0])
+    return max(0.0, num_runnable / len(os.sched_getaffinity(0)) - 1)
+
+
+def _read_usages() -> tuple[dict[str, _Usage], float]:
+    """Return the usage of each thread of this process, its descendants and the followed ones.
+
+    Also return the sum of the processor times of these processes, and of their ended children.
+    """
     # The host of a virtual machine can take a processor away, which no thread counts as waiting.
-    stolen_s = int(_read("/proc/stat").split(maxsplit=9)[8]) / os.sysconf("SC_CLK_TCK")
+    stolen_s = int(_read("/proc/stat").split(maxsplit=9)[8]) / TICKS_PER_S
     usages = {"stolen": _Usage(waited_s=stolen_s / (os.cpu_count() or 1))}
-    pending = [(os.getpid(), True), *_followed.items()]
+    pending, ticks = [(os.getpid(), True), *_followed.items()], {}
     while pending:
         pid, with_descendants = pending.pop()
         try:
             threads = os.listdir(f"/proc/{pid}/task")
+            times = _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()[11:15]
         except OSError:
             _followed.pop(pid, None)
             continue
+        ticks[pid] = sum(map(int, times if with_descendants else times[:2]))
         for thread in threads:
             task = f"/proc/{pid}/task/{thread}"
             with contextlib.suppress(OSError, ValueError):  # the thread has ended
@@ -111,7 +126,7 @@ def _read_usages() -> dict[str, _Usage]:
                     pending += [(int(child), True) for child in _read(f"{task}/children").split()]
                 ran_ns, waited_ns, _ = map(int, _read(f"{task}/schedstat").split())
                 usages[task] = _Usage(ran_ns / 1e9, waited_ns / 1e9)
-    return usages
+    return usages, sum(ticks.values()) / TICKS_PER_S
 
 
 def _read(path: str) -> bytes:
