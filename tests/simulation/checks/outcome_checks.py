@@ -173,9 +173,8 @@ class OutcomeChecks:
         if since_s is not None and now_s - since_s >= config.min_nodes_timeout_s - SLACK_S:
             return True
         waited_s = now_s - self._published_s
-        could_not_begin = (
-            cluster.starts_were_bad or self._is_bound_to_damaged_node() or self._too_few_slots()
-        )
+        has_bad_start = cluster.bad_start_s >= self._published_s
+        could_not_begin = has_bad_start or self._is_bound_to_damaged_node() or self._too_few_slots()
         return waited_s >= config.min_nodes_timeout_s - SLACK_S and could_not_begin
 
     def _is_unrecoverable(self) -> bool:

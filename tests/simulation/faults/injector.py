@@ -423,7 +423,6 @@ class FaultInjector:
     def _starts(self, fault: InjectedFault) -> None:
         """Let new processes start badly, on half of the nodes."""
         cluster = self._cluster
-        cluster.starts_were_bad = True
         keys = [(fault.kind, h.index) for h in cluster.hosts if (h.index + fault.node) % 2]
         cluster.bad_starts.update(keys)
 

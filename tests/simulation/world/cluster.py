@@ -134,7 +134,7 @@ class Cluster:
         self.num_writers_to_stop = 0
         self.has_slow_ranks = False
         self.slow_slots: set[Slot] = set()
-        self.starts_were_bad = False
+        self.bad_start_s = -1.0  # when a fault has last spoiled the start of a process
         self.excluded: frozenset[Slot] = frozenset()
         self.slowness = 1.0
         self.bad_starts: Counter[tuple[str, int]] = Counter()
@@ -311,6 +311,8 @@ class Cluster:
             process.start(rng.uniform(10.0, 60.0))
         else:
             process.start(delay_s)
+            return
+        self.bad_start_s = self.timeline.now_s
 
     def _index(self, node: str) -> int:
         host = self.host_of(node)
