@@ -210,6 +210,12 @@ def a_new_leader_inherits_deaths_from_before_the_last_step(patch: pytest.MonkeyP
     wrap(patch, failover, "resume", resume)
 
 
+@story(Outcome.DONE)
+def a_new_leader_has_a_memory_checkpoint_in_its_backlog(patch: pytest.MonkeyPatch) -> None:
+    """The leader gives up because of an earlier report, before it comes to this one."""
+    patch.setattr(failover, "_see_memories", lambda draft, inventories, backlog: backlog)
+
+
 @story(Outcome.DRAINED)
 def a_new_leader_asks_a_frozen_writer_again(patch: pytest.MonkeyPatch) -> None:
     """Each order to write begins the count of the probes anew."""
@@ -241,6 +247,12 @@ def a_node_joins_after_the_job_has_given_up(patch: pytest.MonkeyPatch) -> None:
         right(checks, closed)
 
     wrap(patch, OutcomeChecks, "on_closed", on_closed)
+
+
+@story(Outcome.DONE)
+def the_only_worker_exits_with_0_before_it_is_ready(patch: pytest.MonkeyPatch) -> None:
+    """The check expects a training, although the job cannot know of a train function."""
+    patch.setattr(OutcomeChecks, "_succeeded_as_script", lambda checks: False)
 
 
 @story(Outcome.TRAIN_FUNCTION_FAILED)

@@ -123,6 +123,7 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
         draft.set(cut_off_s=now_s)
     for joined in inventories:
         draft.know_progress(joined)
+    backlog = _see_memories(draft, {node: here[node] for node in sorted(same)}, backlog)
     if ended is not None:
         close(draft, *ended)
     elif plan is not None:
@@ -164,6 +165,25 @@ def _see_workers(
     if any(_has_stepped(plan, report) for report in reports.values()):
         draft.count_step(plan.resume_point.step + 1)
     draft.enter(Phase.RESTORING if roster.entered | roster.joined else Phase.RUNNING)
+
+
+def _see_memories(
+    draft: DecisionDraft, inventories: Mapping[str, ev.NodeJoined], backlog: Sequence[ev.Event]
+) -> tuple[ev.Event, ...]:
+    """Note the memory checkpoints that these nodes have now, and return the rest of the backlog.
+
+    An earlier report in the backlog can start the next plan or end the job. This decision must not
+    depend on the checkpoints that the nodes had at that time.
+    """
+    in_memory = {node: joined.in_memory for node, joined in inventories.items()}
+    rest = []
+    for event in backlog:
+        if isinstance(event, ev.CheckpointsInMemory) and event.node in in_memory:
+            in_memory[event.node] = event.state_copies
+        else:
+            rest.append(event)
+    draft.set(in_memory={**draft.state.in_memory, **in_memory})
+    return tuple(rest)
 
 
 def _unreported_ends(

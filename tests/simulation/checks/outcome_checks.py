@@ -39,6 +39,7 @@ class OutcomeChecks:
         self._gone_s: dict[str, float] = {}
         self._is_managed = False
         self._ended_as_script = False
+        self._first_workers: list[Worker] = []  # those with which the script was last started
         self._to_be_killed: set[Worker] = set()  # workers that were ordered to be killed
         # One entry for each generation; None if it has made no step.
         self._stepped: list[GenerationModel | None] = []
@@ -60,6 +61,8 @@ class OutcomeChecks:
             self._is_managed = self._is_managed or isinstance(change.event, ev.WorkerReady)
         elif isinstance(change, ch.Ordered):
             for one in change.effects:
+                if isinstance(one, ev.AnnouncePlan):
+                    self._first_workers = [member.worker for member in one.plan.members]
                 if isinstance(one, ev.KillWorker) and not self.checks.is_ending:
                     self.checks.on_kill(one.worker, one.reason)
                     self._to_be_killed.add(one.worker)
@@ -105,7 +108,7 @@ class OutcomeChecks:
     def on_closed(self, closed: ch.Closed) -> None:
         outcome = closed.outcome
         why = {
-            Outcome.DONE: self._is_done,
+            Outcome.DONE: lambda: self._is_done() or self._succeeded_as_script(),
             Outcome.DRAINED: self._is_drained,
             Outcome.TRAIN_FUNCTION_FAILED: self._has_failed,
             Outcome.UNRECOVERABLE: self._is_unrecoverable,
@@ -137,6 +140,12 @@ class OutcomeChecks:
         """Return whether no worker had reported that the script has a train function. Then the job
         may treat it as an unmodified script."""
         return self._ended_as_script or not self._is_managed
+
+    def _succeeded_as_script(self) -> bool:
+        """Return whether all workers have exited with 0 before any came to the train function. An
+        unmodified script that succeeds looks the same."""
+        ends = [self.crashes.get(worker) for worker in self._first_workers]
+        return not self._is_managed and bool(ends) and all(end and end[1] == "0" for end in ends)
 
     def _is_signalled(self) -> bool:
         """Return whether an unmodified script was stopped, or a script that still ran after its
