@@ -21,6 +21,7 @@ from resilient.control.job import failover, policy, recovery, waits
 from resilient.control.model import Outcome
 from resilient.control.state import JobState
 from tests.simulation import story as stories
+from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
 from tests.simulation.mutants import resume_too_early
 from tests.simulation.test_cluster import broken
@@ -264,6 +265,16 @@ def a_rank_crashes_before_it_hears_of_its_plan(patch: pytest.MonkeyPatch) -> Non
             right(checks, worker, *rest)
 
     wrap(patch, OutcomeChecks, "on_exit", on_exit)
+
+
+@story(Outcome.DONE)
+def a_node_thaws_after_its_time_to_stop(patch: pytest.MonkeyPatch) -> None:
+    """The check expects the end of an agent that has had no chance to run."""
+
+    def check_ended(checks: NodeChecks, agent: SimulatedAgent, text: str) -> None:
+        checks.checks.ensure(not agent.runs, "end of a node", text)
+
+    patch.setattr(NodeChecks, "_check_ended", check_ended)
 
 
 # ---------------------------------------------------------------- the tests

@@ -82,9 +82,14 @@ class NodeChecks:
         config = self.cluster.settings.config
         within_s = (0.0 if twice else config.grace_s + 2 * config.kill_timeout_s) + SLACK_S
         text = f"{agent.name} still runs {within_s:g} s after it was asked to stop"
-        agent.host.later(
-            within_s, lambda: self.checks.ensure(not agent.runs, "end of a node", text)
-        )
+        agent.host.later(within_s, lambda: self._check_ended(agent, text))
+
+    def _check_ended(self, agent: SimulatedAgent, text: str) -> None:
+        """Check that the agent has ended. If its host thaws at this moment, let it run first."""
+        if agent.runs and agent.host.thawed_s == self.cluster.timeline.now_s:
+            agent.host.later(SLACK_S, lambda: self._check_ended(agent, text))
+        else:
+            self.checks.ensure(not agent.runs, "end of a node", text)
 
     def _may_end(self, agent: SimulatedAgent, event: node.NodeEvent, end: node.End) -> bool:
         """Return whether the node has a true reason to end, although no leader has said so."""
