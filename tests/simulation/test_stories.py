@@ -295,8 +295,20 @@ def test_a_story_fails_only_without_its_fix(name: str) -> None:
     pytest.fail(f"the story no longer breaks the promise {told.promise!r} without its fix")
 
 
+KNOWN_LIMITS = ("a_slot_is_excluded_while_its_shard_is_on_its_way",)
+"""The stories that have no fix yet. CHANGELOG.md names each of them."""
+
+
+@pytest.mark.parametrize("name", KNOWN_LIMITS)
+def test_the_checks_notice_a_known_limit(name: str) -> None:
+    told = stories.load(stories.FOLDER / f"{name}.json")
+    seeds = (told.seed, *range(MAX_TIMINGS))
+    is_open = any(broken(told.run(seed)) == told.promise for seed in seeds)
+    assert is_open, "if this is fixed, make it a story with a fix, and correct CHANGELOG.md"
+
+
 def test_each_file_is_a_story() -> None:
-    assert {path.stem for path in stories.FOLDER.iterdir()} == STORIES.keys()
+    assert {path.stem for path in stories.FOLDER.iterdir()} == {*STORIES, *KNOWN_LIMITS}
 
 
 def test_a_seed_that_fails_becomes_a_story(
