@@ -909,9 +909,10 @@ def test_the_lease_of_another_node_is_refused() -> None:
 
 
 @pytest.mark.security
-def test_silent_connections_are_limited_and_guests_get_in() -> None:
+def test_silent_connections_are_limited_and_guests_get_in(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    # A real limit would also count the descriptors that earlier tests have left in this process.
+    monkeypatch.setattr(resource, "getrlimit", {resource.RLIMIT_NOFILE: (400, 4096)}.get)
 
     async def test() -> None:
         server = Server("127.0.0.1", 0, "job", ttl_s=TTL_S, say=said.append)
@@ -934,11 +935,7 @@ def test_silent_connections_are_limited_and_guests_get_in() -> None:
         await late.close()
         await server.close(wait_s=0.0)
 
-    resource.setrlimit(resource.RLIMIT_NOFILE, (400, hard))
-    try:
-        run(test())
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    run(test())
 
 
 @pytest.mark.security

@@ -51,7 +51,7 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
 @pytest.mark.parametrize(
     ("habits", "results"),
     [
-        ("timer", {"one rank": "equal within rounding"}),
+        ("timer", {"a second": "equal", "one rank": "equal within rounding"}),
         ("bfloat16", {"one rank": "equal within rounding"}),
         ("fsdp timer", {"a second": "equal", "rank 0": "equal bits", "one rank": "equal within"}),
         ("shuffles dropout batch-norm", {"one rank": "equal within rounding"}),
