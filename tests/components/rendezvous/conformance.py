@@ -192,8 +192,15 @@ class Agents:
         return self
 
     def campaign(self, i: int, timeout_s: float = ENDLESS_S) -> asyncio.Task[int]:
-        campaign = self.of[i].campaign(self.leases[i], timeout_s=timeout_s)
-        return asyncio.ensure_future(wait_for(campaign, SOON_S))
+        """Start a campaign, which is cancelled unless it ends within SOON_S.
+
+        The limit is a task beside it. A task around it would drop a term that is won just before
+        the test cancels the campaign.
+        """
+        campaign = asyncio.ensure_future(self.of[i].campaign(self.leases[i], timeout_s=timeout_s))
+        limit = asyncio.ensure_future(wait_for(campaign, SOON_S))
+        limit.add_done_callback(lambda _: limit.cancelled() or limit.exception())
+        return campaign
 
 
 class Conformance:
