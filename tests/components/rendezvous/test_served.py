@@ -911,8 +911,10 @@ def test_the_lease_of_another_node_is_refused() -> None:
 @pytest.mark.security
 def test_silent_connections_are_limited_and_guests_get_in(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
-    # A real limit would also count the descriptors that earlier tests have left in this process.
-    monkeypatch.setattr(resource, "getrlimit", {resource.RLIMIT_NOFILE: (400, 4096)}.get)
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    # The server sees a limit of 400. The real one adds what earlier tests have left open.
+    real_limit = 400 + len(os.listdir("/proc/self/fd"))
+    monkeypatch.setattr(resource, "getrlimit", {resource.RLIMIT_NOFILE: (400, hard)}.get)
 
     async def test() -> None:
         server = Server("127.0.0.1", 0, "job", ttl_s=TTL_S, say=said.append)
@@ -935,7 +937,11 @@ def test_silent_connections_are_limited_and_guests_get_in(monkeypatch: pytest.Mo
         await late.close()
         await server.close(wait_s=0.0)
 
-    run(test())
+    resource.setrlimit(resource.RLIMIT_NOFILE, (real_limit, hard))
+    try:
+        run(test())
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
 @pytest.mark.security
