@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.calls import wait_result
 from tests.support.waiting import ENDLESS_S, wait_until
 from tests.support.warm import WarmServer
 
@@ -23,7 +24,6 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStateError,
 )
 
-from resilient.health.threads import in_thread
 from resilient.rendezvous.etcd.client import EtcdClient, OutcomeUnknown
 from resilient.rendezvous.etcd.torchrun import EtcdBackend, create_handler
 from resilient.torch_private.elastic import NodeDesc, RendezvousState
@@ -228,8 +228,6 @@ def test_an_agent_ends_if_etcd_does_not_answer(etcd, is_frozen) -> None:
     else:
         etcd.kill()
     for handler in (running, starting):
-        ending = in_thread(handler.next_rendezvous)
-        wait_until(ending.done, "the agent gives up", timeout_s=20)
         with pytest.raises(RendezvousConnectionError, match=etcd.endpoint):
-            ending.result()
+            wait_result(handler.next_rendezvous, timeout_s=20)
     assert not running.shutdown()
