@@ -20,7 +20,7 @@ MAX_SLOWDOWN = 100
 """The clock never runs slower than this, so that even a test that never gets a processor ends."""
 SAMPLE_S = 0.5
 """The clock advances in steps of this length. Whoever waits must read it about this often, because
-Linux forgets how long a thread has waited when the thread ends. That part is estimated."""
+Linux forgets how long a thread has waited when the thread ends. `now_s` can only estimate it."""
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 

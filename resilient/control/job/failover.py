@@ -172,8 +172,8 @@ def _see_memories(
 ) -> tuple[ev.Event, ...]:
     """Note the memory checkpoints that these nodes have now, and return the rest of the backlog.
 
-    An earlier report in the backlog can start the next plan or end the job. This decision must not
-    depend on the checkpoints that the nodes had at that time.
+    Any report in the backlog can lead to the next plan or end the job. So the coordinator must know
+    the newest checkpoints before it handles the first report.
     """
     in_memory = {node: joined.in_memory for node, joined in inventories.items()}
     rest = []
