@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import textwrap
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from subprocess import DEVNULL
@@ -39,6 +40,13 @@ ADVICE = {
     "kill, samples": "The samples do not continue where they were. Read them from a protected "
     "job.loader(), without reading ahead, and count its batches from loader.num_done. Or protect "
     "the position and the generator of your own loader.",
+    "stop": "After a stop, every process is new, and only the objects in job.protect() continue. "
+    "So the steps must not depend on the time or the step at which the job was started, on "
+    "job.generation, or on a file that the first start has written. Remove the script's own code "
+    "for resuming, and keep such values in a protected resilient.State.",
+    "stop, failure": "The second start finds the files of the first one. So create directories "
+    "with exist_ok=True, and remove the script's own code for resuming. The directory in TMPDIR "
+    "needs room for the checkpoints.",
     "fewer": "The loss depends on how a batch is divided among the ranks. It must be a mean over "
     "the samples of the local batch, without the world size and without samples of other ranks. "
     "If it needs a collective, pass equal_batches=True to job.loader().",
@@ -60,7 +68,8 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "check",
         help="test whether a script trains the same model with plain torch and with faults",
         description="Run the first steps of a script with plain torch, without a fault, with "
-        "killed ranks and on fewer ranks, and compare each step of these runs.",
+        "killed ranks, with a stop and a new start, and on fewer ranks. Compare each step of these "
+        "runs.",
         epilog="Exit code: 0 if all runs match, 1 if a run differs or fails, 2 if the script does "
         "not train even without a fault.",
     )
@@ -118,14 +127,34 @@ class Checkup:
             kill = f"--inject=kill:rank={rank},step={step}"
             title = f"rank {rank} killed at step {step}"
             self._compare(title, "kill", reference, self._demand, self._trial, kill)
+        stop_step = steps[len(steps) // 2 | 1]  # odd, and so seldom the beginning of an epoch
+        stopped = msgspec.structs.replace(self._trial, stop_step=stop_step)
+        self._compare("stopped, and started again", "stop", reference, self._demand, stopped)
         if not self._options.fixed_size:
             self._on_fewer_ranks(reference, steps[len(steps) // 2])
         if lost := re.search(rf"{LOST_TENSORS}([\w, ]+)", "\n".join(self._notes)):
             self._refute("objects without protection", f"DIFFER after a fault: {lost[1]}")
         for note in dict.fromkeys(self._notes):
             print("\n" + printable(note if "\n" in note else textwrap.fill(note, 100)))
-        print("\nAll runs match." if self._is_safe else "\nThe script is not safe yet.")
+        verdict = "All runs match." if self._is_safe else "The script is not safe yet."
+        print(f"\n{verdict} The check has not run:")
+        for what in self._not_run(reference, stop_step):
+            print(f"* {what}")
         return 0 if self._is_safe else 1
+
+    def _not_run(self, reference: Recording, stop_step: int) -> Iterator[str]:
+        """Yield what a real job may do, and no run of this check has done."""
+        if reference.is_cut:
+            last = min(record.step for record in reference.steps[-1].values())
+            yield f"the train function after step {last} (--steps), with the code after its loop"
+        yield "the code after the call of the train function"
+        yield f"a stop by a signal, or at another step than {stop_step}"
+        yield "a new start with changed settings, data or code"
+        size = self._num_ranks
+        if self._options.fixed_size:
+            yield f"fewer ranks (--fixed-size), more than {size} ranks, or several nodes"
+        else:
+            yield f"other world sizes than {size} and {size - 1}, or several nodes"
 
     def _repeat(self) -> Recording:
         """Run the script twice without a fault, measure its noise, and return the first run."""
@@ -152,8 +181,8 @@ class Checkup:
             self._trial = msgspec.structs.replace(self._trial, is_seeded=True)
             self._notes.append(
                 "The script seems to lack a seed, so the check has seeded the first processes. A "
-                "process that replaces one draws other numbers before job.protect(). If they "
-                "matter, as for a split of the data, call torch.manual_seed(0) first."
+                "later process draws other numbers before job.protect(). If they matter, as for a "
+                "split of the data, call torch.manual_seed(0) first."
             )
             return self._repeat()
         self._demand = Demand(allows_rounding=True, noise=noise)
@@ -251,40 +280,74 @@ class Checkup:
         self._notes += filter(None, advice)
 
     def _launch(self, trial: Trial, *fault: str) -> Recording:
-        """Run the script once, and return its records.
+        """Run the script to the end of the trial, and return its records.
+
+        A trial with a stop has two starts, which share their working directory and checkpoints.
 
         Raises:
             RunFailed: the run has failed, or it had other faults than the one that was asked for.
         """
-        options = self._options
         with tempfile.TemporaryDirectory(prefix="resilient-check-") as name:
             scratch = Path(name)
-            # The variables PET_* are options of the launcher, and may name the real checkpoints.
-            environment = {k: v for k, v in os.environ.items() if not k.startswith("PET_")}
-            trial = msgspec.structs.replace(trial, directory=name)
-            environment[VARIABLE] = msgspec.json.encode(trial).decode()
-            arguments = [
-                *("--standalone", f"--nproc-per-node={self._num_ranks}"),
-                *(f"--log-dir={scratch / 'logs'}", *fault),
-                *(os.path.abspath(options.script), *options.arguments),
-            ]
-            module = "torch.distributed.run" if trial.is_plain else "resilient_run"
-            directory, output = _mirror(Path.cwd(), scratch / "files"), scratch / "output"
-            code = execute(module, arguments, environment, directory, output, options.timeout)
-            lines = output.read_text(errors="replace").splitlines()
-            lines = [line for line in lines if f"{name}/logs" not in line]  # they are removed now
-            recording = read_recording(scratch)
-        problem = "" if code == 0 else f"The exit code was {code}."
+            directory = _mirror(Path.cwd(), scratch / "files")
+            starts, arguments = {scratch / "first": trial}, list(fault)
+            if trial.stop_step is not None:
+                # Like a process that replaces another one, the second start gets no seed.
+                again = msgspec.structs.replace(trial, stop_step=None, is_seeded=False)
+                starts[scratch / "second"] = again
+                arguments.append(f"--checkpoint-dir={scratch / 'checkpoints'}")
+            for place, its in starts.items():
+                lines = self._start(its, arguments, directory, place)
+            recording = read_recording(*starts)
+        num_faults = len(recording.headings) - len(starts)
+        if recording.steps and num_faults != bool(fault):
+            raise RunFailed(_last_lines(lines, f"The run had {num_faults} faults."))
+        if trial.stop_step is None:
+            if not fault and not trial.is_plain:  # the warnings of the first steps
+                self._notes += [line for line in lines if line.startswith("resilient: ")]
+        elif recording.headings[-1].step < trial.stop_step:  # its steps would match nevertheless
+            problem = f"The second start has continued from step {recording.headings[-1].step}."
+            raise RunFailed(_last_lines(lines, problem))
+        return recording
+
+    def _start(self, trial: Trial, more: list[str], directory: Path, place: Path) -> list[str]:
+        """Run a launcher once, and return the lines of its output.
+
+        Args:
+            more: further options of the launcher.
+            directory: the working directory.
+            place: a new directory for the records and the logs.
+
+        Raises:
+            RunFailed: the exit code is wrong.
+        """
+        options, logs, output = self._options, place / "logs", place / "output"
+        place.mkdir()
+        # The variables PET_* are options of the launcher, and may name the real checkpoints.
+        environment = {k: v for k, v in os.environ.items() if not k.startswith("PET_")}
+        trial = msgspec.structs.replace(trial, directory=str(place))
+        environment[VARIABLE] = msgspec.json.encode(trial).decode()
+        arguments = [
+            *("--standalone", f"--nproc-per-node={self._num_ranks}", f"--log-dir={logs}", *more),
+            *(os.path.abspath(options.script), *options.arguments),
+        ]
+        if trial.stop_step is not None:  # the disk may be slow, and no scheduler is waiting
+            arguments.insert(0, f"--shutdown-timeout={min(options.timeout, 1e6):.0f}")
+        module = "torch.distributed.run" if trial.is_plain else "resilient_run"
+        code = execute(module, arguments, environment, directory, output, options.timeout)
+        lines = output.read_text(errors="replace").splitlines()
+        lines = [line for line in lines if str(logs) not in line]  # they are removed with the run
+        wanted = 0 if trial.stop_step is None else os.EX_TEMPFAIL
+        if code == wanted:
+            return lines
+        problem = f"The exit code was {code}{f' instead of {wanted}' if wanted else ''}."
         if code is None:
             problem = "The run was stopped after --timeout. Has the script @resilient.train?"
-        elif code == 0 and recording.steps and len(recording.headings) != 1 + bool(fault):
-            problem = f"The run had {len(recording.headings) - 1} faults."
-        if problem:
-            shown = [*lines[-SHOWN_LINES:], problem]
-            raise RunFailed(printable("\n".join(f"  {line}" for line in shown)))
-        if not fault and not trial.is_plain:  # the warnings of the first steps
-            self._notes += [line for line in lines if line.startswith("resilient: ")]
-        return recording
+        raise RunFailed(_last_lines(lines, problem))
+
+
+def _last_lines(lines: list[str], problem: str) -> str:
+    return printable("\n".join(f"  {line}" for line in (*lines[-SHOWN_LINES:], problem)))
 
 
 def execute(

@@ -17,6 +17,9 @@ import msgspec
 VARIABLE = "RESILIENT_CHECK"
 """The environment variable in which the ranks get their `Trial`, as JSON."""
 
+CUT = "cut"
+"""The file with which a rank says that it has ended the train function early."""
+
 LOST_TENSORS = "A fault loses the tensors in "
 """Begins the sentence in which a rank names unprotected objects that no record contains."""
 
@@ -30,6 +33,7 @@ class Trial(msgspec.Struct, frozen=True):
         is_seeded: the first processes seed their generators before the train function.
         is_simplified: dropout is off, and BatchNorm normalises each sample by itself. So the
             gradient of a sample does not depend on the rank that computes it.
+        stop_step: the job stops before this step, as after `job.stop()`.
         directory: the place for the records.
     """
 
@@ -37,6 +41,7 @@ class Trial(msgspec.Struct, frozen=True):
     is_plain: bool = False
     is_seeded: bool = False
     is_simplified: bool = False
+    stop_step: int | None = None
     directory: str = ""
 
 
@@ -120,25 +125,36 @@ class Recording:
     Attributes:
         headings: one for each generation that has begun to train.
         steps: for each call of `optimizer.step()`, the records by rank.
+        is_cut: the run has ended before the train function would have returned.
     """
 
     headings: list[Heading]
     steps: list[dict[int, StepRecord]]
+    is_cut: bool = False
 
 
-def read_recording(directory: Path) -> Recording:
-    """Read the files GENERATION-RANK.jsonl. If a step was repeated, its last repetition counts."""
-    headings: dict[int, Heading] = {}
+def read_recording(*directories: Path) -> Recording:
+    """Read the files GENERATION-RANK.jsonl. If a step was repeated, its last repetition counts.
+
+    Args:
+        directories: one for each start of the job, in their order.
+    """
+    headings: dict[tuple[int, int], Heading] = {}  # by start and generation
     steps: dict[tuple[int, int], dict[int, StepRecord]] = {}  # a step can have several calls
-    files = {tuple(map(int, path.stem.split("-"))): path for path in directory.glob("*.jsonl")}
-    for (generation, rank), path in sorted(files.items()):
+    files = {
+        (start, *map(int, path.stem.split("-"))): path
+        for start, directory in enumerate(directories)
+        for path in directory.glob("*.jsonl")
+    }
+    for (start, generation, rank), path in sorted(files.items()):
         lines = path.read_bytes().split(b"\n")[:-1]  # a killed rank may leave an incomplete line
-        if lines and generation not in headings:
-            heading = headings[generation] = msgspec.json.decode(lines[0], type=Heading)
+        if lines and (start, generation) not in headings:
+            heading = headings[start, generation] = msgspec.json.decode(lines[0], type=Heading)
             steps = {key: ranks for key, ranks in steps.items() if key[0] < heading.step}
         num_calls: Counter[int] = Counter()
         for line in lines[1:]:
             record = msgspec.json.decode(line, type=StepRecord)
             num_calls[record.step] += 1
             steps.setdefault((record.step, num_calls[record.step]), {})[rank] = record
-    return Recording(list(headings.values()), [steps[key] for key in sorted(steps)])
+    is_cut = (directories[-1] / CUT).exists()
+    return Recording(list(headings.values()), [steps[key] for key in sorted(steps)], is_cut)

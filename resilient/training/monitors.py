@@ -6,9 +6,13 @@ between two steps.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from resilient.check.records import CUT
+from resilient.control import events as ev
 from resilient.devices.generation import GenerationContext
 from resilient.state.rank_state import is_comparison_due
 from resilient.training.context import ProcessContext
@@ -45,7 +49,7 @@ class Monitors:
         steps.after_batches += [self.verify, self._run_tasks]
 
     def record(self, objects: Mapping[str, Any]) -> None:
-        """Record each optimizer step, and end the run early, if `resilient check` asks for that."""
+        """Record each optimizer step, and stop or end the run, if `resilient check` asks for it."""
         context, generation, steps = self._context, self._generation_context, self._steps
         if (trial := context.trial) is None:
             return
@@ -57,10 +61,15 @@ class Monitors:
         recorder.begin(steps.step, generation.world_size, is_exact=context.exact, has_mesh=has_mesh)
 
         def between_steps() -> None:
-            # An injected kill comes next. If it interrupted another rank in the last step, this
+            # A kill or a stop comes next. If it interrupted another rank in the last step, this
             # rank could rightly lack a part of its small state, and the result would vary.
             steps.votes.wait_for_all()
+            if trial.stop_step is not None and steps.step >= trial.stop_step:
+                context.client.send(ev.DrainRequested(0))  # as `job.stop()` does
+                context.client.wait_abort(generation.generation, threading.TIMEOUT_MAX)
+                steps.check()
             if recorder.last_step + 1 >= trial.num_steps:
+                Path(trial.directory, CUT).touch()
                 raise AlreadyReturned
 
         steps.between_steps.append(between_steps)

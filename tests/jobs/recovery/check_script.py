@@ -74,10 +74,12 @@ def main(job):
     stats.average = average if "protected" in HABITS else None
     stats.noise = torch.Generator().manual_seed(job.rank)
     job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
+    is_resumed = job.generation == 0 and os.path.exists("own.pt")
     count = 1
-    for _ in job.epochs(1_000_000):
+    for _ in job.epochs(1_000_000, max_steps=12 if "ends" in HABITS else None):
         for x, y in loader:
             rate = 0.01 / (count if "unprotected-counter" in HABITS else stats.count) ** 0.1
+            rate = rate / 2 if is_resumed else rate
             optimizer.param_groups[0]["lr"] = rate * (job.world_size if "scales" in HABITS else 1)
             if "launcher" in HABITS and job.step >= 3 and "RESILIENT_SETTINGS" in os.environ:
                 y = y + 1
@@ -87,6 +89,8 @@ def main(job):
                 loss = loss_of(model, x, y)
             loss.backward()
             stats.total += loss.item()
+            if "resumes" in HABITS and job.step == 2 and job.rank == 0:
+                torch.save(stats.total, "own.pt")
             stats.seconds = time.monotonic() if "timer" in HABITS else 0.0
             if loader.step_due:
                 count, stats.count = count + 1, stats.count + 1

@@ -14,19 +14,22 @@ from tests.support.forms import nightly, slow
 from tests.support.warm import ROOT
 
 SCRIPT = Path(__file__).with_name("check_script.py")
-SHORT = "--steps=12"  # the kills come at the steps 4 and 9, and a rank is lost at step 6
+SHORT = "--steps=12"  # the kills come at the steps 4 and 9, the stop at 7, and the loss at 6
 TWO = "--nproc-per-node=2"
-KILLS_OF_TWO = "rank 0", "rank 1"
+KILLS_OF_TWO, STOP = ("rank 0", "rank 1"), "stopped, and"
 BOTH_FORMS = pytest.mark.parametrize("has_all_runs", [slow(False), nightly(True)])
-"""A whole check has up to nine runs. The short form makes only those that a case is about."""
+"""A whole check has up to ten runs. The short form makes only those that a case is about."""
 
 
 def test_only_the_run_on_fewer_ranks_refutes_a_rate_from_the_world_size(check):
     code, rows, text = check(TWO, "--steps=18", SCRIPT, "scales")
     assert code == 1, text
-    assert {rows[run] for run in ("a second", "plain torch", *KILLS_OF_TWO)} == {"equal bits"}, text
+    others = "a second", "plain torch", *KILLS_OF_TWO, STOP
+    assert {rows[run] for run in others} == {"equal bits"}, text
     assert rows["one rank"].startswith("DIFFERS at step 9: optimizer.param_groups.0.lr is 0.0079")
     assert "job.first_world_size" in text
+    not_run = text.partition("The script is not safe yet. The check has not run:")[2]
+    assert "after step 17 (--steps)" in not_run and "--fixed-size" not in not_run, text
 
 
 @pytest.mark.slow
@@ -43,7 +46,7 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
     command = [sys.executable, "-m", "resilient.cli", "check", TWO, SCRIPT]
     done = commands.run(command, env=environment, cwd=work, capture_output=True, text=True)
     assert done.returncode == 0 and "All runs match" in done.stdout, done.stdout + done.stderr
-    assert done.stdout.count("equal bits") == 4 and "equal within rounding" in done.stdout
+    assert done.stdout.count("equal bits") == 5 and "equal within rounding" in done.stdout
     assert not list(work.iterdir()) and not list(temporary.iterdir())
 
 
@@ -78,6 +81,7 @@ def test_honest_differences_are_accepted(check, habits, results, has_all_runs):
         ("unprotected-counter entropy", "rank 2", "at step 9: optimizer.param", "State"),
         ("average", "objects without", "DIFFER after a fault: average", "average=average"),
         ("average protected", "one rank", "stats.average", "job.first_world_size"),
+        ("resumes", STOP, "at step 7: optimizer.param_groups.0.lr", "own code for resuming"),
         ("launcher", "plain torch", "at step 3: the gradient of model.", "bug in resilient"),
         ("mean-of-all-ranks", "one rank", "at step 6: the gradient of", "must be a mean"),
         ("mean-of-all-ranks dropout batch-norm", "one rank", "at step 6", "must be a mean"),
@@ -97,8 +101,11 @@ def test_wrong_scripts_are_found(check, habits, run, result, advice, has_all_run
 
 @pytest.mark.slow
 def test_a_job_of_fixed_size_may_use_the_world_size(check):
-    code, rows, text = check(TWO, SHORT, "--fixed-size", SCRIPT, "scales")
+    only = "a second", "plain torch", *KILLS_OF_TWO, "one rank"  # all but the stop
+    code, rows, text = check(TWO, "--fixed-size", SCRIPT, "scales", "ends", only=only)
     assert code == 0 and "one rank" not in rows, text
+    not_run = text.partition("All runs match. The check has not run:")[2]
+    assert "fewer ranks (--fixed-size)" in not_run and "--steps" not in not_run, text
 
 
 @pytest.mark.slow

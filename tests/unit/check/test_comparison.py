@@ -85,3 +85,18 @@ def test_the_last_repetition_of_a_step_counts(tmp_path):
         (tmp_path / f"{name}.jsonl").write_bytes(text + b'{"step": 3, "val')
     steps = read_recording(tmp_path).steps
     assert [ranks[0].values["w"].sketch for ranks in steps] == [[1.0], [2.0], [3.0]]
+
+
+def test_the_second_start_continues_the_steps_of_the_first_one(tmp_path):
+    """Both starts have a generation 0."""
+    starts = {
+        tmp_path / "b": [Heading(0), record(0, w=1.0), record(1, w=9.0)],
+        tmp_path / "a": [Heading(1), record(1, w=2.0)],
+    }
+    for directory, lines in starts.items():
+        directory.mkdir()
+        text = b"".join(msgspec.json.encode(line) + b"\n" for line in lines)
+        (directory / "0-0.jsonl").write_bytes(text)
+    recording = read_recording(*starts)
+    assert [heading.step for heading in recording.headings] == [0, 1]
+    assert [ranks[0].values["w"].sketch for ranks in recording.steps] == [[1.0], [2.0]]
