@@ -5,7 +5,7 @@ options are checked before the first process starts. A mistake of the user ends 
 line and exit code 2.
 
 The order of the calls in `main` matters. The zygote is forked after the options are known, and
-before anything has started a thread. In each new worker, this call returns again. The
+while the process has no other thread. In each new worker, this call returns again. The
 modules that import torch are imported late, because `main` prepares this import.
 """
 
@@ -36,6 +36,7 @@ from resilient_run import slurm
 from resilient_run.exit_codes import EXIT_CODES
 from resilient_run.network import addresses
 from resilient_run.network.names import NodeName
+from resilient_run.waits import Reminder
 from resilient_run.workers.diagnostics import write_error_file
 from resilient_run.zygote import scratch, zygote
 
@@ -64,7 +65,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     # time. The zygote and the agent enable it again after their imports.
     gc.disable()
     try:
-        with zygote.without_threads():
+        what = "the import of torch, and the devices and files that the options name"
+        reminder = Reminder(what, lambda line: write(f"resilient-run: {line}"))
+        with contextlib.closing(reminder), zygote.without_threads():
             options = parse(arguments)
     except BaseException as error:
         gc.enable()

@@ -34,7 +34,7 @@ from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options
 from resilient_run.network import addresses
 from resilient_run.network.names import NodeName
-from resilient_run.zygote.zygote import Launch
+from resilient_run.zygote.zygote import Launch, die_with_parent
 
 
 @dataclass(frozen=True)
@@ -154,8 +154,10 @@ def _num_slots(text: str) -> int:
 def _count_devices(kind: str) -> int:
     """Ask torch in another process. Torch may initialise CUDA, and then a process cannot fork."""
     read_fd, write_fd = os.pipe()
+    parent_pid = os.getpid()
     pid = os.fork()
     if pid == 0:
+        die_with_parent(parent_pid)  # the driver may hang
         try:
             answer = str(determine_local_world_size(kind))
         except Exception as error:
@@ -357,7 +359,8 @@ TABLE = {
     Option("--first-step-timeout SECONDS", JOB, "The hang timeout until the second step of a "
            "generation, while the model is built and restored.", default=300, read=_positive),
     Option("--start-timeout SECONDS", JOB, "The time for all workers to reach the train function, "
-           "from the first one on.", default=600, read=_positive),
+           "from the first one on. The imports before the start, and a transfer of "
+           "--checkpoint-copy-to, may stand still for as long.", default=600, read=_positive),
     Option("--interrupt-timeout SECONDS", JOB, "The time to leave the train function after a "
            "fault. Then the worker is killed.", default=5),
     Option("--kill-timeout SECONDS", JOB, "The time for a process to end after SIGKILL. Then its "

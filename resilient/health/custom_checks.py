@@ -19,6 +19,7 @@ import importlib.metadata
 import os
 import re
 import selectors
+import signal
 import socket
 import subprocess
 import sys
@@ -34,6 +35,7 @@ from resilient.errors import ConfigError
 from resilient.health.checks import Check, Verdict
 from resilient.health.probes import subprocess_guard
 from resilient.health.threads import in_thread
+from resilient.lifeline import Lifeline
 
 GROUP = "resilient.health"
 TIMEOUT_S = 10.0
@@ -104,7 +106,9 @@ def run_guarded(command: Sequence[str], timeout_s: float) -> tuple[int, str, str
                 stderr=subprocess.PIPE,
                 start_new_session=True,
             )
-        answer = _wait_answer(process, ours, timeout_s)
+        # A guard that is stopped would not see the end of the socket.
+        with contextlib.closing(Lifeline(process.pid, signal.SIGCONT)):
+            answer = _wait_answer(process, ours, timeout_s)
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(1.0)
     return answer

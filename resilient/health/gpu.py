@@ -35,6 +35,7 @@ from resilient.health.gpu_verdicts import (
     visible,
 )
 from resilient.health.probes import nvml_probe
+from resilient.lifeline import Lifeline
 
 TIMEOUT_S = 1.8
 """How long `Gpus.read` waits for an answer, unless the caller passes another time."""
@@ -218,10 +219,11 @@ class Gpus:
             start_new_session=True,
         )
         lines = self._lines
+        lifeline = Lifeline(process.pid)  # a process that hangs does not see its input end
 
         def pump() -> None:
             assert process.stdout is not None
-            with process.stdout:
+            with contextlib.closing(lifeline), process.stdout:
                 for line in process.stdout:
                     lines.put(line)
             lines.put(None)

@@ -18,6 +18,7 @@ import os
 import signal
 import time
 from collections import deque
+from contextlib import suppress
 from typing import Any
 
 from resilient.control import events as ev
@@ -25,7 +26,7 @@ from resilient.control.cluster import leader, node
 from resilient.control.cluster import log as ch
 from resilient.control.job import failover
 from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
-from resilient.control.model import FaultKind, Outcome, Phase, Plan
+from resilient.control.model import FaultKind, Outcome, Phase, Plan, WaitKind
 from resilient.control.state import JobState
 from resilient.errors import ConfigError, RendezvousError
 from resilient.rendezvous.tcp.client import ServedRendezvous
@@ -47,6 +48,7 @@ from resilient_run.output.console import Console
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.status import StatusServer
 from resilient_run.output.web import Web
+from resilient_run.waits import Reminder, wait_until_stuck
 from resilient_run.workers.diagnostics import write_error_file
 from resilient_run.workers.logs import Logs
 from resilient_run.workers.pool import WorkerPool
@@ -57,7 +59,8 @@ SHOW_S = 0.25
 STORE_LINGER_S = 0.25
 UNFIT_S = 3.0  # between two health checks of a node that waits until it may train
 SUCCESSFUL = (Outcome.DONE, Outcome.DRAINED, Outcome.SIGNALLED)
-LOST_ZYGOTE = "the zygote (the process that workers are forked from) has ended, or is stopped"
+ZYGOTE = "the zygote (the process that workers are forked from)"
+LOST_ZYGOTE = f"{ZYGOTE} has ended, or is stopped"
 
 
 class Agent:
@@ -70,9 +73,10 @@ class Agent:
     def __init__(self, options: Options, zygote: ZygoteChannel) -> None:
         self.options = options
         self.zygote = zygote
+        self.console = Console()
+        self.reminder = Reminder("the directories of the logs and checkpoints", self.console.say)
         self.logs = Logs(options)
         self.stores = Stores(options.host, options.master_port, options.ports)
-        self.console = Console()
         self.journal = JournalWriter(self.logs.run_directory, self.console.say)
         self.status = StatusServer(self.logs.run_directory, self.describe)
         self.web = Web(options, self.journal.path, self.describe, self.console.say)
@@ -101,6 +105,7 @@ class Agent:
             newest=lambda: self.pool.newest_checkpoint,
             say=self.console.say,
             stored=lambda step: self.journal.add_bucket_step(time.monotonic(), step),
+            timeout_s=options.config.start_timeout_s,
         )
         self.has_seen_end = False
         self.leading: Leading | None = None
@@ -123,6 +128,7 @@ class Agent:
         self._advancing = False
         self._wake: asyncio.TimerHandle | None = None
         self._logged: set[str] = set()
+        self._expects_train_function = _expects_train_function(options)
         self._start_s = time.monotonic()
 
     # ------------------------------------------------------------ life
@@ -141,11 +147,13 @@ class Agent:
         finally:
             if claimed >= 0:
                 os.close(claimed)
+            self.reminder.begin("the temporary files to be removed, and the logs to be closed")
             self.console.close()
             self.zygote.close()
             scratch.remove(self.options.launch.scratch)  # if the zygote could not
             self.logs.close()
             self.journal.close()
+            self.reminder.close()
 
     async def _run(self) -> int:
         loop = self.loop = asyncio.get_running_loop()
@@ -166,12 +174,11 @@ class Agent:
         is_warm = self.pool.open(loop)
         loop.call_later(SHOW_S, self._show)
         try:
-            await self._wait_first(is_warm)
+            await self._wait_for_imports(is_warm)
+            await self._wait_for("the health checks of this node to pass", is_fit)
+            await self._wait_for("the storage of --checkpoint-copy-to", has_copies)
             if not self._done.done():
-                await self._wait_first(is_fit)
-            if not self._done.done():
-                await self._wait_first(has_copies)
-            if not self._done.done():
+                self.reminder.begin("the address of the rendezvous")
                 await self._meet()
                 self.health.start()
             end = await self._done
@@ -181,6 +188,7 @@ class Agent:
             if leads and end.outcome is Outcome.SIGNALLED and not self.has_seen_end:
                 self.journal.add_giving_up(time.monotonic(), end.reason, end.outcome)
         finally:
+            self.reminder.begin("the workers to end, and this node to leave the rendezvous")
             is_fit.cancel()
             has_copies.cancel()
             self.health.stop()
@@ -189,6 +197,7 @@ class Agent:
             await self.web.end()
             if self._wake is not None:
                 self._wake.cancel()
+        self.reminder.begin("the last checkpoint and the report to be written")
         await self.pool.writer.finish(has_failed=end.outcome not in SUCCESSFUL)
         self.console.close()
         self.logs.close()
@@ -197,13 +206,27 @@ class Agent:
             logs = self.pool.worker_logs.get(end.cause.worker) if end.cause else None
             source = logs.error_file if logs is not None else ""
             write_error_file(self.options.error_file, end.reason, end.cause, source)
+        self.reminder.begin("the upload of the last checkpoint")
         await self.copies.finish()
         return exit_code(end.outcome or Outcome.UNRECOVERABLE, end.cause, end.signum)
 
-    async def _wait_first(self, other: asyncio.Future[None]) -> None:
-        """Wait until this future or the job is done."""
-        either: list[asyncio.Future[Any]] = [other, self._done]
-        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+    async def _wait_for(self, what: str, *futures: asyncio.Future[Any]) -> None:
+        """Wait until one of these futures or the job is done. For `what`, see `Reminder`."""
+        if not self._done.done():
+            self.reminder.begin(what)
+            await asyncio.wait([*futures, self._done], return_when=asyncio.FIRST_COMPLETED)
+
+    async def _wait_for_imports(self, is_warm: asyncio.Future[None]) -> None:
+        """Wait until the zygote can fork workers. End this node if the zygote is stuck."""
+        modules = ", ".join(("torch", *self.options.launch.preload))
+        timeout_s = self.options.config.start_timeout_s
+        is_stuck = self.loop.create_task(wait_until_stuck(self.zygote.pid, timeout_s))
+        try:
+            await self._wait_for(f"{ZYGOTE} to import {modules}", is_warm, is_stuck)
+            if is_stuck.done() and not is_warm.done():
+                self._lose_zygote(f"{ZYGOTE} should import {modules}, but {is_stuck.result()}")
+        finally:
+            is_stuck.cancel()
 
     async def _wait_fit(self) -> None:
         """Wait until the health checks allow this node to train."""
@@ -305,9 +328,9 @@ class Agent:
         elif not self._done.done():
             self._done.set_exception(error)
 
-    def _lose_zygote(self) -> None:
+    def _lose_zygote(self, reason: str = LOST_ZYGOTE) -> None:
         """End this node. Without the zygote, its workers end, and no others can be started."""
-        self._give_up(LOST_ZYGOTE)
+        self._give_up(reason)
         self.pool.kill_without_zygote()
 
     def _give_up(self, reason: str) -> None:
@@ -545,6 +568,26 @@ class Agent:
         self.loop.call_later(SHOW_S, self._show)
         if self.pool.managed:
             self.console.show(self.describe())
+        if self.meeting is None:
+            return  # `_run` names the waits before the rendezvous
+        if what := self._awaited():
+            self.reminder.continue_with(what)
+        else:  # the next call ends this wait, unless the event loop is blocked
+            self.reminder.begin("a call that blocks resilient-run, such as a write to --log-dir")
+
+    def _awaited(self) -> str:
+        """Return what this node waits for after it has opened the rendezvous, or ""."""
+        job = self.leading.job if self.leading is not None else None
+        if self.state.incarnation is None or self.state.waits_s is not None:
+            return "the rendezvous to give this node a lease"
+        if job is not None and job.wait is not None and job.wait.kind is not WaitKind.SCALE_UP:
+            return job.wait.text
+        if self.state.newest_plan is None or (self.pool.managed and self.state.plan is None):
+            return "the leader to give ranks to this node"
+        if self._expects_train_function and self.pool.processes and not self.pool.managed:
+            has_trained = any(self.pool.describe()["steps"].values())
+            return "" if has_trained else "the script to call its train function"
+        return ""
 
     def describe(self) -> dict[str, Any]:
         """Return what this node does now, for `resilient status`, the progress line and `Web`."""
@@ -583,3 +626,16 @@ class Agent:
         if self.state.plan is None:
             return "forming"
         return "running" if self.state.entered == self.state.plan.generation else "waiting"
+
+
+def _expects_train_function(options: Options) -> bool:
+    """Return whether the script seems to have a train function.
+
+    Until a script calls this function, it looks like an unmodified one, which may do anything for
+    any time. So the guess only causes lines, and never ends a job.
+    """
+    if options.launch.kind == "script" and os.path.isfile(options.launch.target):
+        with suppress(OSError), open(options.launch.target, "rb") as file:
+            if b"@resilient.train" in file.read(1 << 20):
+                return True
+    return bool(options.checkpoint_dir)

@@ -31,8 +31,9 @@ import msgspec
 
 from resilient.errors import ConfigError
 from resilient.ipc.wire import checkpoint_name
+from resilient.lifeline import Lifeline
 from resilient.stderr import one_line
-from resilient_run.zygote.zygote import die_with_parent
+from resilient_run.waits import wait_until_stuck
 
 POLL_S = 0.25
 RETRY_S = 30.0
@@ -60,6 +61,7 @@ class CheckpointCopies:
         newest: returns the newest step on disk, or None if another node has to upload it.
         say: prints one line for the user.
         stored: is called with each new value of `stored_step`.
+        timeout_s: a transfer is killed if it does nothing for this time.
 
     Attributes:
         stored_step: the newest complete step in the storage after the last transfer, or None.
@@ -73,9 +75,11 @@ class CheckpointCopies:
         newest: Callable[[], int | None],
         say: Callable[[str], None],
         stored: Callable[[int], None],
+        timeout_s: float,
     ) -> None:
         self._directory, self._url, self._keep = os.path.abspath(directory), url, keep
         self._newest, self._say, self._stored = newest, say, stored
+        self._timeout_s = timeout_s
         self.stored_step: int | None = None
         self._uploads: asyncio.Task[None] | None = None
 
@@ -125,7 +129,7 @@ class CheckpointCopies:
 
     async def _transfer(self, action: str) -> str:
         """Run a transfer in another process. Return why it has failed, or ""."""
-        arguments = (str(os.getpid()), action, self._directory, self._url, str(self._keep))
+        arguments = (action, self._directory, self._url, str(self._keep))
         try:
             process = subprocess.Popen(
                 [sys.executable, "-u", "-m", __name__, *arguments],
@@ -134,12 +138,21 @@ class CheckpointCopies:
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,  # so that Ctrl-C does not interrupt the upload
             )
+            lifeline = Lifeline(process.pid)
         except OSError as error:
             return str(error)
         # The last line has the result. The exit code can be lost if the agent is process 1 of a
         # container.
         result = f"{_FAILED}the process of the transfer was killed"
         lines = asyncio.StreamReader()
+
+        async def kill_if_stuck() -> None:  # otherwise no later checkpoint would be uploaded
+            nonlocal result
+            how = await wait_until_stuck(process.pid, self._timeout_s)
+            result = f"{_FAILED}the process of the transfer {how}"
+            lifeline.close()
+
+        watch = asyncio.create_task(kill_if_stuck())
         try:
             await asyncio.get_running_loop().connect_read_pipe(
                 lambda: asyncio.StreamReaderProtocol(lines), process.stdout
@@ -154,7 +167,8 @@ class CheckpointCopies:
                 else:
                     self._say(line)
         finally:
-            process.kill()  # if this task was cancelled
+            watch.cancel()
+            lifeline.close()  # this kills the process, if this task was cancelled
         return "" if result == _DONE else result.removeprefix(_FAILED)
 
 
@@ -327,9 +341,8 @@ class Storage:
 
 
 def main(arguments: Sequence[str]) -> None:
-    agent_pid, action, directory, url, keep = arguments
+    action, directory, url, keep = arguments
     try:
-        die_with_parent(int(agent_pid))
         os.nice(10)  # the training comes first
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a checkpoint has a file per rank

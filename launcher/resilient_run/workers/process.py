@@ -22,10 +22,12 @@ from msgspec.structs import replace
 from resilient.control.model import Slot, Worker
 from resilient.ipc import wire
 from resilient.ipc.page import Page
+from resilient.stderr import write
 from resilient_run.workers.logs import WorkerLogs
 from resilient_run.zygote import zygote as zg
 
 SEND_TIMEOUT_S = 5.0
+END_TIMEOUT_S = 5.0
 
 
 @dataclass
@@ -202,15 +204,19 @@ class ZygoteChannel:
     def close(self) -> None:
         """End the zygote, and with it every worker.
 
-        The zygote ends when its socket closes. If it takes longer than 5 seconds, it is killed.
+        The zygote ends when its socket closes. After END_TIMEOUT_S, it is killed.
         """
         self.socket.close()
+        os.kill(self.pid, signal.SIGCONT)  # it may be stopped
         pidfd = os.pidfd_open(self.pid)
         try:
             poll = select.poll()
             poll.register(pidfd, select.POLLIN)
-            if not poll.poll(5000):
+            if not poll.poll(1000 * END_TIMEOUT_S):
                 os.kill(self.pid, signal.SIGKILL)
+            if poll.poll(1000 * END_TIMEOUT_S):
+                os.waitpid(self.pid, 0)
+            else:  # a file system or a driver blocks it
+                write(f"resilient-run: the zygote (process {self.pid}) does not end after SIGKILL")
         finally:
             os.close(pidfd)
-        os.waitpid(self.pid, 0)

@@ -9,8 +9,8 @@ end of a worker, and the end of the agent.
 The zygote is the parent of every worker. When a worker ends, the zygote kills the processes that
 are left in the worker's process group, and reports the exit status to the agent. It kills the group
 before it reaps the worker, because the kernel can give the group's number to other processes
-afterwards. Workers die with the zygote (PR_SET_PDEATHSIG). When the agent ends, for whatever
-reason, the zygote kills all process groups of the workers, and then ends too.
+afterwards. When the agent ends, for whatever reason, the zygote kills all process groups of the
+workers, and then ends too. If the zygote is killed, the kernel kills these groups (lifeline.py).
 
 The zygote is also the parent of the writer process, which writes checkpoints to disk.
 
@@ -50,6 +50,7 @@ import msgspec
 from resilient.errors import ConfigError
 from resilient.imports import import_all
 from resilient.ipc.startup import Handover, as_variable
+from resilient.lifeline import Lifeline
 from resilient.stderr import write
 from resilient_run.zygote import scratch
 from resilient_run.zygote.hugepages import collapse_heap
@@ -327,6 +328,7 @@ class _Zygote:
         self.successor: _Successor | None = None
         self.pids: dict[int, int] = {}  # by the numbers of the workers; negative for writers
         self.pidfds: dict[int, int] = {}
+        self.lifelines: dict[int, Lifeline] = {}
         # A terminal or a scheduler may signal all processes of the job, but only the agent must
         # react. The workers get back the signal handlers with which the agent was started, for
         # example an ignored SIGHUP after `nohup`.
@@ -395,15 +397,14 @@ class _Zygote:
             In a new worker, its `Handover`. In the zygote, None.
         """
         # The zygote itself waits for the end of the agent, instead of dying with the agent. So the
-        # zygote can kill the whole process groups of the workers, and not only the workers.
+        # zygote can remove the temporary files of the workers. The end of the agent only sends
+        # SIGCONT from now on, because a stopped zygote would stay for ever.
         try:
             agent_pidfd = os.pidfd_open(self.agent_pid)
         except ProcessLookupError:
             return None
         if not self.is_successor:
-            _libc.prctl(_PR_SET_PDEATHSIG, 0, 0, 0, 0)
-            if os.getppid() != self.agent_pid:
-                return None
+            die_with_parent(self.agent_pid, signal.SIGCONT)
             # Workers inherit the lock on the directory.
             scratch.make(self.launch.scratch)
         self.selector = selectors.DefaultSelector()
@@ -497,6 +498,7 @@ class _Zygote:
         """Have `serve` reap a child when it ends. Return its pidfd."""
         pidfd = os.pidfd_open(pid)
         self.pids[number], self.pidfds[number] = pid, pidfd
+        self.lifelines[number] = Lifeline(pid)
         self.selector.register(pidfd, selectors.EVENT_READ, number)
         return pidfd
 
@@ -518,6 +520,9 @@ class _Zygote:
         clean = info is not None and info.si_code == os.CLD_EXITED and info.si_status == 0
         if self.always_kill_group or not clean:
             _kill_group(pid, signal.SIGKILL)
+        lifeline = self.lifelines.pop(number)
+        lifeline.disarm()
+        lifeline.close()
         _, status = os.waitpid(pid, 0)
         os.close(pidfd)
         if number >= 0:
@@ -562,12 +567,9 @@ class _Zygote:
         os._exit(0)
 
     def _become_successor(self, channel: socket.socket) -> None:
-        self.selector.close()
-        self.channel.close()
-        for fd in self.pidfds.values():
-            os.close(fd)
+        self._close_inherited()
         self.pid, self.is_successor, self.successor = os.getpid(), True, None
-        self.channel, self.pids, self.pidfds = channel, {}, {}
+        self.channel, self.pids, self.pidfds, self.lifelines = channel, {}, {}, {}
 
     def _import_ahead(self, request: ImportAhead) -> bool:
         """Import the modules that the script has imported. Return whether this process can still be
@@ -641,6 +643,17 @@ class _Zygote:
 
     # ------------------------------------------------------------ in the new process
 
+    def _close_inherited(self) -> None:
+        """Close the files with which the zygote watches the agent and its other children."""
+        self.selector.close()
+        self.channel.close()
+        if self.successor is not None:
+            self.successor.channel.close()
+        for fd in self.pidfds.values():
+            os.close(fd)
+        for lifeline in self.lifelines.values():
+            lifeline.close()
+
     def _become_writer(self, fds: list[int]) -> NoReturn:
         """Run the writer process.
 
@@ -650,8 +663,7 @@ class _Zygote:
         try:
             die_with_parent(self.pid)
             os.setsid()
-            self.selector.close()
-            self.channel.close()
+            self._close_inherited()
             if not self.launch.forks:
                 for fd in fds:
                     os.set_inheritable(fd, True)
@@ -671,10 +683,7 @@ class _Zygote:
             for stream_fd, path in ((1, request.stdout), (2, request.stderr)):
                 if path:
                     _redirect(stream_fd, path)
-            self.selector.close()
-            self.channel.close()
-            for fd in self.pidfds.values():
-                os.close(fd)
+            self._close_inherited()
             for signum, disposition in self.dispositions.items():
                 signal.signal(signum, disposition)
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from resilient import cli
@@ -136,11 +137,17 @@ def test_what_it_leaves_in_the_background_is_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
-def test_nothing_of_a_check_outlives_who_asks(tmp_path: Path, signum: signal.Signals) -> None:
+def test_nothing_of_a_check_outlives_who_asks(request, tmp_path: Path, signum) -> None:
+    """Before SIGKILL, the process that guards the check is stopped."""
     text = "trap '' TERM; sleep 77 & echo $! > child; echo $$ > new; mv new pid; exec sleep 77\n"
     command = [sys.executable, "-m", "resilient.cli", "doctor"]
     with subprocess.Popen([*command, "--health-check", script(tmp_path, text)]) as doctor:
         wait_until((tmp_path / "pid").exists, "the check has begun", timeout_s=20)
+        if signum is signal.SIGKILL:
+            guard = psutil.Process(int((tmp_path / "pid").read_text())).parent()
+            request.addfinalizer(lambda: is_running(guard.pid) and guard.resume())
+            guard.suspend()
+            wait_until(lambda: guard.status() == psutil.STATUS_STOPPED, "the guard is stopped")
         doctor.send_signal(signum)
     assert doctor.returncode == -signum
     for name in ("child", "pid"):

@@ -6,6 +6,7 @@ import math
 import os
 import queue
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -14,9 +15,11 @@ from resilient import cli
 from resilient.health import gpu
 from resilient.health.checks import Check, Verdict
 from resilient.health.gpu import ProbeStatus
+from resilient_run.workers.diagnostics import process_state
 from tests.components.health.conftest import H100, PLAIN
+from tests.support import commands
 from tests.support.calls import wait_result
-from tests.support.waiting import ENDLESS_S, wait_until
+from tests.support.waiting import ENDLESS_S, wait_at_most, wait_until
 
 
 def bad(checks: list[Check]) -> list[tuple[str, str, int | None]]:
@@ -176,6 +179,21 @@ def test_the_process_that_asks_is_killed(nvml, gpus) -> None:
     gpus._process.kill()
     assert gpus.read().state is ProbeStatus.LATE, "which says nothing of the driver"
     assert not gpus.read().problem, "another one was started"
+
+
+def test_the_process_that_asks_does_not_outlive_a_killed_agent(nvml) -> None:
+    """It is stopped, so it cannot see the end of its input, as in a driver that hangs."""
+    program = (
+        "import os, signal, sys; from resilient.health.gpu import Gpus\n"
+        "sys.path.insert(0, sys.argv[1]); gpus = Gpus(); gpus.ask(); pid = gpus._process.pid\n"
+        "os.kill(pid, signal.SIGSTOP); os.waitpid(pid, os.WUNTRACED)\n"
+        "print(pid, flush=True); os.kill(os.getpid(), signal.SIGKILL)"
+    )
+    command = [sys.executable, "-c", program, Path(__file__).with_name("fake")]
+    pid = int(commands.run(command, capture_output=True, text=True).stdout)
+    if not wait_at_most(5, lambda: process_state(pid) in ("", "Z")):
+        os.kill(pid, signal.SIGKILL)
+        pytest.fail("the process has outlived the agent")
 
 
 def test_no_driver_is_no_fault(nvml, gpus, capsys) -> None:

@@ -66,9 +66,10 @@ def children_of(pid: int) -> list[int]:
 
 
 def without_state(stderr: str) -> str:
-    """Remove the health warnings about the host, which a busy test machine can cause."""
+    """Remove the lines that a busy test machine can cause: health warnings and long waits."""
+    causes = "resilient-run: warn: host.", "resilient-run: still waiting after 30 s"
     lines = stderr.splitlines(keepends=True)
-    return "".join(line for line in lines if not line.startswith("resilient-run: warn: host."))
+    return "".join(line for line in lines if not line.startswith(causes))
 
 
 def event_of(record: dict[str, Any]) -> dict[str, Any]:

@@ -7,9 +7,12 @@ import os
 import re
 import signal
 import socket
+from pathlib import Path
 
 import pytest
 
+from resilient_run.workers.diagnostics import is_stopped
+from resilient_run.zygote import scratch
 from tests.jobs.launcher.harness import Launcher, children_of
 from tests.support.forms import slow
 from tests.support.waiting import ENDLESS_S, wait_until
@@ -397,17 +400,26 @@ def test_nothing_is_left_of_a_worker_that_was_killed(launch: Launcher) -> None:
     wait_until(lambda: not launch.left(), "all gone", launch.left)
 
 
-@pytest.mark.parametrize("victim", ["agent", "zygote"])
+@pytest.mark.parametrize("victim", ["agent", "zygote", "both"])
 def test_nothing_is_left_when_we_are_killed(launch: Launcher, victim: str) -> None:
+    """All other processes are stopped, so none of them can notice the kill by itself."""
     launch.script(LEAVES_CHILDREN)
     run = launch("--nproc-per-node", 2, "script.py")
     run.wait_line("up", 2)
     assert len(launch.left()) == 7
-    os.kill(run.pid if victim == "agent" else children_of(run.pid)[0], signal.SIGKILL)
-    assert run.wait() == (-9 if victim == "agent" else 70)
+    zygote = children_of(run.pid)[0]
+    for pid in [*launch.left(), *[run.pid] * (victim == "both")]:
+        os.kill(pid, signal.SIGSTOP)
+        wait_until(lambda: is_stopped(pid), "the process is stopped")  # noqa: B023
+    for pid in {"agent": [run.pid], "zygote": [zygote], "both": [zygote, run.pid]}[victim]:
+        os.kill(pid, signal.SIGKILL)
+    assert run.wait() == (70 if victim == "zygote" else -9)
     if victim == "zygote":
         assert "zygote" in run.stderr
     wait_until(lambda: not launch.left(), "all gone", launch.left)
+    for path in Path(os.environ["TMPDIR"]).glob(f"resilient-{run.pid}-*"):
+        scratch.remove(str(path))  # as the next job would
+        assert victim == "both"
 
 
 def test_status_while_it_runs(launch: Launcher) -> None:

@@ -58,7 +58,7 @@ SIGNALS = {
     "data": ("KILL", "SEGV", "PAUSE", "STOP"),
     "spare": ("KILL", "PAUSE"),
     "writer": ("KILL", "PAUSE"),
-    # A limit of the product: the agent waits for ever for a zygote that stays stopped.
+    # The job trains on with a zygote that stays stopped, until it needs the zygote.
     "zygote": ("KILL", "PAUSE"),
     "agent": ("KILL", "TERM", "PAUSE"),
     "node": ("KILL", "TERM", "PAUSE"),

@@ -1,0 +1,10 @@
+"""`resilient-run`, for which a wait is long after a fraction of a second."""
+
+from __future__ import annotations
+
+from resilient_run import cli, waits
+
+
+def main(arguments: list[str]) -> int:
+    waits.POLL_S, waits.PATIENCE_S, waits.STOPPED_S = 0.05, 0.4, 0.5
+    return cli.main(arguments)
