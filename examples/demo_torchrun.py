@@ -40,7 +40,7 @@ def main():
 
     if dist.get_rank() == 0:
         torch.save(model.module.state_dict(), "model.pt")
-    dist.destroy_process_group()
 
 
 main()
+dist.destroy_process_group()  # after DDP is gone, which can hang if it outlives its group

@@ -92,6 +92,9 @@ def train_plainly(args: argparse.Namespace) -> None:
         for batch in loader:
             step(model, optimizer, batch)
     save(model, args)
+    # If DDP outlives its group, it waits for the threads of gloo while it holds the lock of the
+    # interpreter. One of them may need this lock, and the rank then hangs for ever.
+    del model
     dist.destroy_process_group()
 
 
