@@ -10,7 +10,8 @@
     ├ JobFailed                      the caller of `launch` looks at the exit code
     └ CheckpointError                another copy of the state is used
         ├ CheckpointMissing
-        └ CheckpointCorrupt
+        ├ CheckpointCorrupt
+        └ CheckpointUnreadable       the storage is tried again
     Interrupted(BaseException)       the script lets it pass
 
 Handle errors by their class, and not by the text of their message.
@@ -79,7 +80,13 @@ class JobFailed(ResilientError):
 
 
 class CheckpointError(ResilientError):
-    """A copy of the state cannot be used. Another copy is tried."""
+    """A copy of the state cannot be used. Another copy is tried.
+
+    Attributes:
+        is_on_disk: the copy is the checkpoint of `step` on disk.
+    """
+
+    is_on_disk = False
 
 
 class CheckpointMissing(CheckpointError):
@@ -88,6 +95,12 @@ class CheckpointMissing(CheckpointError):
 
 class CheckpointCorrupt(CheckpointError):
     """A copy of the state is damaged."""
+
+
+class CheckpointUnreadable(CheckpointError):
+    """The storage has failed. This says nothing about the checkpoints on it."""
+
+    is_on_disk = True
 
 
 class Interrupted(BaseException):

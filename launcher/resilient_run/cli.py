@@ -109,7 +109,7 @@ def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int
         agent = Agent(options, ZygoteChannel(zygote_pid, channel))
         code = agent.run()
         if agent.has_seen_end:
-            slurm.tell_end(code)
+            slurm.tell_end(code, was_stopped=agent.was_stopped)
         return code
     except ConfigError as error:
         return _fail(error)
@@ -262,6 +262,8 @@ def _make_config(
         rendezvous_timeout_s=args.rendezvous_timeout,
         grace_s=args.shutdown_timeout or 0.001,  # as with torchrun, 0 kills the workers at once
         persists=bool(args.checkpoint_dir),
+        makes_copies=args.memory_checkpoint_every != 0 or args.checkpoint_every > 0,
+        last_write_timeout_s=args.last_write_timeout,
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         **times,

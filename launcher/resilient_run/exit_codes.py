@@ -13,6 +13,8 @@ EXIT_CODES = {
     Outcome.UNRECOVERABLE: 70,
     Outcome.NODE_LOST: 68,
     Outcome.DRAINED: 75,
+    Outcome.NOT_SAVED: 74,
+    Outcome.UNREADABLE: 74,
     Outcome.UNFIT: 69,
 }
 

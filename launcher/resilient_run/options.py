@@ -8,6 +8,7 @@ options all come from `TABLE`. To add an option, add a row and an attribute of t
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import importlib.metadata
 import importlib.util
 import math
@@ -30,6 +31,7 @@ from resilient.control.model import Config
 from resilient.errors import ConfigError
 from resilient.ipc.endpoints import split_host_port
 from resilient.ipc.injections import KINDS
+from resilient.ipc.startup import CheckpointOptions
 from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options
 from resilient_run.network import addresses
@@ -82,6 +84,7 @@ class Options:
     checkpoint_keep: int = 2
     checkpoint_keep_every: int = 0
     checkpoint_copy_to: str = ""
+    resume_from: int = 0
     verify_every: int = 0
     memory_checkpoint_every: int | None = None
     signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
@@ -97,6 +100,19 @@ class Options:
     metrics: tuple[str, int] | None = None
     slow_ranks: str = "report"
     rehearse: bool = False
+
+    @property
+    def checkpoints(self) -> CheckpointOptions:
+        """The options for the checkpoints on disk. They mean nothing without a directory."""
+        command = repr((self.launch.target, self.launch.arguments, self.resume_from))
+        return CheckpointOptions(
+            os.path.abspath(self.checkpoint_dir),
+            self.checkpoint_every,
+            self.checkpoint_keep,
+            self.checkpoint_keep_every,
+            self.resume_from,
+            hashlib.sha256(command.encode()).hexdigest(),
+        )
 
     @property
     def node_config(self) -> NodeConfig:
@@ -199,8 +215,9 @@ class Option(NamedTuple):
     """The description of one option of `resilient-run`.
 
     Attributes:
-        usage: the name and a placeholder for the value. N and STEPS stand for an integer, SECONDS
-            for a number, and {a,b} for a choice. An option that torchrun has keeps torchrun's type.
+        usage: the name and a placeholder for the value. N, STEP and STEPS stand for an integer,
+            SECONDS for a number, and {a,b} for a choice. An option that torchrun has keeps
+            torchrun's type.
         scope: whether all nodes of a job must agree on the value.
         text: the description for the help and the documentation.
         default: None leaves torchrun's default. An option with the default [] may be repeated.
@@ -245,7 +262,7 @@ class Option(NamedTuple):
         parser.add_argument(
             *names,
             action="append" if self.default == [] else env,
-            type={"N": int, "STEPS": int, "SECONDS": float}.get(value, str),
+            type={"N": int, "STEP": int, "STEPS": int, "SECONDS": float}.get(value, str),
             choices=value[1:-1].split(",") if value.startswith("{") else None,
             default=self.default,
         )
@@ -348,6 +365,9 @@ TABLE = {
     Option("--checkpoint-copy-to URL", JOB, "Also copy the checkpoints to object storage, such as "
            "s3://bucket/run, and continue from there if the directory has no newer one.",
            default="", needs_checkpoint_dir=True),
+    Option("--resume-from STEP", JOB, "Continue from the checkpoint of this step, and move the "
+           "newer ones into a directory of their own. If the job is stopped, the same command "
+           "continues it.", default=0, minimum=0, needs_checkpoint_dir=True),
     Option("--memory-checkpoint-every STEPS", JOB, "The steps between two checkpoints in the "
            "memory of the node, from which the job continues if all ranks die at once. With 0, "
            "there are none. By default they cost about 0.5 % of the time.", minimum=0),
@@ -370,6 +390,8 @@ TABLE = {
     Option("--shutdown-timeout SECONDS", JOB, "The time to stop after SIGTERM. Then all workers "
            "are killed. The default is TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or else 30.",
            read=lambda seconds: seconds and _positive(seconds)),
+    Option("--last-write-timeout SECONDS", JOB, "The time for a finished job to write its last "
+           "step, also in several attempts. Then it ends with 74.", default=1200, read=_positive),
   ),
   "Logs and monitoring": (
     Option("--log-dir DIR", NODE, "Write the logs and the journal to this directory.",

@@ -40,7 +40,9 @@ MARGIN_S = 5
 STOPPED = (EXIT_CODES[Outcome.DRAINED], 128 + signal.SIGTERM)
 REQUEUE_TRIES = 12
 """A busy controller may not answer for a while. The tries are `MARGIN_S` apart."""
-_END = re.compile(rb"resilient-run: the job (ends|has ended with code (?P<code>\d+))\n")
+_END = re.compile(
+    rb"resilient-run: the job (ends|has ended with code (?P<code>\d+)(?P<stop> after a stop)?)\n"
+)
 
 
 # ---------------------------------------------------------------- in each agent
@@ -118,7 +120,7 @@ def _secret_file() -> Path:
         ) from None
 
 
-def tell_end(code: int | None = None) -> None:
+def tell_end(code: int | None = None, *, was_stopped: bool = False) -> None:
     """Tell `resilient-srun` that the whole job ends.
 
     An agent calls this twice: when it learns of the end, and with its exit code when it has
@@ -126,7 +128,7 @@ def tell_end(code: int | None = None) -> None:
     """
     if "RESILIENT_SRUN" in os.environ:
         what = "ends" if code is None else f"has ended with code {code}"
-        write(f"resilient-run: the job {what}")
+        write(f"resilient-run: the job {what}" + " after a stop" * was_stopped)
 
 
 # ---------------------------------------------------------------- in the batch script
@@ -146,11 +148,13 @@ def main() -> int:
             raise ConfigError(
                 "use this command in a batch script of Slurm, with the options of resilient-run"
             )
-        code = _run_step(arguments)
+        code, was_stopped = _run_step(arguments)
     except ConfigError as error:
         write(f"resilient-srun: error: {error}")
         return EXIT_CODES[Outcome.MISCONFIGURED]
-    if code in STOPPED and "RESILIENT_JOIN" not in os.environ:
+    # A stop that could not write its last step continues from the checkpoint before.
+    is_late = was_stopped and code == EXIT_CODES[Outcome.NOT_SAVED]
+    if (code in STOPPED or is_late) and "RESILIENT_JOIN" not in os.environ:
         for _ in range(REQUEUE_TRIES):
             try:
                 _requeue(job)
@@ -161,8 +165,9 @@ def main() -> int:
     return code
 
 
-def _run_step(arguments: Sequence[str]) -> int:
-    """Return the exit code of the job, or that of `srun` if no agent has seen the job end."""
+def _run_step(arguments: Sequence[str]) -> tuple[int, bool]:
+    """Return the exit code of the job, and whether it was asked to stop. If no agent has seen the
+    job end, the code is that of `srun`."""
     environ = {**os.environ, "RESILIENT_SRUN": "1"}
     # After a preemption or `scancel`, Slurm waits for KillWait between SIGTERM and SIGKILL.
     if wait := re.search(r"KillWait\s*= (\d+)", _ask("scontrol", "show", "config")):
@@ -171,22 +176,24 @@ def _run_step(arguments: Sequence[str]) -> int:
     num_tasks = f"--ntasks={environ['SLURM_JOB_NUM_NODES']}"
     agent = str(Path(sys.argv[0]).with_name("resilient-run"))
     command = ("srun", num_tasks, *SRUN_OPTIONS, agent, *arguments)
-    codes: list[int] = []
+    ends: list[tuple[int, bool]] = []
     num_finishing = 0
     with subprocess.Popen(command, env=environ, stderr=subprocess.PIPE) as srun:
         # `srun` would wait for an agent that has lost its node or hangs.
         signal.signal(signal.SIGALRM, lambda signum, frame: srun.terminate())
         for line in srun.stderr or ():
             if end := _END.search(line):
-                codes += [int(end["code"])] if end["code"] else []
+                ends += [(int(end["code"]), bool(end["stop"]))] if end["code"] else []
                 num_finishing += -1 if end["code"] else 1
                 signal.alarm(0 if num_finishing else MARGIN_S)
             sys.stderr.buffer.write(_END.sub(b"", line))
             sys.stderr.flush()
         signal.alarm(0)
-    if codes:
-        return codes[0]
-    return srun.returncode if srun.returncode >= 0 else 128 - srun.returncode
+    if ends:
+        return ends[0]
+    # A node that ends by itself has this code only after a stop.
+    code = srun.returncode if srun.returncode >= 0 else 128 - srun.returncode
+    return code, code == EXIT_CODES[Outcome.NOT_SAVED]
 
 
 def _requeue(job: str) -> None:

@@ -319,8 +319,10 @@ class Persisted(Message, frozen=True):
     """The answer to Persist and to ScanCheckpoints.
 
     Attributes:
-        step: the newest step that is complete on disk. None if there is none; the note may say why.
-        attempt: the value in the Persist that this event answers.
+        step: the newest step that is complete on disk. None if there is none, or if the worker has
+            not written the first shard.
+        note: why the write or the look has failed; "" if it has not.
+        attempt: the value in the Persist that this event answers; 0 after ScanCheckpoints.
     """
 
     worker: Worker
@@ -508,9 +510,11 @@ class Persist(Message, frozen=True):
 
     Attributes:
         sharding_id: the sharding metadata of the copy; see StateCopy.
-        shards: the shards that the worker writes.
+        shards: the shards that the worker writes. Without any, it only writes the small state of
+            the ranks of its node.
         attempt: only shards of the same attempt are combined into a checkpoint.
         from_memory: prefer the memory checkpoint of the node to the state of the worker.
+        num_sections: see `ResumePoint`.
     """
 
     worker: Worker
@@ -519,19 +523,26 @@ class Persist(Message, frozen=True):
     shards: tuple[int, ...] = (0,)
     attempt: int = 0
     from_memory: bool = False
+    num_sections: int = 0
 
 
 class ScanCheckpoints(Message, frozen=True):
     """Let this waiting worker find the newest step that is complete on disk, and answer with
-    Persisted."""
+    Persisted. The checkpoints of the damaged steps do not count."""
 
     worker: Worker
+    damaged_steps: tuple[int, ...] = ()
 
 
 class Close(Message, frozen=True):
-    """Tell these workers that every rank has finished, so that their `main()` returns."""
+    """Tell these workers that every rank has finished, so that their `main()` returns.
+
+    The outcome and its reason are for a later leader.
+    """
 
     workers: tuple[Worker, ...]
+    outcome: Outcome = Outcome.DONE
+    reason: str = "every rank has finished"
 
 
 class Stop(Message, frozen=True):

@@ -132,6 +132,19 @@ class Mismatch(Struct, frozen=True):
         return f"{noun} {', '.join(map(str, self.wrong_ranks))} had wrong values in {self.tensor}"
 
 
+class BadCheckpoint(Struct, frozen=True):
+    """A checkpoint on disk from which a rank could not continue.
+
+    Attributes:
+        problem: one sentence for people.
+        is_damaged: its files are wrong. Otherwise the storage has failed, and they may be intact.
+    """
+
+    step: int
+    problem: str
+    is_damaged: bool
+
+
 class ErrorInfo(Struct, frozen=True):
     """The description of an exception. The coordinator compares errors to recognize repetitions.
 
@@ -149,6 +162,7 @@ class ErrorInfo(Struct, frozen=True):
             again after a restart.
         mismatch: the rank has left the train function because the states of the ranks differ.
         exit_code: the train function has called `sys.exit` with this number; otherwise 0.
+        checkpoint: the error came from this checkpoint, and not from the script.
     """
 
     type_name: str
@@ -160,6 +174,7 @@ class ErrorInfo(Struct, frozen=True):
     at_import: bool = False
     mismatch: Mismatch | None = None
     exit_code: int = 0
+    checkpoint: BadCheckpoint | None = None
 
     @property
     def ends_process(self) -> bool:
@@ -239,6 +254,10 @@ class ResumePoint(Struct, frozen=True):
         sharding_id: the sharding metadata of the copies; see StateCopy. If it is set, a rank that
             has any of the shards is a source rank.
         mismatch: the job returns to this step because the states of the ranks differed.
+        num_sections: the most sections after this step that a source rank has ended.
+        is_start: an earlier start of the job has made this step. The script may have other settings
+            now.
+        damaged_steps: newer checkpoints on disk that cannot be used.
     """
 
     kind: ResumeKind
@@ -248,6 +267,9 @@ class ResumePoint(Struct, frozen=True):
     num_shards: int = 1
     sharding_id: int = 0
     mismatch: Mismatch | None = None
+    num_sections: int = 0
+    is_start: bool = False
+    damaged_steps: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         check_spans(self.sources)
@@ -393,18 +415,13 @@ class Plan(Struct, frozen=True, dict=True):
         return found
 
 
-BEGINNING = "beginning"
-"""The source of step 0, which the script can build again. A worker offers it only until the first
-memory checkpoint is complete, and it is used only if there is no other copy."""
-
-
 class StateCopy(Struct, frozen=True):
     """A copy of the state that a worker can give.
 
     Attributes:
         step: number of committed steps in the copy.
-        source: "live" (the parameters as they are now), "copy" (a shard that a donor has sent),
-            "memory" (a checkpoint in the memory of the node) or BEGINNING.
+        source: "live" (the parameters as they are now), "copy" (a shard that a donor has sent) or
+            "memory" (a checkpoint in the memory of the node).
         generation: the generation that restored or committed this state. A copy is useless if a
             later generation continued from an older step. -1 means the generation of the report
             that contains this copy.
@@ -413,6 +430,8 @@ class StateCopy(Struct, frozen=True):
         sharding_id: identifies the sharding metadata (state/sharding.py) that says which elements
             each shard has. Only shards with the same metadata make a complete state. 0: the job
             has no mesh, and the copy has the whole state.
+        num_sections: the number of sections after the step that the copy includes. It is 0 for a
+            memory checkpoint, because the agent does not read these.
     """
 
     step: int
@@ -421,6 +440,7 @@ class StateCopy(Struct, frozen=True):
     shard: int = 0
     num_shards: int = 1
     sharding_id: int = 0
+    num_sections: int = 0
 
     def of(self, generation: int) -> StateCopy:
         """Return the copy with this generation, if the report has not named one."""
@@ -457,6 +477,8 @@ class Outcome(Enum):
     UNRECOVERABLE = "unrecoverable"
     NODE_LOST = "node lost"  # this node has lost the job, or the job has too few nodes
     DRAINED = "drained"
+    NOT_SAVED = "not saved"  # the job has finished or stopped, but its newest step is not on disk
+    UNREADABLE = "unreadable"  # the storage does not deliver the checkpoint that the job needs
     UNFIT = "unfit"  # this node never got a rank
     SCRIPT_FAILED = "script failed"  # an unmodified script failed; the job has its exit code
     SIGNALLED = "signalled"  # an unmodified script was stopped by a signal
@@ -493,6 +515,8 @@ class Config(Struct, frozen=True):
             orphan_timeout_s.
         grace_s: the time from SIGTERM to SIGKILL. It also limits a drain.
         persists: the job has a checkpoint directory.
+        makes_copies: the job makes checkpoints while it trains, in memory or on disk.
+        last_write_timeout_s: how long a finished job may take to write its last step to disk.
         min_nodes, max_nodes: the option `--nnodes MIN:MAX`. With fewer nodes, the job waits and
             keeps its state. Further nodes are standby nodes.
         last_call_s: how long the start waits for further nodes, after min_nodes have joined.
@@ -517,6 +541,8 @@ class Config(Struct, frozen=True):
     last_source_timeout_s: float = 30.0
     grace_s: float = 30.0
     persists: bool = False
+    makes_copies: bool = False
+    last_write_timeout_s: float = 1200.0
     min_nodes: int = 1
     max_nodes: int = 1
     last_call_s: float = 30.0

@@ -184,10 +184,14 @@ class Durable(Struct, frozen=True, kw_only=True):
             it is known.
         committed_step: the newest step that any worker is known to have committed.
         persisted_step: the newest step that is known to be complete on disk.
+        damaged_steps: the checkpoints that were found damaged since the last committed step.
+        doubted_step: the newest checkpoint that a rank could not use; 0 if there was none. Workers
+            and agents still remember it. So up to this step, only a new look at the disk counts.
+        is_young: the job has begun at step 0, and no node has reported a memory checkpoint.
         in_memory: the complete checkpoints in the memory of each node.
         resume_steps: (generation, step) of the resume points so far. If a generation resumed from a
             step, all later steps of older generations were given up. Entries that rule out nothing
-            more are removed.
+            more are removed. So the first entry has the step from which this start has begun.
         mismatch: why the state of all ranks was discarded. The next committed step resets it.
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
             reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
@@ -213,6 +217,9 @@ class Durable(Struct, frozen=True, kw_only=True):
     usual_step_s: float | None = None
     committed_step: int = 0
     persisted_step: int | None = None
+    damaged_steps: tuple[int, ...] = ()
+    doubted_step: int = 0
+    is_young: bool = False
     in_memory: Mapping[str, tuple[StateCopy, ...]] = {}
     resume_steps: tuple[tuple[int, int], ...] = ()
     mismatch: Mismatch | None = None
@@ -228,6 +235,8 @@ class GenerationState(Struct, frozen=True):
         began_s: when its plan was published, or an unmodified script was started.
         reached_step: the value of `committed_step` at that time.
         stepped: it has committed a step.
+        is_step_known: one of its ranks has left it or has ended, and has told its last step.
+        finished_step: the step after which its train function has returned.
         commit_status_unknown: no rank is left that knows whether it has committed a step.
         ranks_possibly_training: ranks that were in it when the lease of their node ended.
         killed_by_s: when the ranks that were killed last must be gone.
@@ -237,6 +246,8 @@ class GenerationState(Struct, frozen=True):
     began_s: float = 0.0
     reached_step: int = 0
     stepped: bool = False
+    is_step_known: bool = False
+    finished_step: int = 0
     commit_status_unknown: bool = False
     ranks_possibly_training: Ranks = 0
     killed_by_s: float = -inf
@@ -252,6 +263,7 @@ class RecoveryState(Struct, frozen=True):
         scan_needed: ranks were lost with their nodes, and may have written a newer checkpoint.
         scan_worker: the worker that is looking for such a checkpoint now.
         scan_done: a worker has looked for it.
+        scan_problems: the errors of the storage, from each look that has failed.
     """
 
     faults: tuple[Fault, ...] = ()
@@ -259,6 +271,7 @@ class RecoveryState(Struct, frozen=True):
     scan_needed: bool = False
     scan_worker: Worker | None = None
     scan_done: bool = False
+    scan_problems: tuple[str, ...] = ()
 
 
 class Drain(Struct, frozen=True):
@@ -276,17 +289,29 @@ class Ending(Struct, frozen=True):
     """The end of the job: its outcome, its reason for people, and the write of its last step.
 
     Attributes:
+        by_s: when the job gives up the write.
         publisher: the worker that writes the last step to disk; None if no write is under way.
         shard_writers: the workers that still write further shards of that step.
         attempt: identifies the current attempt to write that step; see `events.Persist`.
+        problem: why the last attempt has failed; "" if none has.
+        num_failures: the number of attempts that have failed.
+        retry_s: no attempt begins before this time.
+        is_written: an attempt has succeeded.
+        scripts_go_on: the train function has returned, and the code after it runs.
         finished: all processes have ended, and no event has an effect any more.
     """
 
     outcome: Outcome
     reason: str = ""
+    by_s: float = -inf
     publisher: Worker | None = None
     shard_writers: frozenset[Worker] = frozenset()
     attempt: int = 0
+    problem: str = ""
+    num_failures: int = 0
+    retry_s: float = -inf
+    is_written: bool = False
+    scripts_go_on: bool = False
     finished: bool = False
 
 
@@ -338,6 +363,16 @@ class JobState(Durable, frozen=True):
     def finished(self) -> bool:
         """Whether the job has ended, so that no event has an effect any more."""
         return self.ending is not None and self.ending.finished
+
+    @property
+    def scripts_go_on(self) -> bool:
+        """Whether the training is over, and the scripts run the code after `main()`."""
+        return self.ending is not None and self.ending.scripts_go_on
+
+    @property
+    def doubts_disk(self) -> bool:
+        """Whether the disk may have a checkpoint whose report has not counted."""
+        return self.doubted_step > (self.persisted_step or 0)
 
     @property
     def deadline_s(self) -> float | None:

@@ -197,6 +197,11 @@ class Indexed:
         self._shuffler = Shuffler(sampler, size, self._loading.dataset)
         self._attributes = self._shuffler.read()
 
+    @property
+    def is_even(self) -> bool:
+        """Whether the shards take turns in one order of the samples, however many they are."""
+        return self._shuffler.is_even
+
     def follow(self, prepare: Callable[[Division], Any]) -> None:
         """Take the order from the loader of Accelerate that this function returns."""
         self._prepare = prepare
@@ -350,7 +355,7 @@ class Indexed:
         return self._identity
 
     def state_dict(self) -> dict[str, Any]:
-        """Return one value, so that the state of the loader stays flat for `saved_batch_size`."""
+        """Return one value, so that the state of the loader stays flat in a checkpoint."""
         return {"sampler": msgspec.msgpack.encode((self._attributes, self._start))}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

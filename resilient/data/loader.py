@@ -14,7 +14,7 @@ ranks of a replica get the same local batches.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
@@ -30,8 +30,8 @@ from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stateful, is_s
 from resilient.data.stream import Stream
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch
-from resilient.state.checkpoint_reader import saved_batch_size
 from resilient.state.objects import Replicated
+from resilient.state.settings import differences
 from resilient.torch_private.data_loader import pin_memory
 
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
@@ -44,9 +44,11 @@ class LoaderContext(NamedTuple):
         replica: the number of the replica of this rank, and the number of all replicas.
         is_first_of_replica: no rank with a lower number belongs to the same replica.
         first_world_size: the number of replicas with which this start of the job began.
-        checkpoint_directory: the directory from which the job continues. Its checkpoints show with
-            how many replicas the job began. None: the job has no checkpoint yet.
+        saved: the metadata of the newest checkpoint, or {}. It shows with how many replicas the job
+            began.
         claim_shards: returns the open shards that the protected loader had in the last generation.
+        note_changes: takes the options that differ from the restored ones, in words. It is set if
+            an earlier start has made the restored step. Otherwise no option may differ.
     """
 
     hooks: Hooks
@@ -54,8 +56,9 @@ class LoaderContext(NamedTuple):
     is_first_of_replica: bool
     exact: bool
     first_world_size: int
-    checkpoint_directory: str | None
+    saved: Mapping[str, Any]
     claim_shards: Callable[[], Shards]
+    note_changes: Callable[[list[str]], None] | None = None
 
 
 class Wrapper(Protocol):
@@ -157,11 +160,9 @@ class JobLoader(DataLoader, Replicated):
         else:
             self.source = Indexed(self, division, context.hooks)
         self._hooks, self._is_size_given = context.hooks, num_replicas is not None
-        if context.checkpoint_directory is not None and num_replicas is None:
-            wanted = self._identity()
-            del wanted["global_batch_size"]
-            if saved := saved_batch_size(context.checkpoint_directory, wanted):
-                self.source.division = replace(division, global_batch_size=saved)
+        self._note_changes = context.note_changes
+        if num_replicas is None and (saved := self._saved_size(context.saved)):
+            self.source.division = replace(division, global_batch_size=saved)
         self._num_taken = 0  # number of global batches of this epoch that the loop has received
         self.batch_weight, self.is_at_end = 0.0, False
         self._is_step_due, self._must_ask = True, division.needs_step_due
@@ -328,6 +329,20 @@ class JobLoader(DataLoader, Replicated):
             **self.source.identity(),
         }
 
+    def _saved_size(self, tree: Mapping[str, Any]) -> int | None:
+        """Return the global batch size that this loader has in a checkpoint, or None.
+
+        The job may have begun with another number of ranks. Scripts read the length of the loader,
+        and plan the learning rates with it, before the checkpoint is loaded.
+        """
+        own = self._identity()
+        states = [its for its in tree.values() if isinstance(its, dict) and "num_taken" in its]
+        fitting = [its for its in states if _per_replica(its) == _per_replica(own)]
+        best = min(
+            fitting, key=lambda its: len(differences(its, self.source.identity())), default=None
+        )
+        return None if best is None else int(best["global_batch_size"])
+
     def state_dict(self) -> dict[str, Any]:
         """Return the position in the epoch, and the options that determine the samples."""
         return {"num_taken": self._num_taken, **self._identity(), **self.source.state_dict()}
@@ -339,34 +354,58 @@ class JobLoader(DataLoader, Replicated):
             ConfigError: the state belongs to other data, or to another order of the samples.
         """
         if not self._is_size_given:
-            self._adopt_size(state["global_batch_size"], state["batch_size"])
-        if changes := [
-            f"{name} was {state.get(name)!r} and is {value!r}"
-            for name, value in self._identity().items()
-            if state.get(name) != value
-        ]:
+            self._adopt_size(state)
+        changes = differences(state, self._identity())
+        has_same_data = not differences(state, self.source.identity())
+        may_change = not state["num_taken"] or (has_same_data and self._has_same_steps(state))
+        if changes and (self._note_changes is None or not may_change):
+            advice = "The function must build the same loader in each call"
+            if self._note_changes is not None:
+                advice = "Change these values between two epochs"
             raise ConfigError(
                 f"training cannot continue from the saved position in the data: "
-                f"{', '.join(changes)}. Samples would be skipped or repeated. Use the same values, "
-                "or start without the old state"
+                f"{', '.join(changes)}. Samples would be skipped or repeated. {advice}"
             )
+        if changes and self._note_changes is not None:
+            self._note_changes([f"the loader's {its}" for its in changes])
         self._num_taken, self.is_at_end = state["num_taken"], False
-        self.source.load_state_dict(state)
+        # The saved positions of iterable data count batches, so other batches begin without them.
+        if not changes or (has_same_data and isinstance(self.source, Indexed)):
+            self.source.load_state_dict(state)
 
-    def _adopt_size(self, size: int, batch_size: int | None) -> None:
+    def _has_same_steps(self, state: dict[str, Any]) -> bool:
+        """Return whether each step has the same samples as with the saved batch sizes."""
+        division = self.source.division
+        if state["global_batch_size"] != division.global_batch_size:
+            return False
+        if state["batch_size"] is None or division.batch_size is None:
+            return False
+        has_same_shards = _per_replica(state) == _per_replica(self._identity())
+        if isinstance(self.source, Indexed):
+            return has_same_shards or self.source.is_even
+        return has_same_shards and self.num_workers <= 1  # several workers take turns by batches
+
+    def _adopt_size(self, state: dict[str, Any]) -> None:
         """Keep the size of the global batch, because the job may have begun with other ranks.
 
         Many scripts compute `batch_size` from the number of ranks. So another `batch_size` is
         allowed if it leads to the same global batch. The script may have rounded both of them.
         """
-        old = self.source.division
-        new = replace(old, global_batch_size=size)
-        if old.batch_size and batch_size:
+        old = new = self.source.division
+        size, batch_size = state["global_batch_size"], state["batch_size"]
+        if _per_replica(state) == _per_replica(self._identity()):
+            new = replace(old, global_batch_size=size)
+        elif old.batch_size and batch_size and old.accumulate == state["accumulate"]:
             per_sample = old.accumulate * old.num_replicas
             if abs(old.batch_size * per_sample - size) < max(per_sample, size // batch_size):
-                new = replace(new, batch_size=batch_size)
+                new = replace(old, global_batch_size=size, batch_size=batch_size)
         if new != old:
             self.source.division = new
+
+
+def _per_replica(identity: Mapping[str, Any]) -> int:
+    """Return the number of samples that one of the first replicas gets in a step."""
+    return int((identity["batch_size"] or 1) * identity["accumulate"])
 
 
 def arguments_of(loader: DataLoader) -> tuple[Any, int | None, dict[str, Any]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -21,8 +22,8 @@ class ScriptAttributes:
 
     def __init__(self, objects: Iterable[Any]) -> None:
         self._watched = [
-            (f"{type(value).__name__}{index}.", Attributes(value, _is_wanted))
-            for index, value in enumerate(objects)
+            (f"{name}.", Attributes(value, _is_wanted))
+            for name, value in by_class(objects).items()
             if is_script_module(type(value).__module__)
         ]
 
@@ -39,6 +40,16 @@ class ScriptAttributes:
         for prefix, its in self._watched:
             own = [key for key in values if key.startswith(prefix)]
             its.write({key.removeprefix(prefix): values[key] for key in own})
+
+
+def by_class(objects: Iterable[Any]) -> dict[str, Any]:
+    """Return the objects by names that stay the same if the script adds one of another class."""
+    named, counts = {}, Counter[str]()
+    for value in objects:
+        name = type(value).__name__
+        named[f"{name}{counts[name]}"] = value
+        counts[name] += 1
+    return named
 
 
 def _is_wanted(name: str, value: Any) -> bool:

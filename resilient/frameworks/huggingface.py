@@ -31,7 +31,7 @@ from transformers.trainer_utils import get_last_checkpoint, has_length
 from resilient.data.loader import FrameworkLoader, Normalization
 from resilient.errors import ConfigError
 from resilient.frameworks.accelerate import prepare
-from resilient.frameworks.attributes import ScriptAttributes
+from resilient.frameworks.attributes import ScriptAttributes, by_class
 from resilient.frameworks.loop import Loop
 from resilient.frameworks.rollouts import Rollouts
 from resilient.state.objects import Fields, Replicated
@@ -49,6 +49,9 @@ and the last two belong to the trainers of the library TRL."""
 
 _OF_RANK = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks", "log_history")
 
+_SETTINGS = ("max_steps", "num_train_epochs", "logging_steps", "eval_steps", "save_steps")
+"""The fields of the trainer's state that follow from its arguments. A new start may change them."""
+
 
 class _HuggingFaceState(Replicated):
     """The state of a trainer, without the model, the optimizer and the scheduler.
@@ -56,10 +59,12 @@ class _HuggingFaceState(Replicated):
     Attributes:
         last: the norm of the gradients and the learning rate of the newest step.
         is_over: the training has ended, maybe before the last epoch.
+        steps_per_epoch: with which the position in the data was counted. 0: the data has no length.
     """
 
-    def __init__(self, trainer: Trainer) -> None:
-        self._trainer = trainer
+    def __init__(self, job: Loop, trainer: Trainer) -> None:
+        self._job, self._trainer = job, trainer
+        self.steps_per_epoch = 0
         self._history: list[str] = []  # the log, as JSON, because each step copies this state
         self._log = ""
         self.last: tuple[Any, float | None] = (None, None)
@@ -75,30 +80,38 @@ class _HuggingFaceState(Replicated):
         return {
             "state": {name: getattr(state, name) for name in fields if name not in _OF_RANK},
             "log": self._log,
-            "callbacks": [callback.state() for callback in self._callbacks()],
+            "callbacks": {name: its.state() for name, its in self._callbacks().items()},
             "sums": {name: vars(trainer)[name] for name in _SUMS if name in vars(trainer)},
             "last": self.last,
             "is_over": self.is_over,
+            "steps_per_epoch": self.steps_per_epoch,
         }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         trainer, state = self._trainer, self._trainer.state
-        for name, value in saved["state"].items():
+        settings = {name: getattr(state, name) for name in _SETTINGS if self._job.is_start}
+        for name, value in (saved["state"] | settings).items():
             setattr(state, name, value)
         self._log = saved["log"]
         self._history = self._log.splitlines()
         state.log_history = [json.loads(line) for line in self._history]
-        for callback, its in zip(self._callbacks(), saved["callbacks"], strict=True):
-            for name, value in {**its["args"], **its["attributes"]}.items():
+        for key, callback in self._callbacks().items():
+            its = saved["callbacks"].get(key, {"args": {}, "attributes": {}})
+            is_setting = self._job.is_start and callback is not trainer.control
+            for name, value in (({} if is_setting else its["args"]) | its["attributes"]).items():
                 setattr(callback, name, value)
         vars(trainer).update(saved["sums"])
         self.last = tuple(saved["last"])
-        self.is_over = saved["is_over"]
+        self.is_over, self.steps_per_epoch = saved["is_over"], saved["steps_per_epoch"]
+        self._job.note_changes(saved["state"], settings)
+        if state.max_steps != saved["state"]["max_steps"]:
+            trainer.control.should_training_stop = state.global_step >= state.max_steps
+            self.is_over = trainer.control.should_training_stop
 
-    def _callbacks(self) -> list[Any]:
+    def _callbacks(self) -> dict[str, Any]:
         """Return the callbacks that can save their state. The trainer's decisions are one."""
         callbacks = [*self._trainer.callback_handler.callbacks, self._trainer.control]
-        return [callback for callback in callbacks if isinstance(callback, ExportableState)]
+        return by_class(its for its in callbacks if isinstance(its, ExportableState))
 
 
 class _SumsOfRank(Fields):
@@ -138,7 +151,7 @@ class HuggingFaceAdapter(TrainerCallback):
     def __init__(self, job: Loop, trainer: Trainer) -> None:
         _check(job, trainer)
         self._job, self._trainer = job, trainer
-        self._state, self._sums = _HuggingFaceState(trainer), _SumsOfRank(trainer)
+        self._state, self._sums = _HuggingFaceState(job, trainer), _SumsOfRank(trainer)
         self._rollouts = Rollouts(job, trainer) if hasattr(trainer, "_buffered_inputs") else None
         self._loader: Any = None
         self._resume: Any = None  # the argument `resume_from_checkpoint`
@@ -209,6 +222,7 @@ class HuggingFaceAdapter(TrainerCallback):
         trainer = self._trainer
         if state.global_step:
             self._skip_to_checkpoint()
+        self._state.steps_per_epoch = self._steps_per_epoch
         objects = {
             "model": trainer.model_wrapped,
             "optimizer": trainer.optimizer,
@@ -225,13 +239,28 @@ class HuggingFaceAdapter(TrainerCallback):
             objects["reference"] = trainer.ref_model
         self._job.show_total(state.max_steps)
         self._job.protect(objects)
+        self._follow_other_data()
         self._first_epoch = self._job.num_epochs
+
+    @property
+    def _steps_per_epoch(self) -> int:
+        """The number of steps in an epoch, or 0 if the data has no length."""
+        length = len(self._loader) if has_length(self._loader) else 0
+        return math.ceil(length / self._trainer.args.gradient_accumulation_steps)
+
+    def _follow_other_data(self) -> None:
+        """Compute the position from the step if the epochs have another length in this start. The
+        trainer does the same with its own checkpoints."""
+        per_epoch, args = self._steps_per_epoch, self._trainer.args
+        if self._job.is_start and per_epoch and per_epoch != self._state.steps_per_epoch:
+            epoch, num_steps = divmod(self._trainer.state.global_step, per_epoch)
+            self._job.skip_to(self._loader, epoch, 0 if args.ignore_data_skip else num_steps)
+            self._state.steps_per_epoch = per_epoch
 
     def _skip_to_checkpoint(self) -> None:
         """Move the loader to the position of the checkpoint that the trainer has loaded."""
         args, state = self._trainer.args, self._trainer.state
-        if has_length(self._loader):
-            per_epoch = math.ceil(len(self._loader) / args.gradient_accumulation_steps)
+        if per_epoch := self._steps_per_epoch:
             epoch, num_steps = divmod(state.global_step, per_epoch)
             self._num_epochs_begun = epoch
         else:  # the trainer counts each epoch as `max_steps` long, which may have changed since
@@ -245,6 +274,7 @@ class HuggingFaceAdapter(TrainerCallback):
 
     def begin_epoch(self, args: Any, state: Any, control: Any) -> Any:
         """Replaces `on_epoch_begin` of the callbacks. Skips epochs that ended before the fault."""
+        self._job.keep_settings()
         self._num_epochs_begun += 1
         if self._num_epochs_begun <= self._job.num_epochs or self._state.is_over:
             return control
@@ -255,12 +285,15 @@ class HuggingFaceAdapter(TrainerCallback):
         trainer, epoch = self._trainer, kwargs["epoch"]
         if epoch < self._job.num_epochs or self._state.is_over:
             trainer.control.should_training_stop = self._state.is_over
+            if self._state.is_over:
+                self._job.end_training()
             return
         if epoch == self._first_epoch:
             kwargs["epochs_trained"] = epoch
             kwargs["steps_trained_in_current_epoch"] = self._loader.num_done
         if self._continues:
             self._job.rewind()
+            self._follow_other_data()
             names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
             self.log_save_evaluate(trainer._tr_loss, None, *[kwargs[name] for name in names])
             if trainer.control.should_training_stop or trainer.control.should_epoch_stop:
@@ -322,14 +355,21 @@ class HuggingFaceAdapter(TrainerCallback):
             try:
                 self._log_save_evaluate(tr_loss, grad_norm, *arguments, learning_rate=learning_rate)
                 self._sums.update()
-                job.wait_for_all()
                 if not is_epoch_end:
                     section.end(keeps_random=True)
             finally:
                 section.leave()
         if is_epoch_end:
             self._state.is_over = control.should_training_stop
-            job.end_epoch(self._loader)
+            # After a recovery, only the number of batches shows that the loader is at its end.
+            loader = self._loader
+            is_whole = loader.is_at_end or (has_length(loader) and loader.num_done >= len(loader))
+            job.end_epoch(loader, is_cut_short=self._state.is_over and not is_whole)
+            if self._state.is_over:
+                job.end_training()
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        self._job.end_training()
 
 
 def _skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:

@@ -24,7 +24,7 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
 from resilient.errors import ConfigError
-from resilient.frameworks.attributes import ScriptAttributes
+from resilient.frameworks.attributes import ScriptAttributes, by_class
 from resilient.frameworks.loop import Loop, OpenSection
 from resilient.state.objects import Fields, Replicated
 
@@ -35,17 +35,20 @@ class _LightningState(Replicated):
     Attributes:
         is_step_open: the work after the newest step, such as a validation, has not finished.
         is_epoch_open: the newest epoch has not finished.
+        open_loops: the counters of the loops, if the trainer ends an epoch that is not complete.
     """
 
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
+    def __init__(self, job: Loop, trainer: Any) -> None:
+        self._job, self._trainer = job, trainer
+        self.open_loops: dict[str, Any] | None = None
         self.is_step_open = self.is_epoch_open = False
 
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
         return {
-            "loops": trainer.fit_loop.state_dict(),
-            "callbacks": [callback.state_dict() for callback in trainer.callbacks],
+            "loops": self.open_loops or trainer.fit_loop.state_dict(),
+            "limits": self._limits(),
+            "callbacks": {name: its.state_dict() for name, its in self._callbacks().items()},
             "metrics": dict(trainer.callback_metrics),
             "should_stop": trainer.should_stop,
             "is_step_open": self.is_step_open,
@@ -55,11 +58,20 @@ class _LightningState(Replicated):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         trainer = self._trainer
         trainer.fit_loop.load_state_dict(state["loops"])
-        for callback, its in zip(trainer.callbacks, state["callbacks"], strict=True):
-            callback.load_state_dict(its)
+        for name, callback in self._callbacks().items():
+            if name in state["callbacks"]:
+                callback.load_state_dict(state["callbacks"][name])
         trainer.callback_metrics.update(state["metrics"])
-        trainer.should_stop = state["should_stop"]
+        limits = self._limits() if self._job.is_start else state["limits"]
+        self._job.note_changes(state["limits"], limits)
+        trainer.should_stop = state["should_stop"] and limits == state["limits"]
         self.is_step_open, self.is_epoch_open = state["is_step_open"], state["is_epoch_open"]
+
+    def _limits(self) -> dict[str, int | None]:
+        return {"max_epochs": self._trainer.max_epochs, "max_steps": self._trainer.max_steps}
+
+    def _callbacks(self) -> dict[str, Any]:
+        return by_class(self._trainer.callbacks)
 
 
 class _RunningMeans(Fields):
@@ -73,13 +85,18 @@ class _RunningMeans(Fields):
         self._restored: dict[str, Any] = {}  # until the trainer has logged the value again
         self.attributes = ScriptAttributes([])
 
-    def read(self) -> dict[str, Any]:
+    def _sums(self) -> dict[str, Any]:
+        """Return the sum, the number of samples and the options of each value."""
         found = dict(self._restored)
         for key, metric in self._results.items():
             if not metric.has_reset:
                 total = _plain(metric.value) if metric.is_tensor else 0.0
                 size = _plain(getattr(metric, "cumulated_batch_size", None))
                 found[key] = [total, size, _options_of(metric.meta)]
+        return found
+
+    def read(self) -> dict[str, Any]:
+        found = self._sums()
         # A rank that has lost its sums must still know the names, because logging has collectives.
         options = {key: its[2] for key, its in found.items()}
         sums = {key: its[:2] for key, its in found.items()}
@@ -108,6 +125,10 @@ class _RunningMeans(Fields):
             total, size, _ = self._restored.pop(key)
             self._set(key, total, size)
         self._update(key, value, batch_size)
+
+    def keep(self) -> None:
+        """Keep the sums for a later start, although the trainer resets them."""
+        self._restored = self._sums()
 
     def end_epoch(self) -> None:
         """Forget what the script has not logged again."""
@@ -155,7 +176,7 @@ class LightningAdapter:
     def __init__(self, job: Loop, trainer: Any) -> None:
         _check(trainer)
         self._job, self._trainer = job, trainer
-        self._state, self._means = _LightningState(trainer), _RunningMeans(trainer)
+        self._state, self._means = _LightningState(job, trainer), _RunningMeans(trainer)
         self._loader: Any = None
         self._section: OpenSection | None = None
         self._continues = False  # until the trainer has come to the step
@@ -164,7 +185,9 @@ class LightningAdapter:
         self._fit, self._run, self._end_epoch = trainer.fit, fit.run, fit.on_advance_end
         self._begin_steps, self._end_step = loop.on_run_start, loop.on_advance_end
         self._validate, self._process = loop.val_loop.run, strategy.process_dataloader
+        self._begin_training, self._end_training = fit.on_run_start, fit.on_run_end
         trainer.fit, fit.run, fit.on_advance_end = self.fit, self.run, self.end_epoch
+        fit.on_run_start, fit.on_run_end = self.begin_training, self.end_training
         loop.on_run_start, loop.on_advance_end = self.begin_steps, self.end_step
         loop.val_loop.run, strategy.process_dataloader = self.validate, self.process_dataloader
         self._to_device, strategy.batch_to_device = strategy.batch_to_device, self.batch_to_device
@@ -251,6 +274,17 @@ class LightningAdapter:
         if self._is_after_fault and not self._continues:
             self._forget_restart()
         self._run()
+        self._job.end_training()  # if no step was left, the trainer has not called `on_run_end`
+
+    def begin_training(self) -> None:
+        """Replaces `on_run_start` of the loop over the epochs, which calls `on_train_start`."""
+        self._begin_training()
+        self._job.keep_settings()
+
+    def end_training(self) -> None:
+        """Replaces `on_run_end` of that loop. A callback may load other weights there."""
+        self._job.end_training()
+        self._end_training()
 
     def _forget_restart(self) -> None:
         """Tell the loops that the next step is an ordinary one."""
@@ -289,7 +323,6 @@ class LightningAdapter:
             self._end_step(data_fetcher)
             state.is_step_open = False
             if self._section is not None:
-                self._job.wait_for_all()
                 self._section.end(keeps_random=True)
         finally:
             if self._section is not None:
@@ -305,12 +338,21 @@ class LightningAdapter:
 
     def end_epoch(self) -> None:
         """Replaces `on_advance_end` of the loop over the epochs."""
+        trainer, fit = self._trainer, self._trainer.fit_loop
+        is_whole = fit.epoch_loop.batch_progress.is_last_batch or (
+            fit.epoch_loop.batch_progress.current.ready >= trainer.num_training_batches
+        )
+        is_cut_short = not is_whole and 0 <= trainer.max_steps <= trainer.global_step
         self._job.verify()
         self._job.end_batches()
+        if is_cut_short:
+            self._state.open_loops = fit.state_dict()
+            self._means.keep()
         self._end_epoch()
-        self._means.end_epoch()
-        self._state.is_epoch_open = False
-        self._job.end_epoch(self._loader)
+        if not is_cut_short:
+            self._means.end_epoch()
+        self._state.is_epoch_open = is_cut_short
+        self._job.end_epoch(self._loader, is_cut_short=is_cut_short)
 
 
 def _check(trainer: Any) -> None:

@@ -13,8 +13,8 @@ from resilient.data.loader import FrameworkLoader
 class OpenSection(Protocol):
     """Work between two steps that runs now, such as an evaluation."""
 
-    def end(self, *, keeps_random: bool) -> None:
-        """Add its changes of protected objects to the last step. Call `Loop.wait_for_all` first.
+    def end(self, *, keeps_random: bool) -> object:
+        """Wait for all ranks, and add its changes of protected objects to the last step.
 
         Args:
             keeps_random: the training continues with the random numbers after this work, as under
@@ -31,10 +31,15 @@ class Loop(Protocol):
     An adapter makes a loader, protects the state, and commits each step. After the batches of an
     epoch, it calls `end_batches`, lets the framework do its work, and calls `end_epoch`. All ranks
     must make the same calls.
+
+    Attributes:
+        is_start: an earlier start of the job has made the restored step. The script may have other
+            settings now, and these count.
     """
 
     device: torch.device
     world_size: int
+    is_start: bool
 
     @property
     def first_world_size(self) -> int:
@@ -68,6 +73,12 @@ class Loop(Protocol):
     def show_total(self, num_steps: int) -> None:
         """Tell the agent with which step the training will end."""
 
+    def note_changes(self, before: dict[str, Any], now: dict[str, Any]) -> None:
+        """Tell the user which of these settings differ from those of the earlier start."""
+
+    def keep_settings(self) -> None:
+        """Keep the rates that the script has set since `protect`, if this is a start."""
+
     def rewind(self) -> None:
         """Undo what the framework has done to the small state since it was restored."""
 
@@ -80,11 +91,15 @@ class Loop(Protocol):
     def begin_section(self, name: str, *, may_write: bool = True) -> OpenSection:
         """Begin work between two steps. Without `may_write`, it must not change parameters."""
 
-    def wait_for_all(self) -> None:
-        """Wait until every rank has come here with right results of its collectives."""
-
     def end_batches(self) -> None:
         """Begin the work after the batches of an epoch. It runs again if a fault interrupts it."""
 
-    def end_epoch(self, loader: FrameworkLoader) -> None:
-        """Wait for all ranks, and add the changes of this work to the last step."""
+    def end_epoch(self, loader: FrameworkLoader, *, is_cut_short: bool) -> None:
+        """Wait for all ranks, and add the changes of this work to the last step.
+
+        Args:
+            is_cut_short: the training ends within the epoch. A later start continues with it.
+        """
+
+    def end_training(self) -> None:
+        """Keep the state for the last checkpoint, because other weights may be loaded next."""

@@ -29,7 +29,7 @@ import os
 import struct
 import time
 import zlib
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -281,19 +281,19 @@ class Page:
                 found.append(times)
         return found
 
-    def kept(self, step: int, skip: Callable[[bytes], bool] = lambda data: False) -> bytes | None:
+    def kept(self, step: int) -> bytes | None:
         """Return the newest small state of the rank at this step, or None if there is no intact
-        copy. `skip` says which states to ignore."""
-        newest, found = 0, None
-        for record in _STARTS:
+        copy."""
+        return next(self.all_kept(step), None)
+
+    def all_kept(self, step: int) -> Iterator[bytes]:
+        """Yield the intact small states of the rank at this step, newest first."""
+        for record in sorted(_STARTS, key=self._words.__getitem__, reverse=True):
             sequence, its_step, length, checksum = self._words[record : record + _RECORD_WORDS]
-            if sequence <= newest or its_step != step or not 0 <= length <= MAX_STATE_BYTES:
-                continue
-            start = _area_of(record)
-            data = bytes(self._map[start : start + length])
-            if zlib.crc32(data) == checksum and not skip(data):
-                newest, found = sequence, data
-        return found
+            if sequence > 0 and its_step == step and 0 <= length <= MAX_STATE_BYTES:
+                start = _area_of(record)
+                if zlib.crc32(data := bytes(self._map[start : start + length])) == checksum:
+                    yield data
 
 
 def _area_of(record: int) -> int:

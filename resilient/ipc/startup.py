@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import json
 import os
+from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
@@ -20,12 +22,29 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
     Attributes:
         every: number of steps between two checkpoints. 0: only at the request of the agent.
         keep, keep_every: which checkpoints stay, see `checkpoint_writer.prune`.
+        resume_from: the step of `--resume-from`, or 0.
+        command: identifies the script, its arguments and that step.
     """
 
     directory: str
     every: int
     keep: int = 2
     keep_every: int = 0
+    resume_from: int = 0
+    command: str = ""
+
+    @property
+    def marker(self) -> Path:
+        """The file that names the command which has gone back to an older checkpoint. A scheduler
+        repeats this command after a stop, and the job must not go back again then."""
+        return Path(self.directory, ".resumed-from")
+
+    def chosen_step(self) -> int:
+        """Return the step to which the job still has to go back, or 0."""
+        with suppress(OSError):
+            if self.resume_from and self.marker.is_file():
+                return 0 if self.marker.read_bytes() == self.command.encode() else self.resume_from
+        return self.resume_from
 
 
 class WorkerSettings(msgspec.Struct, frozen=True):

@@ -123,10 +123,10 @@ class Abort(Message, frozen=True):
 
 
 class LeaveRandom(Message, frozen=True):
-    """Write the small state of a rank whose process has ended.
+    """Write the small state of a rank of this node, which may not have done so itself.
 
     It becomes a part of the checkpoint for which `Persist` follows. The progress page of
-    the ended process is attached, as with `Start`.
+    the rank is attached, as with `Start`.
     """
 
     step: int

@@ -270,6 +270,7 @@ class Summarizer:
         self.excluded: set[Slot] = set()
         self.drained_by: int | None = None
         self.persisted_step: int | None = None
+        self.doubted_step = 0  # see `Durable`
         self.bucket_step: int | None = None
         self.health: dict[str, None] = {}  # in order, each once
         self.outcome: Outcome | None = None
@@ -366,7 +367,11 @@ class Summarizer:
             on_disk = event.step
         elif not isinstance(event, InBucket):
             self.num_steps = max(self.num_steps, getattr(event, "step", 0))
-        if on_disk is not None:
+        if isinstance(event, ev.WorkerFailed) and event.error.checkpoint is not None:
+            self.persisted_step = None
+            self.doubted_step = max(self.doubted_step, event.error.checkpoint.step)
+        is_doubted = not isinstance(event, ev.Persisted) and 0 < (on_disk or 0) <= self.doubted_step
+        if on_disk is not None and not is_doubted:
             self.persisted_step = max(on_disk, self.persisted_step or 0)
         if isinstance(event, ev.WorkerStepped) and event.generation == self.generation:
             self.first_step = self.first_step or (now_s, event.step)
@@ -623,7 +628,8 @@ def _end_cause(
     The root cause is the one that the coordinator has named. The other faults of the recovery that
     did not end are collateral.
     """
-    if reader.has_given_up or reader.outcome in (None, Outcome.DONE, Outcome.DRAINED):
+    without_cause = (None, Outcome.DONE, Outcome.DRAINED, Outcome.NOT_SAVED)
+    if reader.has_given_up or reader.outcome in without_cause:
         return None, ()
     if not recoveries or recoveries[-1].ended_s is not None:
         return reader.finish_cause, ()

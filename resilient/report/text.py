@@ -25,6 +25,8 @@ MIN_STEPS = 10
 _ENDS = {
     Outcome.DONE: "done",
     Outcome.DRAINED: "stopped as asked",
+    Outcome.NOT_SAVED: "FAILED: the newest step is not on disk",
+    Outcome.UNREADABLE: "FAILED: the checkpoint cannot be read",
     Outcome.UNFIT: "not begun: the node should not train",
     Outcome.MISCONFIGURED: "FAILED: the script must be changed",
     Outcome.SIGNALLED: "ended by a signal",
@@ -75,7 +77,7 @@ def summary_text(summary: Summary, checkpoint_dir: str = "", *, with_traceback: 
 
 
 def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[str]:
-    if summary.outcome is Outcome.MISCONFIGURED:
+    if summary.outcome in (Outcome.MISCONFIGURED, Outcome.UNREADABLE):
         return [_head(summary)]  # it says what to change
     has_failed = summary.outcome in _FAILED
     lines = []
@@ -152,6 +154,8 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
     """
     if fault.error is not None and fault.error.mismatch is not None:
         return str(fault.error.mismatch)
+    if fault.error is not None and fault.error.checkpoint is not None:
+        return fault.error.checkpoint.problem
     who = "a process without a rank" if fault.rank is None else f"rank {fault.rank}"
     error = "an error"
     if fault.error is not None:

@@ -1,7 +1,8 @@
 """Names the files of a checkpoint, and compares them with its manifest.
 
 A checkpoint is a directory `step-*`. Its `manifest.json` has the size and the checksum of every
-other file. A checkpoint whose files differ from its manifest is damaged, and is not used.
+other file. A checkpoint whose files differ from its manifest is damaged, and is not used. An
+error of the storage is not damage, because the files may be intact.
 
 This module does not import torch, so that `resilient checkpoints` starts fast. Anybody may have
 written a checkpoint. So this module opens only regular files, and none outside the checkpoint.
@@ -23,7 +24,7 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
-from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
+from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.ipc.wire import checkpoint_name
 
 MANIFEST = "manifest.json"
@@ -37,8 +38,18 @@ UNFINISHED = "unfinished"
 MAX_WHOLE_BYTES = 2**30
 """The largest file that is read in one piece. An index has about 100 bytes for each tensor."""
 
-_STEP_OR_PENDING_DIR = re.compile(r"(\.pending-)?step-(\d{8,})(?(1)-.*)")
+_STEP_OR_PENDING_DIR = re.compile(r"(\.pending-)?step-(\d{8,})(?(1)[-+].*)")
 _SHARD_FILE = re.compile(r"shard-\d{5}/([^/]+)")
+_DAMAGE = (
+    errno.ENOENT,
+    errno.ENOTDIR,
+    errno.EISDIR,
+    errno.ELOOP,
+    errno.EINVAL,
+    errno.EFBIG,
+    errno.ENAMETOOLONG,
+)
+"""The errors that say something about a file, and not about the storage."""
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 """An integer that fits into the shape of a tensor and into the page of a worker."""
@@ -49,6 +60,8 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         files: size and CRC-32 of each file, by its path in the checkpoint.
+        num_sections: the number of sections after the step that the checkpoint includes.
+        metadata_checksum: the CRC-32 of the metadata in shard 0, which each rank reads by itself.
     """
 
     version: Number
@@ -56,6 +69,8 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     world_size: Number
     files: dict[str, tuple[Number, Number]]
     num_shards: Number = 1
+    num_sections: Number = 0
+    metadata_checksum: Number | None = None
 
 
 class DiskRequest(NamedTuple):
@@ -67,6 +82,7 @@ class DiskRequest(NamedTuple):
         attempt: the generation. The publisher only takes shards with the same value, because a
             repeated step can differ.
         keep, keep_every: see `checkpoint_writer.prune`.
+        num_sections: see `Manifest`. All shards and all ranks must have the same value.
     """
 
     directory: str
@@ -76,6 +92,7 @@ class DiskRequest(NamedTuple):
     attempt: str = ""
     keep: int = 2
     keep_every: int = 0
+    num_sections: int = 0
 
 
 @dataclass(frozen=True)
@@ -120,8 +137,18 @@ def names_in(directory: str | os.PathLike[str], pattern: re.Pattern[str]) -> lis
 
 
 def steps_in(directory: str | os.PathLike[str]) -> list[int]:
-    """Return the steps of the checkpoints in a directory, newest first, also of damaged ones."""
-    return sorted((int(match[1]) for match in names_in(directory, STEP_DIR)), reverse=True)
+    """Return the steps of the checkpoints in a directory, newest first, also of damaged ones.
+
+    Raises:
+        CheckpointUnreadable: the directory exists, but cannot be read.
+    """
+    try:
+        matches = list(map(STEP_DIR.fullmatch, os.listdir(directory)))
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise CheckpointUnreadable(f"{directory} cannot be read ({error.strerror})") from None
+    return sorted((int(match[1]) for match in matches if match), reverse=True)
 
 
 def summaries(
@@ -163,18 +190,12 @@ def summaries(
         )
 
 
-def check_files(path: Path, *, thorough: bool = False, of: str = "") -> Manifest:
-    """Compare the files of a checkpoint with its manifest.
-
-    Args:
-        thorough: compare the checksums, and not only the sizes.
-        of: compare the checksums only of files whose path begins with this text.
-
-    Returns:
-        The manifest.
+def read_manifest(path: Path) -> Manifest:
+    """Return the manifest of a checkpoint. No other file is touched.
 
     Raises:
-        CheckpointCorrupt: the checkpoint is damaged or incomplete. The message says how.
+        CheckpointCorrupt: it is damaged, or does not describe a complete checkpoint.
+        CheckpointUnreadable: the storage has failed.
     """
     manifest: Manifest = read_json(path, MANIFEST, Manifest)
     files = manifest.files
@@ -184,25 +205,54 @@ def check_files(path: Path, *, thorough: bool = False, of: str = "") -> Manifest
         )
     if path != step_dir(path.parent, manifest.step):
         raise CheckpointCorrupt(f"{MANIFEST} is that of step {manifest.step}")
-    for name, (size, checksum) in sorted(files.items()):
+    for name in files:
         inside = _SHARD_FILE.fullmatch(name)
         if os.path.basename(name) != name and not (inside and inside[1] not in (".", "..")):
             raise CheckpointCorrupt(f"{MANIFEST} names a file outside the checkpoint: {name!r}")
-        with reading(name):
-            if thorough and name.startswith(of):
-                found = measure(path / name, size)
-            else:
-                found = (os.stat(path / name).st_size, checksum)
-        if found != (size, checksum):
-            what = "is cut short" if found[0] < size else "is damaged"
-            raise CheckpointCorrupt(f"{name} {what}")
     if not 1 <= manifest.num_shards <= len(files):
         raise CheckpointCorrupt(f"{MANIFEST} has an impossible number of shards")
     for shard in range(manifest.num_shards):
-        part = shard_dir(path, shard, manifest.num_shards).relative_to(path)
         for name in (INDEX, DATA):
-            if str(part / name) not in files:
-                raise CheckpointCorrupt(f"{part / name} is missing")
+            if (name := name_in_shard(name, shard, manifest.num_shards)) not in files:
+                raise CheckpointCorrupt(f"{name} is missing")
+    return manifest
+
+
+def name_in_shard(name: str, shard: int, num_shards: int) -> str:
+    """Return the path of a file of a shard, as the manifest has it."""
+    return str(shard_dir(Path(), shard, num_shards) / name)
+
+
+def compare(manifest: Manifest, name: str, size: int, checksum: int | None = None) -> None:
+    """Raise CheckpointCorrupt if a file has another size or CRC-32 than the manifest says."""
+    wanted = manifest.files[name]
+    if size != wanted[0] or checksum not in (None, wanted[1]):
+        raise CheckpointCorrupt(f"{name} {'is cut short' if size < wanted[0] else 'is damaged'}")
+
+
+def read_checked(path: Path, manifest: Manifest, name: str) -> bytes:
+    """Return the content of a small file of a checkpoint. Raises the same as `check_files`."""
+    with reading(name):
+        data = read_regular(path / name)
+    compare(manifest, name, len(data), zlib.crc32(data))
+    return data
+
+
+def check_files(path: Path, *, thorough: bool = False) -> Manifest:
+    """Compare all files of a checkpoint with its manifest, and return the manifest.
+
+    Args:
+        thorough: compare the checksums, and not only the sizes.
+
+    Raises:
+        CheckpointCorrupt: the checkpoint is damaged or incomplete. The message says how.
+        CheckpointUnreadable: the storage has failed.
+    """
+    manifest = read_manifest(path)
+    for name, (size, _) in sorted(manifest.files.items()):
+        with reading(name):
+            found = measure(path / name, size) if thorough else (os.stat(path / name).st_size, None)
+        compare(manifest, name, *found)
     return manifest
 
 
@@ -246,23 +296,26 @@ def measure(path: Path, expected: int | None = None) -> tuple[int, int]:
 def reading(name: str) -> Iterator[None]:
     """Raise CheckpointCorrupt, with one line, for any error while a file is read.
 
-    Each library has its own errors for a file with nonsense.
+    Each library has its own errors for a file with nonsense. Only an error of the storage raises
+    CheckpointUnreadable instead.
     """
     try:
         yield
-    except CheckpointError:
+    except (CheckpointError, MemoryError):
         raise
     except Exception as error:
         first_line = str(error).partition("\n")[0]  # torch appends the frames of its C++ code
         reason = getattr(error, "strerror", None) or f"{type(error).__name__}: {first_line}"
-        raise CheckpointCorrupt(f"{name} cannot be read ({reason})") from None
+        is_storage = isinstance(error, OSError) and error.errno not in _DAMAGE
+        kind = CheckpointUnreadable if is_storage else CheckpointCorrupt
+        raise kind(f"{name} cannot be read ({reason})") from None
 
 
 def read_json(path: Path, name: str, kind: Any) -> Any:
     """Return the content of a JSON file as this type.
 
     Raises:
-        CheckpointCorrupt: the file cannot be read, or has another type.
+        CheckpointError: see `reading`.
     """
     with reading(name):
         return msgspec.json.decode(read_regular(path / name), type=kind)

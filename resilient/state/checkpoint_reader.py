@@ -1,35 +1,43 @@
-"""Finds the newest complete checkpoint on disk, and reads the state from it.
+"""Finds the checkpoint from which a job continues, and reads the state from it.
+
+A checkpoint is read once. To find it, a worker only lists the directory. Each rank then reads the
+files that it needs, and compares their checksums while it does so. If one of them is damaged, the
+error names the checkpoint, and the leader chooses the one before.
 
 `tensors.json` has the dtype, the shape and the offset of each tensor in the data file. All other
-values of the state are stored in one tensor of MessagePack bytes.
+values of the state, the *metadata*, are stored in one tensor of MessagePack bytes.
 
 This module unpickles nothing, because a pickle can run any code. `torch.distributed.checkpoint`
-(DCP) can read a single shard, too. It needs the pickle `.metadata`, of which this module only
-computes the checksum.
+(DCP) can read a single shard, too. It needs the pickle `.metadata`, which a job never opens.
 """
 
 from __future__ import annotations
 
 import os
+import zlib
 from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from math import prod
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, BinaryIO, NamedTuple
 
 import msgspec
 import torch
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing
+from resilient.ipc.startup import CheckpointOptions
 from resilient.state.checkpoint_files import (
     DATA,
     INDEX,
     Manifest,
     Number,
     check_files,
+    compare,
+    name_in_shard,
     open_regular,
+    read_checked,
     read_json,
-    read_regular,
+    read_manifest,
     reading,
     record_name,
     shard_dir,
@@ -37,7 +45,6 @@ from resilient.state.checkpoint_files import (
     steps_in,
 )
 from resilient.state.encoding import decode, dtype_of
-from resilient.state.parts import Placement, placement_of
 from resilient.state.snapshot import StateSnapshot, Tensors
 
 METADATA_KEY = "resilient.small"
@@ -58,77 +65,71 @@ class Place(NamedTuple):
 # ---------------------------------------------------------------- finding
 
 
-def problem_of(path: Path, thorough: bool = True) -> str:
-    """Return why a checkpoint cannot be used, or "" if it can."""
+def step_to_resume(options: CheckpointOptions, damaged_steps: Container[int] = ()) -> int | None:
+    """Return the step of the checkpoint from which the job would continue, or None.
+
+    Raises:
+        CheckpointUnreadable: the directory cannot be read.
+    """
+    chosen = options.chosen_step()
+    steps = (step for step in steps_in(options.directory) if step not in damaged_steps)
+    return next((step for step in steps if chosen in (0, step)), None)
+
+
+def problem_of(path: Path) -> str:
+    """Return how a checkpoint is damaged, or "" if it is not. This reads every byte of it.
+
+    Raises:
+        CheckpointUnreadable: the storage has failed.
+    """
     try:
-        check(path, thorough=thorough)
-    except CheckpointError as error:
+        check(path)
+    except CheckpointCorrupt as error:
         return str(error)
     return ""
-
-
-_damaged: dict[str, set[int]] = {}
-"""The steps of damaged checkpoints by directory, as the first call of `newest_complete` has found
-them."""
 
 
 def newest_complete(
     directory: str | os.PathLike[str], note: Callable[[str], None] | None = None
 ) -> int | None:
-    """Return the step of the newest complete checkpoint, or None.
-
-    The first call in a process reads every byte of the checkpoints, until it finds one that is
-    complete. Later calls happen during a recovery, and must be fast. So they compare only the sizes
-    of the files.
+    """Return the step of the newest checkpoint without a `problem_of`, or None.
 
     Args:
         note: takes one line for each newer checkpoint that is skipped, with the reason.
     """
-    key = os.path.realpath(directory)
-    first = key not in _damaged
-    damaged = _damaged.setdefault(key, set())
     for step in steps_in(directory):
-        if step in damaged:
-            continue
         path = step_dir(directory, step)
-        if not (problem := problem_of(path, thorough=first)):
+        if not (problem := problem_of(path)):
             return step
-        if first:
-            damaged.add(step)
         if note is not None:
             note(f"checkpoint {path.name} is skipped: {problem}")
     return None
 
 
-def complete_steps(directory: str | os.PathLike[str]) -> Iterator[int]:
-    """Yield the steps of all checkpoints that are not known to be damaged, newest first."""
-    damaged = _damaged.get(os.path.realpath(directory), set())
-    for step in steps_in(directory):
-        if step not in damaged and not problem_of(step_dir(directory, step), thorough=False):
-            yield step
+def complete_versions(directory: str | os.PathLike[str]) -> Iterator[tuple[int, int]]:
+    """Yield the step and the number of sections of each checkpoint whose files are known to have
+    the right sizes, newest first."""
+    with suppress(CheckpointError):
+        for step in steps_in(directory):
+            with suppress(CheckpointError):
+                yield step, check_files(step_dir(directory, step)).num_sections
 
 
-def is_superseded(directory: str | os.PathLike[str], step: int) -> bool:
-    """Return whether there is a complete checkpoint of this step or of a newer one."""
-    return next(complete_steps(directory), -1) >= step
+def is_superseded(directory: str | os.PathLike[str], step: int, num_sections: int = 0) -> bool:
+    """Return whether there is a complete checkpoint of this state or of a newer one."""
+    return next(complete_versions(directory), (-1, 0)) >= (step, num_sections)
 
 
-def mark_replaced(directory: str | os.PathLike[str], step: int) -> None:
-    """Forget that the checkpoint of this step was damaged, because a new one has replaced it."""
-    _damaged.get(os.path.realpath(directory), set()).discard(step)
-
-
-def check(path: Path, *, thorough: bool = True, of: str = "") -> Manifest:
+def check(path: Path, *, thorough: bool = True) -> Manifest:
     """Check that a job can continue from a checkpoint. Takes and raises the same as `check_files`.
 
-    If `thorough` is set for all files, this function also decodes the state. Otherwise a job could
-    choose a checkpoint that `load` refuses at each start.
+    If `thorough` is set, this function also decodes the state.
     """
-    manifest = check_files(path, thorough=thorough, of=of)
+    manifest = check_files(path, thorough=thorough)
     for shard in range(manifest.num_shards):
         part = shard_dir(path, shard, manifest.num_shards)
         index = read_index(part)
-        if thorough and not of:
+        if thorough:
             _snapshot_of(part, manifest.step, {**index, **read_tensors(part, [METADATA_KEY])})
     return manifest
 
@@ -144,8 +145,12 @@ def read_index(path: Path) -> dict[str, Place]:
     """
     index: dict[str, Place] = read_json(path, INDEX, dict[str, Place])
     with reading(DATA):
-        size = os.stat(path / DATA).st_size
-    total = 0
+        return _checked_index(index, os.stat(path / DATA).st_size)
+
+
+def _checked_index(index: dict[str, Place], size: int) -> dict[str, Place]:
+    """Return the index in the order of a data file of this size, or raise as `read_index`."""
+    index, end = dict(sorted(index.items(), key=lambda item: item[1].offset)), 0
     for key, (dtype, shape, offset) in index.items():
         item_bytes = dtype_of(dtype).itemsize
         num_bytes = prod(shape) * item_bytes
@@ -154,14 +159,14 @@ def read_index(path: Path) -> dict[str, Place]:
         # Torch also computes the strides of an empty tensor, which must not overflow.
         if num_bytes == 0 and prod(dim or 1 for dim in shape) * item_bytes >= 2**63:
             raise CheckpointCorrupt(f"{INDEX} gives {key} an impossible shape")
-        total += num_bytes
-    if total > size:  # a small file could fill the memory
-        raise CheckpointCorrupt(f"{INDEX} places several tensors at the same bytes of {DATA}")
+        if num_bytes and offset < end:  # a small file could fill the memory
+            raise CheckpointCorrupt(f"{INDEX} places several tensors at the same bytes of {DATA}")
+        end = offset + num_bytes if num_bytes else end
     return index
 
 
 def read_tensors(path: Path, only: Container[str] | None = None) -> Tensors:
-    """Return the tensors of a shard by name.
+    """Return the tensors of a shard by name, without comparing their checksum.
 
     Args:
         only: the names of the tensors to read. None: all tensors.
@@ -169,16 +174,36 @@ def read_tensors(path: Path, only: Container[str] | None = None) -> Tensors:
     Raises:
         CheckpointCorrupt: the data file or its index cannot be read.
     """
-    tensors: Tensors = {}
+    places = {key: its for key, its in read_index(path).items() if only is None or key in only}
+    tensors = _empty(places)
     with reading(str(path / DATA)), open_regular(path / DATA) as file:
-        for key, (dtype, shape, offset) in read_index(path).items():
-            if only is None or key in only:
-                tensors[key] = tensor = torch.empty(shape, dtype=dtype_of(dtype))
-                content: Any = tensor.view(-1).view(torch.uint8).numpy()
-                file.seek(offset)
-                if tensor.nbytes and file.readinto(content) != tensor.nbytes:
-                    raise CheckpointCorrupt(f"{path / DATA} is cut short")
+        for key, place in places.items():
+            file.seek(place.offset)
+            _fill(tensors[key], file)
     return tensors
+
+
+def _empty(places: Mapping[str, Place]) -> Tensors:
+    """Return memory for these tensors. Do not call it in `reading`: a lack of it is no damage."""
+    return {
+        key: torch.empty(shape, dtype=dtype_of(dtype), device="cpu")
+        for key, (dtype, shape, _) in places.items()
+    }
+
+
+def _fill(tensor: torch.Tensor, file: BinaryIO) -> Any:
+    """Read a tensor from the current position of a data file, and return its bytes."""
+    content: Any = tensor.view(-1).view(torch.uint8).numpy() if tensor.nbytes else bytearray()
+    if file.readinto(content) != tensor.nbytes:  # type: ignore[attr-defined]
+        raise CheckpointCorrupt(f"{DATA} is cut short")
+    return content
+
+
+def _skip(file: BinaryIO, end: int, checksum: int) -> int:
+    """Read a file up to this position, and return the CRC-32 that continues `checksum`."""
+    while block := file.read(max(0, min(end - file.tell(), 1 << 20))):
+        checksum = zlib.crc32(block, checksum)
+    return checksum
 
 
 def _snapshot_of(path: Path, step: int, tensors: Mapping[str, Any]) -> StateSnapshot:
@@ -200,71 +225,106 @@ def _snapshot_of(path: Path, step: int, tensors: Mapping[str, Any]) -> StateSnap
     return snapshot
 
 
-def _existing(directory: str | os.PathLike[str], step: int) -> Path:
-    path = step_dir(directory, step)
-    if not path.is_dir():
-        raise CheckpointMissing(f"there is no checkpoint {path}", step=step)
-    return path
-
-
-def load(directory: str | os.PathLike[str], step: int, shard: int = 0) -> StateSnapshot:
-    """Read one shard of a checkpoint into the memory of the CPU.
-
-    Raises:
-        CheckpointMissing: there is no checkpoint of this step.
-        CheckpointCorrupt: the checkpoint is damaged.
-    """
-    path = _existing(directory, step)
-    part = shard_dir(path, shard, check_files(path).num_shards)
-    check(path, of="" if part == path else f"{part.name}/")
-    return _snapshot_of(part, step, read_tensors(part))
-
-
-def load_placement(directory: str | os.PathLike[str], step: int) -> Placement:
-    """Return the placement of shard 0 of a checkpoint. Raises the same errors as `load`."""
-    path = _existing(directory, step)
-    num_shards = check(path, thorough=False).num_shards
-    return placement_of(read_tree(shard_dir(path, 0, num_shards)))
-
-
-def saved_batch_size(directory: str | os.PathLike[str], wanted: dict[str, Any]) -> int | None:
-    """Return the global batch size of a loader in the newest checkpoint, or None.
-
-    The job may have begun with another number of ranks. Scripts read the length of the loader, and
-    plan the learning rates with it, before the checkpoint is loaded.
-
-    Args:
-        wanted: items by which the `state_dict()` of the loader is recognized.
-    """
-    for state in newest_tree(directory).values():
-        if isinstance(state, dict) and wanted.items() <= state.items():
-            return int(state["global_batch_size"])
-    return None
-
-
-def newest_tree(directory: str | os.PathLike[str]) -> dict[str, Any]:
-    """Return the metadata of the newest checkpoint; {} if there is none that can be read."""
-    with suppress(CheckpointError, OSError):
-        for step in complete_steps(directory):
-            path = step_dir(directory, step)
-            return read_tree(shard_dir(path, 0, check(path, thorough=False).num_shards))
-    return {}
-
-
 def read_tree(path: Path) -> dict[str, Any]:
-    """Return the metadata of a shard, which is everything except its tensors.
+    """Return the metadata of a shard, without comparing its checksum.
 
     Raises:
         CheckpointCorrupt: the metadata cannot be read.
     """
+    tensors = read_tensors(path, [METADATA_KEY])
     with reading(f"the state in {path}"):
-        _, tree, _ = decode(bytes(read_tensors(path, [METADATA_KEY])[METADATA_KEY].numpy()))
+        _, tree, _ = decode(bytes(tensors[METADATA_KEY].numpy()))
         return dict(tree)
 
 
-def read_record(directory: str | os.PathLike[str], step: int, rank: int) -> bytes | None:
-    """Return the small state of a rank, or None if it is not in the checkpoint."""
+# ---------------------------------------------------------------- what a job reads
+
+
+@contextmanager
+def _opened(directory: str | os.PathLike[str], step: int) -> Iterator[tuple[Path, Manifest]]:
+    """Yield the path and the manifest of a checkpoint. Errors of the block name the checkpoint.
+
+    Raises:
+        CheckpointMissing: there is no checkpoint of this step. Perhaps only this node lacks it.
+        CheckpointCorrupt: the checkpoint is damaged.
+        CheckpointUnreadable: the storage has failed.
+    """
+    path = step_dir(directory, step)
     try:
-        return read_regular(step_dir(directory, step) / record_name(rank))
-    except OSError:
-        return None
+        if not os.path.lexists(path):
+            raise CheckpointMissing("it is not there")
+        yield path, read_manifest(path)
+    except CheckpointError as error:
+        what = "is skipped" if isinstance(error, CheckpointCorrupt) else "cannot be loaded"
+        named = type(error)(f"checkpoint {path.name} {what}: {error}", step=step)
+        named.is_on_disk = True
+        raise named from None
+
+
+def _index_of(path: Path, manifest: Manifest, shard: int) -> tuple[str, dict[str, Place]]:
+    """Return the name of the data file of a shard, and its verified index."""
+    name, of_index = (name_in_shard(its, shard, manifest.num_shards) for its in (DATA, INDEX))
+    with reading(name), open_regular(path / name) as file:
+        compare(manifest, name, size := os.fstat(file.fileno()).st_size)
+    with reading(of_index):
+        index = msgspec.json.decode(read_checked(path, manifest, of_index), type=dict[str, Place])
+    return name, _checked_index(index, size)
+
+
+def load(
+    directory: str | os.PathLike[str],
+    step: int,
+    shard: int = 0,
+    progress: Callable[[], None] = lambda: None,
+) -> StateSnapshot:
+    """Read one shard of a checkpoint into the memory of the CPU, and verify it in the same pass.
+
+    Args:
+        progress: is called after each tensor.
+
+    Raises:
+        CheckpointError: see `_opened`.
+    """
+    with _opened(directory, step) as (path, manifest):
+        if shard >= manifest.num_shards:
+            raise CheckpointCorrupt(f"it has no shard {shard}")
+        name, index = _index_of(path, manifest, shard)
+        tensors, checksum = _empty(index), 0
+        with reading(name), open_regular(path / name) as file:
+            for key, place in index.items():
+                checksum = _skip(file, place.offset, checksum)
+                checksum = zlib.crc32(_fill(tensors[key], file), checksum)
+                progress()
+            checksum = _skip(file, manifest.files[name][0], checksum)
+            compare(manifest, name, file.tell(), checksum)
+        return _snapshot_of((path / name).parent, step, tensors)
+
+
+def load_tree(directory: str | os.PathLike[str], step: int) -> dict[str, Any]:
+    """Return the verified metadata of shard 0 of a checkpoint. Raises the same as `load`."""
+    with _opened(directory, step) as (path, manifest):
+        name, index = _index_of(path, manifest, 0)
+        with reading(name), open_regular(path / name) as file:
+            _, shape, offset = index[METADATA_KEY]
+            data = os.pread(file.fileno(), prod(shape), offset)
+            if manifest.metadata_checksum not in (None, zlib.crc32(data)):
+                raise CheckpointCorrupt(f"{name} is damaged")
+            return dict(decode(data)[1])
+
+
+def load_record(directory: str | os.PathLike[str], step: int, rank: int) -> bytes | None:
+    """Return the small state of a rank, or None if the checkpoint was written without it. Raises
+    the same as `load`."""
+    with _opened(directory, step) as (path, manifest):
+        name = record_name(rank)
+        return read_checked(path, manifest, name) if name in manifest.files else None
+
+
+def newest_tree(directory: str | os.PathLike[str], last_step: int) -> dict[str, Any]:
+    """Return the metadata of the newest checkpoint up to this step; {} if none can be read."""
+    with suppress(CheckpointError):
+        for step in steps_in(directory):
+            with suppress(CheckpointError):
+                if step <= last_step:
+                    return load_tree(directory, step)
+    return {}

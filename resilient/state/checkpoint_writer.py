@@ -12,6 +12,9 @@ Each rank puts its small state into a hidden file next to the checkpoints. The p
 that writes shard 0 is the *publisher*. The publisher adds these files and the other shards to the
 checkpoint. So no other process ever writes to the directory of a checkpoint.
 
+Sections can change a step after its commit. So the name of each hidden file has the *version* of
+its state: the step, and the number of sections. A checkpoint consists of files of one version.
+
 `torch.distributed.checkpoint` (DCP) writes the tensors, so that other tools can read them. Each
 shard is saved by itself, as if its slices were whole tensors. So DCP cannot read a sharded
 checkpoint as a whole. DCP also writes the pickle `.metadata`, which `resilient` never unpickles.
@@ -29,7 +32,8 @@ import secrets
 import shutil
 import time
 import warnings
-from collections.abc import Callable, Iterator
+import zlib
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -39,7 +43,7 @@ from torch.distributed.checkpoint import metadata
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.storage import WriteResult
 
-from resilient.errors import CheckpointError, CheckpointMissing
+from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing
 from resilient.state.checkpoint_files import (
     DATA,
     FORMAT_VERSION,
@@ -48,7 +52,10 @@ from resilient.state.checkpoint_files import (
     DiskRequest,
     Manifest,
     measure,
+    name_in_shard,
     names_in,
+    read_json,
+    read_manifest,
     read_regular,
     record_name,
     shard_dir,
@@ -57,21 +64,13 @@ from resilient.state.checkpoint_files import (
 )
 from resilient.state.checkpoint_reader import (
     METADATA_KEY,
-    complete_steps,
+    complete_versions,
     is_superseded,
-    load,
-    load_placement,
-    mark_replaced,
-    newest_complete,
     problem_of,
-    read_record,
 )
 from resilient.state.encoding import dtype_name, encode
 from resilient.state.snapshot import SECTIONS, StateSnapshot, Tensors
 from resilient.torch_private.tensors import offset_in_file
-
-# The worker imports this module only if the job has a checkpoint directory, and reads through it.
-__all__ = ["is_superseded", "load", "load_placement", "newest_complete", "read_record"]
 
 # DCP warns because only one rank takes part in writing, which is intended.
 warnings.filterwarnings("ignore", message="torch.distributed is disabled, unavailable")
@@ -81,24 +80,36 @@ RANKS_TIMEOUT_S = 30.0
 STALE_TIMEOUT_S = 1.0
 """How long the publisher waits after the generation has ended, for files that are being written."""
 
-_HIDDEN = re.compile(r"\.(?:pending|removing|rank|shard)-step-(\d{8,})(?:-.*)?")
-_LEFT_RECORD = re.compile(r"\.rank-step-(\d{8,})-(\d{5,})")
+_HIDDEN = re.compile(r"\.(?:pending|removing|rank|shard)-step-(\d{8,})(?:\+(\d+))?(?:-.*)?")
+_LEFT_RECORD = re.compile(r"\.rank-step-(\d{8,})(?:\+\d+)?-(\d{5,})")
+_MEASURES = "files.json"
+"""The sizes and checksums of the files in a shard, so that the publisher need not read them."""
 
 
 # ---------------------------------------------------------------- the files of the other ranks
 
 
-def _left_record(directory: str | os.PathLike[str], step: int, rank: int) -> Path:
-    return Path(directory) / f".rank-step-{step:08d}-{rank:05d}"
+def _hidden(directory: str | os.PathLike[str], kind: str, step: int, num_sections: int) -> str:
+    """Return the beginning of the path of a hidden file."""
+    sections = f"+{num_sections}" if num_sections else ""
+    return os.path.join(directory, f".{kind}-step-{step:08d}{sections}")
 
 
-def write_record(directory: str | os.PathLike[str], step: int, rank: int, record: bytes) -> None:
+def _left_record(
+    directory: str | os.PathLike[str], step: int, num_sections: int, rank: int
+) -> Path:
+    return Path(f"{_hidden(directory, 'rank', step, num_sections)}-{rank:05d}")
+
+
+def write_record(
+    directory: str | os.PathLike[str], step: int, rank: int, record: bytes, num_sections: int = 0
+) -> None:
     """Write the small state of a rank to a file for the publisher.
 
     The file is not made durable, because this would delay a recovery. The publisher makes its
     copy durable.
     """
-    target = _left_record(directory, step, rank)
+    target = _left_record(directory, step, num_sections, rank)
     try:
         if read_regular(target) == record:
             return
@@ -132,6 +143,7 @@ def leave_shard(request: DiskRequest, snapshot: StateSnapshot) -> None:
     unfinished.mkdir(parents=True)
     try:
         _write_snapshot(unfinished, snapshot)
+        (unfinished / _MEASURES).write_bytes(msgspec.json.encode(_measures(unfinished)))
         _sync(unfinished)
         shutil.rmtree(target, ignore_errors=True)
         os.rename(unfinished, target)
@@ -140,7 +152,15 @@ def leave_shard(request: DiskRequest, snapshot: StateSnapshot) -> None:
 
 
 def _left_shard(request: DiskRequest, step: int, shard: int) -> Path:
-    return Path(request.directory) / f".shard-step-{step:08d}-{request.attempt}-{shard:05d}"
+    hidden = _hidden(request.directory, "shard", step, request.num_sections)
+    return Path(f"{hidden}-{request.attempt}-{shard:05d}")
+
+
+def _remove_older_attempts(request: DiskRequest, step: int) -> None:
+    """Remove what earlier attempts have left of a shard, because the disk may be full."""
+    pattern = _left_shard(request._replace(attempt="*"), step, request.shard)
+    for path in pattern.parent.glob(pattern.name):
+        shutil.rmtree(path, ignore_errors=True)
 
 
 def _polls(
@@ -188,16 +208,17 @@ def _wait_shard(left: Path, target: Path, is_stale: Callable[[], bool]) -> bool:
 
 
 def _wait_ranks(
-    directory: str, step: int, world_size: int, timeout_s: float, is_stale: Callable[[], bool]
+    request: DiskRequest, step: int, timeout_s: float, is_stale: Callable[[], bool]
 ) -> dict[int, bytes]:
     """Wait for the small state of all ranks. Return, by rank, those that have come."""
     found: dict[int, bytes] = {}
     for _ in _polls(timeout_s, is_stale):
-        for rank in range(world_size):
+        for rank in range(request.world_size):
             if rank not in found:
+                left = _left_record(request.directory, step, request.num_sections, rank)
                 with contextlib.suppress(OSError):
-                    found[rank] = read_regular(_left_record(directory, step, rank))
-        if len(found) == world_size:
+                    found[rank] = read_regular(left)
+        if len(found) == request.world_size:
             break
     return found
 
@@ -225,7 +246,6 @@ def save(
     is_stale: Callable[[], bool] = _never,
     *,
     is_last: bool = False,
-    replace: bool = False,
 ) -> None:
     """Write the checkpoint of a step, and publish it when the files of all ranks are there.
 
@@ -235,30 +255,34 @@ def save(
         is_stale: returns True after the end of the generation, when waiting is of little use.
         is_last: the job ends with this step. It is published even if the small state of some ranks
             is missing.
-        replace: see `_publish`.
 
     Raises:
         CheckpointMissing: the file of a rank did not come in time. Nothing is published.
         CheckpointError, OSError: the files cannot be written.
     """
     directory, world_size, num_shards = request.directory, request.world_size, request.num_shards
-    step = snapshot.step
-    pending = Path(directory) / f".pending-step-{step:08d}-{secrets.token_hex(4)}"
+    step, num_sections = snapshot.step, request.num_sections
+    pending = Path(f"{_hidden(directory, 'pending', step, num_sections)}-{secrets.token_hex(4)}")
     pending.mkdir(parents=True)
     try:
         own = shard_dir(pending, 0, num_shards)
         own.mkdir(exist_ok=True)
-        _write_snapshot(own, snapshot)
+        metadata_checksum = _write_snapshot(own, snapshot)
+        by_shard = [_measures(own)]
         for shard in range(1, num_shards):
             left = _left_shard(request, step, shard)
             target = shard_dir(pending, shard, num_shards)
             if not _wait_shard(left, target, is_stale):
                 raise CheckpointMissing(f"shard {shard} of {num_shards} is missing", step=step)
+            by_shard.append(read_json(target, _MEASURES, dict[str, tuple[int, int]]))
+            (target / _MEASURES).unlink()
+        files = {
+            name_in_shard(name, shard, num_shards): its
+            for shard, measures in enumerate(by_shard)
+            for name, its in measures.items()
+        }
         timeout_s = STALE_TIMEOUT_S if is_last else RANKS_TIMEOUT_S
-        records = _wait_ranks(directory, step, world_size, timeout_s, is_stale)
-        if replace:  # the publisher of the old checkpoint has removed the files of the ranks
-            old = {rank: read_record(directory, step, rank) for rank in range(world_size)}
-            records = {rank: record for rank, record in old.items() if record is not None} | records
+        records = _wait_ranks(request, step, timeout_s, is_stale)
         missing = sorted(set(range(world_size)) - records.keys())
         if missing and not is_last:
             names = ", ".join(record_name(rank) for rank in missing)
@@ -267,23 +291,26 @@ def save(
             )
         for rank, record in sorted(records.items()):
             _write_durably(pending / record_name(rank), record)
-        files = {name: measure(pending / name) for name in _files(pending)}
-        manifest = Manifest(FORMAT_VERSION, step, world_size, files, num_shards)
+            files[record_name(rank)] = len(record), zlib.crc32(record)
+        manifest = Manifest(
+            FORMAT_VERSION, step, world_size, files, num_shards, num_sections, metadata_checksum
+        )
         _write_durably(pending / MANIFEST, msgspec.json.format(msgspec.json.encode(manifest)))
         for shard in range(num_shards):
             _sync(shard_dir(pending, shard, num_shards))
         _sync(pending)
-        _publish(pending, step_dir(directory, step), replace=replace)
+        _publish(pending, step_dir(directory, step), num_sections)
     finally:
         shutil.rmtree(pending, ignore_errors=True)  # it still exists if it was not published
-    mark_replaced(directory, step)
 
 
-def _files(path: Path) -> list[str]:
-    return sorted(str(file.relative_to(path)) for file in path.rglob("*") if file.is_file())
+def _measures(path: Path) -> dict[str, tuple[int, int]]:
+    """Return the size and the CRC-32 of each file in a directory."""
+    return {file.name: measure(file) for file in sorted(path.iterdir())}
 
 
-def _write_snapshot(pending: Path, snapshot: StateSnapshot) -> None:
+def _write_snapshot(pending: Path, snapshot: StateSnapshot) -> int:
+    """Write the files of a shard, and return the CRC-32 of its metadata."""
     tensors: Tensors = {}
     sections: dict[str, str] = {}
     for section in SECTIONS:
@@ -297,8 +324,15 @@ def _write_snapshot(pending: Path, snapshot: StateSnapshot) -> None:
         dcp.save(tensors, storage_writer=writer, no_dist=True)
     except CheckpointException as error:  # a BaseException, which no caller would catch
         causes = [cause for cause, _ in error.failures.values()]
-        raise CheckpointError(str(causes[0] if causes else error), step=snapshot.step) from None
+        problem = _first_cause(causes[0]) if causes else error
+        raise CheckpointError(str(problem), step=snapshot.step) from None
     _write_index(pending, tensors, writer.results)
+    return zlib.crc32(metadata)
+
+
+def _first_cause(error: BaseException) -> BaseException:
+    """Return the error of the system, which `torch.save` hides behind an error of its own."""
+    return next((its for its in (error, error.__context__) if isinstance(its, OSError)), error)
 
 
 def _write_index(pending: Path, tensors: Tensors, results: list[WriteResult]) -> None:
@@ -316,15 +350,14 @@ def _write_index(pending: Path, tensors: Tensors, results: list[WriteResult]) ->
     _write_durably(pending / INDEX, msgspec.json.encode(index))
 
 
-def _publish(pending: Path, final: Path, *, replace: bool) -> None:
+def _publish(pending: Path, final: Path, num_sections: int) -> None:
     """Give a complete checkpoint its final name.
 
-    Args:
-        replace: also replace an intact checkpoint of this step. Otherwise the old one stays. Both
-            are equal if the step was repeated, or if two ranks have written it.
+    An intact checkpoint of this step stays, unless it has fewer sections. Both are equal if the
+    step was repeated, or if two ranks have written it.
     """
     if final.exists():
-        if not replace and not problem_of(final):
+        if _num_sections_of(final) >= num_sections and not problem_of(final):
             return
         if _exchange(pending, final):  # so that one of them exists at any time
             _sync(final.parent)
@@ -336,6 +369,13 @@ def _publish(pending: Path, final: Path, *, replace: bool) -> None:
         if problem_of(final):
             raise
     _sync(final.parent)
+
+
+def _num_sections_of(path: Path) -> int:
+    try:
+        return read_manifest(path).num_sections
+    except CheckpointCorrupt:
+        return -1
 
 
 def _write_durably(path: Path, data: bytes) -> None:
@@ -388,24 +428,42 @@ def prune(directory: str | os.PathLike[str], keep: int, keep_every: int = 0) -> 
         keep: the number of complete checkpoints that stay.
         keep_every: all checkpoints whose step is divisible by this number stay, too. 0: none.
     """
-    kept = list(itertools.islice(complete_steps(directory), keep))
+    kept = list(itertools.islice(complete_versions(directory), keep))
     if not kept:
         return
     for step in steps_in(directory):
-        if step < kept[-1] and (not keep_every or step % keep_every):
+        if step < kept[-1][0] and (not keep_every or step % keep_every):
             _remove(step_dir(directory, step))
     _clear(directory, kept[0])
 
 
+def set_aside(directory: str | os.PathLike[str], steps: Iterable[int], after_step: int) -> Path:
+    """Move checkpoints into a new directory beside the others, where no job uses or removes them.
+
+    Args:
+        after_step: the older step from which the job continues.
+    """
+    name = f"set-aside-after-{step_dir(directory, after_step).name}"
+    names = (f"{name}-{number}" for number in itertools.count(2))
+    paths = (Path(directory, its) for its in itertools.chain([name], names))
+    place = next(path for path in paths if not os.path.lexists(path))
+    place.mkdir()
+    for step in steps:
+        os.rename(step_dir(directory, step), step_dir(place, step))
+    _sync(place)
+    _sync(place.parent)
+    return place
+
+
 def clear_pending(directory: str | os.PathLike[str]) -> None:
     """Remove all unfinished checkpoints. Call this only if nobody writes any of them."""
-    _clear(directory, math.inf)
+    _clear(directory, (math.inf, 0))
 
 
-def _clear(directory: str | os.PathLike[str], last_step: float) -> None:
-    """Remove the hidden files and directories of the steps up to this one."""
+def _clear(directory: str | os.PathLike[str], last: tuple[float, float]) -> None:
+    """Remove the hidden files and directories of the versions up to this one."""
     for match in names_in(directory, _HIDDEN):
-        if int(match[1]) > last_step:
+        if (int(match[1]), int(match[2] or 0)) > last:
             continue
         path = Path(directory) / match[0]
         if path.is_dir():
@@ -424,13 +482,12 @@ def write(
     is_stale: Callable[[], bool] = _never,
     *,
     is_last: bool = False,
-    replace: bool = False,
 ) -> None:
     """Write one shard. For shard 0, also publish the checkpoint, and remove old ones.
 
     Args:
         published: is called with the step when the checkpoint is complete.
-        is_stale, is_last, replace: see `save`.
+        is_stale, is_last: see `save`.
 
     Raises:
         CheckpointError, OSError: see `save`. An error is ignored if this step or a newer one is on
@@ -439,15 +496,18 @@ def write(
     directory = request.directory
     try:
         if request.shard > 0:
+            if is_last:
+                _remove_older_attempts(request, snapshot.step)
             leave_shard(request, snapshot)
             return
-        save(request, snapshot, is_stale, is_last=is_last, replace=replace)
+        save(request, snapshot, is_stale, is_last=is_last)
     except (OSError, CheckpointError):
-        if replace or not is_superseded(directory, snapshot.step):
+        if not is_superseded(directory, snapshot.step, request.num_sections):
             raise
         return
     published(snapshot.step)
-    prune(directory, request.keep, request.keep_every)
+    with contextlib.suppress(OSError, CheckpointError):  # the checkpoint is there in any case
+        prune(directory, request.keep, request.keep_every)
 
 
 def try_write(
@@ -464,6 +524,6 @@ def try_write(
             # Otherwise the files of the ranks would accumulate on a full disk. A rank can be one
             # step behind, and may still be asked to write that step.
             with contextlib.suppress(OSError):
-                _clear(request.directory, snapshot.step - 2)
+                _clear(request.directory, (snapshot.step - 2, math.inf))
         return f"checkpoint of step {snapshot.step} was not written: {error}"
     return ""

@@ -18,9 +18,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
+from torch import Tensor
+
 from resilient.state.fingerprint import checksum, checksums_of
 from resilient.state.objects import Replicated
-from resilient.state.snapshot import StateSnapshot, Tensors, versions_of
+from resilient.state.snapshot import StateSnapshot, Tensors, local_of, same_bits, versions_of
 from resilient.torch_private.tensors import mark_memory, take_marks
 
 NOTHING, PARAMETERS, EVERYTHING = range(3)
@@ -33,18 +36,16 @@ class CommittedState:
     Attributes:
         snapshot: the tensor state by reference, and copies of the metadata.
         is_dirty: the tensors may have been changed, although their version counters are the same.
-        before_sections: the step as it was committed, if sections have ended since. The second
-            value says whether they have changed the tensor state.
     """
 
     def __init__(self, snapshot: StateSnapshot) -> None:
         self.snapshot = snapshot
         self.is_dirty = False
-        self.before_sections: tuple[StateSnapshot, bool] | None = None
         self._versions = self._read_versions()
         self._checksums: tuple[int, dict[str, int]] | None = None  # of how much, and their values
         self._marks: dict[str, int] | None = None
         self._unmarked: dict[str, int] = {}  # the checksums of memory that takes no mark
+        self._sample: tuple[Tensor, Tensor] | None = None  # a parameter, and some of its values
 
     @property
     def step(self) -> int:
@@ -95,6 +96,18 @@ class CommittedState:
         self._versions[: len(before)] = versions_of(self.tensors(extent).values())
         return has_changed
 
+    def take_sample(self) -> None:
+        """Keep a few values of a trained parameter. This does not wait for the device."""
+        for param in reversed(self.snapshot.parameters.values()):
+            if param.requires_grad and (values := _first_values(param)).numel():
+                self._sample = param, values.clone()
+                return
+
+    def check_sample(self) -> None:
+        """Notice if other weights have replaced those of `take_sample`, also through `.data`."""
+        if self._sample is not None:
+            self.is_dirty |= not same_bits(_first_values(self._sample[0]), self._sample[1])
+
     def mark(self) -> None:
         """Watch all tensors until `take_marks`."""
         tensors = self.tensors()
@@ -113,6 +126,14 @@ class CommittedState:
         if not written:
             return NOTHING
         return PARAMETERS if written <= self.snapshot.parameters.keys() else EVERYTHING
+
+
+def _first_values(tensor: Tensor) -> Tensor:
+    """Return a view of some elements of a tensor, whatever its strides are."""
+    local = local_of(tensor)
+    if local.layout is not torch.strided or not local.numel():
+        return torch.empty(0, device="cpu")
+    return local[(slice(8),) * min(local.ndim, 2) + (0,) * (local.ndim - 2)]
 
 
 class KnownWrites(Replicated):

@@ -575,7 +575,7 @@ class MemoryCheckpoints:
             self._num_bytes_refused = num_bytes
             return False
         # An empty slot is used first, then one with this step, then the oldest one. So a section
-        # that writes its step again leaves an older step for `erase_unsharded`.
+        # that writes its step again leaves an older step.
         order = {its.slot: (its.step != step, its.number) for its in self._memory.checkpoints()}
         free = self._fitting(slots, num_bytes) - self._memory.submitted().keys()
         if self._role.is_sharded and request is None:
@@ -651,12 +651,15 @@ class MemoryCheckpoints:
             if checkpoint.step > step:
                 self._memory.erase(checkpoint.slot)
 
-    def erase_unsharded(self, step: int) -> None:
-        """Remove the checkpoint of this step, unless the state has several shards."""
+    def erase(self, checkpoint: MemoryCheckpoint) -> None:
+        self._memory.erase(checkpoint.slot)
+
+    def erase_unsharded(self) -> None:
+        """Remove the checkpoints of a state without shards."""
         self.stop()
         for checkpoint in self._memory.checkpoints():
-            if checkpoint.step == step and checkpoint.num_shards == 1:
-                self._memory.erase(checkpoint.slot)
+            if checkpoint.num_shards == 1:
+                self.erase(checkpoint)
 
     # ------------------------------------------------------------ reading
 

@@ -59,10 +59,10 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
         pp, dp, tp = self.mesh
         return pp * dp * tp
 
-    def state_copy(self, step: int, source: str) -> StateCopy:
+    def state_copy(self, step: int, source: str, num_sections: int = 0) -> StateCopy:
         """Return the description of this part for the leader."""
         shard = self.shard, self.num_shards, self.sharding_id
-        return StateCopy(step, source, self.generation, *shard)
+        return StateCopy(step, source, self.generation, *shard, num_sections)
 
 
 def sharding_id_of(tables: bytes, mesh: Sequence[int]) -> int:

@@ -11,6 +11,12 @@ The tensor state (parameters and optimizer state) is kept by reference; see comm
 copy is the memory checkpoint, except with `keeps_copy`. The metadata, such as buffers, schedulers
 and the position in the data, is copied at each commit. The small state that may differ between the
 ranks is kept for each rank; see rank_state.py.
+
+A section changes a step after its commit. Each rank first *prepares* the changed state, and then
+votes. So if any rank has ended a section, all ranks have prepared it, and can follow after a fault.
+
+The *result* of a training is the state that its last step has left. A script may overwrite it, for
+example with its best weights. So a job with a checkpoint directory sets the result aside first.
 """
 
 from __future__ import annotations
@@ -20,11 +26,11 @@ import os
 import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from operator import is_
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
@@ -32,17 +38,24 @@ from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.control.events import Persist
-from resilient.control.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
-from resilient.errors import CheckpointMissing, ConfigError
+from resilient.control.model import ResumeKind, ResumePoint, StateCopy
+from resilient.errors import CheckpointError, CheckpointMissing, ConfigError
+from resilient.health.host import free_memory_bytes
 from resilient.ipc.node_memory import MemoryCheckpoint
 from resilient.ipc.page import Activity, Page
-from resilient.state import rank_shards, shard_checks
-from resilient.state.checkpoint_files import DiskRequest
+from resilient.state import checkpoint_reader, rank_shards, settings, shard_checks
+from resilient.state.checkpoint_files import DiskRequest, steps_in
 from resilient.state.committed import EVERYTHING, NOTHING, PARAMETERS, CommittedState, KnownWrites
 from resilient.state.encoding import Node
-from resilient.state.fingerprint import checksum
+from resilient.state.fingerprint import checksum, checksums_of
 from resilient.state.gather import gather, gather_words
-from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints, Readiness
+from resilient.state.memory_checkpoint import (
+    AUTOMATIC,
+    MAX_SHARE_OF_MEMORY,
+    MemoryCheckpoints,
+    Readiness,
+)
+from resilient.state.objects import Replicated
 from resilient.state.parts import Mesh, Placement, as_part, placement_of
 from resilient.state.rank_state import (
     EpochStart,
@@ -50,12 +63,14 @@ from resilient.state.rank_state import (
     is_comparison_due,
     num_sections_in,
     record_of,
+    with_values_of,
 )
 from resilient.state.registry import ProtectedObjects
 from resilient.state.restore import Holdings, RankOptions, Restoration, offer_of
 from resilient.state.routes import Offer
 from resilient.state.snapshot import RANK, BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.state.transfer import Link
+from resilient.state.values import load
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import local_tensor, scale_of, version_of
 
@@ -67,6 +82,44 @@ _POLL_S = 0.002  # while the ranks wait for a memory checkpoint
 FIRST_STEPS = 2
 """For this number of steps, the runtime looks closely at what a script does. Optimizers and lazy
 modules create their tensors in these steps."""
+
+
+class _Section(NamedTuple):
+    """A section that this rank has completed, and for which it votes.
+
+    Attributes:
+        record: the small state of this rank after the section.
+        state: None if the step was already lost.
+    """
+
+    step: int
+    record: bytes
+    state: CommittedState | None
+
+
+class _Result(NamedTuple):
+    """The result of a training, if no further step follows.
+
+    Attributes:
+        checksums: of the parameters of the script, at the time when the result was set aside.
+    """
+
+    state: CommittedState
+    checksums: dict[str, int]
+
+
+class DiskSurvey(NamedTuple):
+    """What the ranks know together before a checkpoint on disk.
+
+    Attributes:
+        is_busy: an earlier checkpoint is still being written.
+        is_lost: the script has changed the state of the step on some rank.
+        newest_step: of the checkpoints on disk, or 0.
+    """
+
+    is_busy: bool
+    is_lost: bool
+    newest_step: int
 
 
 class Protected:
@@ -83,6 +136,8 @@ class Protected:
         verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
         needs_first_weights: whether a set-up of any rank has needed the weights that DDP
             broadcasts. It is None before the first call of `protect`.
+        is_returning: the train function has returned, so the next state that is recorded is the
+            result.
 
     Args:
         page: the progress page, which keeps the small state of the rank if this process dies.
@@ -111,6 +166,7 @@ class Protected:
         self.verify_every = verify_every
         self.needs_first_weights: bool | None = None
         self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
+        self._persisted_step = -1  # the same for `persist`
         self.checkpoint_directory = checkpoint_directory
         self._note = note or (lambda line: None)
         self.rank_state = RankState(page, self._note, has_derived_random=derived_random)
@@ -123,12 +179,16 @@ class Protected:
         # The state, which is kept between two generations.
         self._live: CommittedState | None = None
         self._known_writes = KnownWrites()
-        self._is_young = False  # see `RankOptions`
+        self._section: _Section | None = None
         self.placement = Placement()
         self.borrowed: list[StateSnapshot] = []
         self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
         # The current generation.
         self._resume_point = ResumePoint(ResumeKind.INITIAL, 0)
+        self._loaded = (
+            0,
+            0,
+        )  # the step and the sections of the checkpoint on disk that it has loaded
         self._options: list[RankOptions] = []  # of each rank
         self._num_commits = 0
         self._saved: tuple[int, Tensors] = NOTHING, {}  # see `expect_repetition`
@@ -142,10 +202,13 @@ class Protected:
         self._publishes = False  # this rank publishes the complete checkpoints
         self._states: Tensors = {}  # of all optimizers
         self._state_sources: list[Tensors] = []  # of each optimizer
-        self._commit_copies = BufferCopies(), BufferCopies()  # of buffers and of large fields
-        self._section_copies = BufferCopies(), BufferCopies()
-        # The final state, if the script has changed the model after the last step.
-        self._final: StateSnapshot | None = None
+        self._copies = BufferCopies(), BufferCopies()  # of buffers and of large fields
+        self._result: _Result | None = None
+        self._result_share = 0.0  # of the free memory, for this rank's copy of the parameters
+        self.is_returning = False
+        self._changes: list[str] = []
+        self._restored_settings: settings.Settings = {}  # only at a start from disk
+        self._new_settings: settings.Settings | None = None  # see `keep_settings`
 
     # ------------------------------------------------------------ entering
 
@@ -191,9 +254,9 @@ class Protected:
         if self._memory_checkpoints is not None:
             self._memory_checkpoints.stop()  # the tensors are about to be overwritten
         self.release()
-        self._final, self._resume_point = None, resume_point
+        self._resume_point, self._changes, self._loaded = resume_point, [], (0, 0)
+        self.include_sections(resume_point.step, resume_point.num_sections)
         needs_first_weights |= bool(self.needs_first_weights)
-        self._is_young |= resume_point.kind is ResumeKind.INITIAL
         self._rank, self._world_size = rank, world_size
         self._group = _no_group if group is None else weakref.ref(group)
         for param in registry.parameters.values():
@@ -203,64 +266,91 @@ class Protected:
         self.rank_state.attach(modules | registry.of_rank, registry.replicated(), rank, layout)
         link = Link(None) if group is None else Link.of(group)
         link = link._replace(confirm=confirm, progress=self.progress)
-        is_initial, old_id = resume_point.kind is ResumeKind.INITIAL, self._old_id(resume_point)
+        is_initial, on_disk = resume_point.kind is ResumeKind.INITIAL, self._placement_on_disk()
+        old_id = None if is_initial else (on_disk or resume_point).sharding_id
         if resume_point.kind is not ResumeKind.MEMORY:
             self._give_up()
         if is_initial:  # other ranks have step 0 after the next collective
             self.rank_state.begin()
         place = Placement(layout, generation=generation)
         restoration = Restoration(registry, place, old_id, rank, group, link, has_tables=bool(mesh))
-        holdings = self._holdings(resume_point, restoration)
+        holdings = self._holdings(resume_point)
+        if on_disk is not None:
+            holdings.parts = self._load(restoration.shards_to_read(on_disk.num_shards), registry)
         holdings.record = None if is_initial else self._find_record(predecessor)
         restoration.describe(self._own_options(copy_every, needs_first_weights), holdings)
         self._options = restoration.options
-        self._is_young = any(its.is_young for its in self._options)
         self.needs_first_weights = any(its.needs_first_weights for its in self._options)
         self._agree_on_options(restoration.placement, restoration.shards, step, predecessor)
         if is_initial:
             restoration.begin()
         else:
-            snapshot = restoration.load(step, holdings, self._note)
-            record = self._find_record(predecessor, num_sections_in(snapshot.tree))
-            restoration.restore_rank(self.rank_state, snapshot, record)
+            self._restore(restoration, holdings, predecessor)
         self._adopt(registry, restoration.placement, step)
         self._prepare_disk(resume_point, restoration.shards)
-        # The tensors of a single rank could not differ.
-        is_whole = not self.placement.sharding_id
-        self.must_compare = restoration.was_alone and world_size > 1 and is_whole
-        if self.must_compare or self.placement.was_resized:
-            self._unused = rank_shards.UnusedStates(registry)
+        if resume_point.is_start:
+            self._restored_settings = settings.settings_of(registry.read_schedules())
+        self._plan_comparison(registry, restoration)
         self._settle(resume_point)
         self._begin_copies((step, old_id or 0) if restoration.reads_memory else None)
         return step
 
-    def _old_id(self, resume_point: ResumePoint) -> int | None:
-        """Return the `Placement.sharding_id` of a resume point, or None at the beginning."""
-        if resume_point.kind is ResumeKind.DISK:
-            return self._placement_on_disk(resume_point.step).sharding_id
-        return None if resume_point.kind is ResumeKind.INITIAL else resume_point.sharding_id
+    def _restore(
+        self, restoration: Restoration, holdings: Holdings, predecessor: Page | None
+    ) -> None:
+        """Give the objects the state of the resume point from memory or disk. Collective."""
+        point, record = self._resume_point, holdings.record
+        snapshot = restoration.load(point.step, holdings, self._note)
+        num_sections = num_sections_in(snapshot.tree)
+        if point.kind is ResumeKind.MEMORY:
+            record = self._find_record(predecessor, num_sections)
+            self._erase_abandoned(point.step, num_sections)
+        else:
+            self._loaded = point.step, num_sections
+            new_fields = self.rank_state.find_new_fields(snapshot) if point.is_start else []
+            self._changes += [f"{its} is new" for its in new_fields]
+        restoration.restore_rank(self.rank_state, snapshot, record)
 
-    def _placement_on_disk(self, step: int) -> Placement:
+    def _plan_comparison(self, registry: ProtectedObjects, restoration: Restoration) -> None:
+        """Compare the ranks in the next step if a single rank has made the restored one. Its
+        tensors could not differ."""
+        is_whole = not self.placement.sharding_id
+        self.must_compare = restoration.was_alone and self._world_size > 1 and is_whole
+        if self.must_compare or self.placement.was_resized:
+            self._unused = rank_shards.UnusedStates(registry)
+
+    def _directory(self) -> str:
         if self.checkpoint_directory is None:
-            raise CheckpointMissing("resuming from disk needs a checkpoint directory", step=step)
-        placement: Placement = disk_module().load_placement(self.checkpoint_directory, step)
-        return placement
+            raise CheckpointMissing("resuming from disk needs a checkpoint directory")
+        return self.checkpoint_directory
 
-    def _holdings(self, resume_point: ResumePoint, restoration: Restoration) -> Holdings:
-        """Return the parts of the resume point that this rank can give."""
+    def _placement_on_disk(self) -> Placement | None:
+        """Return the placement of the resume point, if this is a checkpoint on disk."""
+        if self._resume_point.kind is not ResumeKind.DISK:
+            return None
+        return placement_of(checkpoint_reader.load_tree(self._directory(), self._resume_point.step))
+
+    def _load(self, shards: Set[int], registry: ProtectedObjects) -> dict[Offer, StateSnapshot]:
+        """Read these shards of the resume point from disk."""
+        point, parts = self._resume_point, {}
+        for shard in sorted(shards):
+            part = checkpoint_reader.load(self._directory(), point.step, shard, self.progress)
+            if point.is_start:
+                self._changes += registry.fit_objects(part)
+            parts[offer_of(part)._replace(generation=0)] = part
+        return parts
+
+    def _holdings(self, resume_point: ResumePoint) -> Holdings:
+        """Return the parts of the resume point that this rank can give from memory."""
         holdings, step = Holdings(self._give_up, self._give_up_own), resume_point.step
-        if resume_point.kind is ResumeKind.DISK:
-            for shard in restoration.shards_to_read(self._placement_on_disk(step).num_shards):
-                part = disk_module().load(self.checkpoint_directory, step, shard)
-                holdings.parts[offer_of(part)._replace(generation=0, num_sections=0)] = part
-                self.progress()
         # Without shards, the leader has chosen the ranks whose copies are valid.
-        elif resume_point.sharding_id or self._rank in resume_point.source_ranks:
+        if resume_point.sharding_id or self._rank in resume_point.source_ranks:
             if self.placement.sharding_id == resume_point.sharding_id:
                 holdings.shard = self.placement.shard
             holdings.parts = self._parts_of(step, resume_point.sharding_id)
             for its in self._in_memory(step, resume_point.sharding_id):
-                offer = Offer(its.shard, its.num_shards, its.generation, is_in_memory=True)
+                num_sections = num_sections_in(self._read_memory(its).tree)
+                offer = Offer(its.shard, its.num_shards, its.generation, num_sections, False, True)
                 holdings.in_memory.setdefault(offer, partial(self._read_memory, its))
         return holdings
 
@@ -291,9 +381,7 @@ class Protected:
         if checkpoints is not None:
             intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
         groups = self.local_group, self._old_group
-        return RankOptions(
-            node, *intervals, self.verify_every, self._is_young, needs_first_weights, *groups
-        )
+        return RankOptions(node, *intervals, self.verify_every, needs_first_weights, *groups)
 
     def release(self) -> None:
         """Release the user's objects at the end of a generation. The state of the last commit is
@@ -306,6 +394,8 @@ class Protected:
         self._registry = None
         self._group = _no_group
         self._states, self._state_sources, self._saved = {}, [], (NOTHING, {})
+        self._result, self.is_returning = None, False
+        self._restored_settings, self._new_settings = {}, None
 
     def _find_record(self, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
         """Return this rank's `RankRecord` of the resume point, or None; see `RankState.find`.
@@ -316,9 +406,19 @@ class Protected:
         step, directory, data = self._resume_point.step, self.checkpoint_directory, None
         if self._resume_point.kind is ResumeKind.MEMORY:
             data = self.rank_state.find(step, predecessor, num_sections)
-        if data is None and directory is not None:
-            data = disk_module().read_record(directory, step, self._rank)
+        if self._resume_point.kind is ResumeKind.DISK:
+            data = checkpoint_reader.load_record(self._directory(), step, self._rank)
+        elif data is None and directory is not None:
+            with suppress(CheckpointError):
+                data = checkpoint_reader.load_record(directory, step, self._rank)
         return data
+
+    def _erase_abandoned(self, step: int, num_sections: int) -> None:
+        """Erase the memory checkpoints with a section that only dead ranks have ended."""
+        for its in self._in_memory(step, 0):
+            assert self._memory_checkpoints is not None
+            if num_sections_in(self._read_memory(its).tree) > num_sections:
+                self._memory_checkpoints.erase(its)
 
     def _prepare_disk(self, resume_point: ResumePoint, shards: list[int]) -> None:
         """Choose the ranks that write checkpoints, and remove files that are no longer valid.
@@ -328,6 +428,13 @@ class Protected:
         """
         self._writes = self._rank == shards.index(self.placement.shard)
         self._publishes = self._rank == shards.index(0)
+        places = [(its.node, shard) for its, shard in zip(self._options, shards, strict=True)]
+        if self._rank == places.index(own := places[self._rank]):
+            self._result_share = MAX_SHARE_OF_MEMORY / len(
+                {its for its in places if its[0] == own[0]}
+            )
+        else:
+            self._result_share = 0.0
         if (directory := self.checkpoint_directory) is None:
             return
         if resume_point.kind is ResumeKind.MEMORY:
@@ -341,7 +448,7 @@ class Protected:
 
     def _own_part(self, step: int) -> StateSnapshot:
         """Return the state with which this process has trained, as a part; see `_snapshot`."""
-        return as_part(self._final or self._snapshot(step), self.placement, self._names)
+        return as_part(self._snapshot(step), self.placement, self._names)
 
     def parts(self) -> list[StateSnapshot]:
         """Return the borrowed parts and then the own one, if it is intact. No tensor is copied."""
@@ -406,6 +513,45 @@ class Protected:
             registry.restore_others(live.snapshot)
             self.rank_state.rewind_values(live.snapshot)
             self._scalers_seen = _scaler_marks(registry)  # this was no step of the scalers
+            if self._new_settings:
+                settings.apply(self._new_settings, schedules := registry.read_schedules())
+                registry.write_schedules(schedules)
+
+    def keep_settings(self) -> None:
+        """At a start from disk, keep what the script has changed in its schedules since `protect`.
+        The `rewind` methods do not undo it. A second call does nothing."""
+        if self._restored_settings and self._new_settings is None and self._registry is not None:
+            now = settings.settings_of(self._registry.read_schedules())
+            self._new_settings = settings.changed(self._restored_settings, now)
+
+    def read_rates(self, start: EpochStart, *, keeps_new: bool = False) -> settings.Settings:
+        """Return the hyperparameters that the code before the batches of an epoch has set. They
+        replace those of `keep_settings`.
+
+        Args:
+            keeps_new: this code has run before, in an earlier start. Keep the values that it sets
+                otherwise now.
+        """
+        assert self._registry is not None
+        first = settings.settings_of(load(start.schedules), with_schedulers=False)
+        now = settings.settings_of(self._registry.read_schedules(), with_schedulers=False)
+        if self._new_settings is not None:
+            kept = {k: its for k, its in self._new_settings.items() if now.get(k, its) == its}
+            new = settings.changed(first | start.rates, now) if keeps_new else {}
+            self._new_settings = kept | new
+        return dict(now.items() - first.items())
+
+    def note_changes(self, changes: list[str]) -> None:
+        """Note in words how the script differs from the checkpoint of an earlier start."""
+        self._changes += changes
+
+    def take_changes(self) -> list[str]:
+        """Return all these changes, and forget them, because a committed step includes them."""
+        changes = self._changes + settings.describe(
+            self._restored_settings, self._new_settings or {}
+        )
+        self._changes, self._restored_settings, self._new_settings = [], {}, None
+        return list(dict.fromkeys(changes))
 
     def watch_writes(self) -> None:
         """Find out whether the following code writes to the tensor state, until `begin_batches`."""
@@ -483,7 +629,8 @@ class Protected:
     def repeat_epoch(self, start: EpochStart) -> None:
         """Return to the small state with which an epoch began. The `rewind` methods undo this."""
         assert self._registry is not None
-        self._registry.write_schedules(self.rank_state.repeat_epoch(start))
+        settings.apply(self._new_settings or {}, schedules := self.rank_state.repeat_epoch(start))
+        self._registry.write_schedules(schedules)
 
     def _adopt(self, registry: ProtectedObjects, placement: Placement, step: int) -> None:
         """Begin to watch the objects, which now have the state of the resume point."""
@@ -553,6 +700,8 @@ class Protected:
     def _before_step(self, *_: Any) -> None:
         """Note that the tensor state is about to change."""
         self.wait_for_copies()
+        if not self.is_returning:
+            self._result = None  # the training goes on
         live = self._live
         if live is None or live.is_dirty or self.keeps_copy:
             return
@@ -599,6 +748,9 @@ class Protected:
             self._look_again()
         self._num_commits += 1
         snapshot = self._record(step, self.rank_state.commit(step), is_wary=is_wary).snapshot
+        if self._result is not None:
+            self._live = self._as_result(snapshot)
+            self.rank_state.accept(step, self._live.snapshot.tree[RANK][0])
         if self.placement.tables:
             shard_checks.check_others(snapshot.others)
             if self._num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
@@ -644,8 +796,7 @@ class Protected:
             was_resized=unused is not None,
         )
         if (checkpoints := self._memory_checkpoints) is not None:
-            for old in checkpoints.steps():  # they would give all ranks the state of one
-                checkpoints.erase_unsharded(old)
+            checkpoints.erase_unsharded()  # they would give all ranks the state of one
         self.placement = placement
         self._prepare_disk(ResumePoint(ResumeKind.MEMORY, step), list(range(size)))
         # If the step in progress has overwritten the committed one, the copies begin after it.
@@ -678,39 +829,50 @@ class Protected:
             self._names = dict(self._registry.state_dict_names())
 
     def _record(
+        self, step: int, of_rank: tuple[Node, Tensors], *, is_wary: bool = False
+    ) -> CommittedState:
+        """Record the current state as that of a step, and return it. See `_read`."""
+        assert self._registry is not None
+        self._live = self._read(step, of_rank, is_wary=is_wary)
+        self._num_stepped, self._scalers_seen = 0, _scaler_marks(self._registry)
+        return self._live
+
+    def _read(
         self,
         step: int,
         of_rank: tuple[Node, Tensors],
         *,
         is_wary: bool = False,
-        ends_section: bool = False,
+        is_apart: bool = False,
     ) -> CommittedState:
-        """Record the current state as that of a step, and return it.
+        """Return the current state as that of a step.
 
         Args:
             of_rank: the result of `RankState.commit`.
+            is_wary: see `commit`.
+            is_apart: the state of the last commit must stay valid, so its memory is not used.
         """
         registry = self._registry
         assert registry is not None
         tree, others = registry.read_metadata()
         states = self._read_states(registry, tree)
-        of_buffers, of_fields = self._section_copies if ends_section else self._commit_copies
-        compare = is_wary or ends_section or self._num_commits <= FIRST_STEPS
-        buffers = of_buffers.take(step, registry.read_buffers(), registry.always, compare=compare)
+        compare = is_wary or is_apart or self._num_commits <= FIRST_STEPS
+        of_buffers, of_fields = (
+            partial(its.take, step, compare=compare, is_apart=is_apart) for its in self._copies
+        )
+        buffers = of_buffers(registry.read_buffers(), registry.always)
         tree[RANK], fields = of_rank
-        others |= of_fields.take(step, fields, set(), compare=compare)
+        others |= of_fields(fields, set())
         parameters = registry.parameters
-        if self.keeps_copy:  # the copy from before a section stays; see `drop_sections`
-            old = {} if ends_section else self.live_tensors()
+        if self.keeps_copy:
+            old = {} if is_apart else self.live_tensors()
             parameters, states = _host_copies(parameters, old), _host_copies(states, old)
-        snapshot = StateSnapshot(step, tree, parameters, buffers, states, others)
-        self._live = CommittedState(snapshot)
+        state = CommittedState(StateSnapshot(step, tree, parameters, buffers, states, others))
         if self._is_watched(step):
-            self._live.take_checksums(PARAMETERS)
-        if not ends_section:
-            self._num_stepped = 0
-            self._scalers_seen = _scaler_marks(registry)
-        return self._live
+            state.take_checksums(PARAMETERS)
+        if self.checkpoint_directory is not None:
+            state.take_sample()  # for `end_function`
+        return state
 
     def _is_watched(self, step: int) -> bool:
         """Return whether checksums must show if the next step changes parameters early.
@@ -736,73 +898,143 @@ class Protected:
             else:
                 live.is_dirty = True
 
-    def end_section(self) -> None:
-        """Add the changes of the section, such as a new learning rate, to the newest step.
-        `drop_sections` removes them again, if another rank has not ended the section."""
+    def prepare_section(self) -> None:
+        """Read the changes of a section, such as a new learning rate. The vote comes next."""
+        live = self._live
+        if live is None or self._registry is None:
+            return
+        has_result = self._result is not None and self.is_returning
+        of_rank, state = self.rank_state.read(), None
+        record = of_rank[0][0]
+        if not live.is_dirty or has_result:
+            self.begin_batches()  # an epoch may have no batches
+            live.look()
+            state = self._read(live.step, of_rank, is_apart=True)
+            state = self._as_result(state.snapshot) if has_result else state
+            record = state.snapshot.tree[RANK][0]
+        self._section = _Section(live.step, record, state)
+        self.rank_state.prepare(live.step, record)
+
+    def end_section(self, *, is_complete: bool = True) -> None:
+        """Add the changes of the prepared section to the newest step, because all ranks have voted.
+
+        Args:
+            is_complete: False: the section has failed on some rank, and the script has handled
+                this. The changes then belong to the next step.
+        """
+        section, self._section = self._section, None
+        if section is None:
+            return
+        if not is_complete:  # the newest record on the page must be a valid one
+            self.rank_state.accept(section.step, self.rank_state.by_step[section.step])
+            return
+        self.rank_state.accept(section.step, section.record)
+        if section.state is not None:
+            self._live = section.state
+            self._copy_section_to_memory(section.step)
+
+    def include_sections(self, step: int, num_sections: int) -> bool:
+        """End the section in whose vote this rank was interrupted, if another rank has ended it.
+        Otherwise forget it. Return whether it has ended.
+
+        Args:
+            step, num_sections: the state with which the job continues or ends.
+        """
+        section, self._section = self._section, None
+        if section is None or section.step != step:
+            return False
+        if record_of(section.record).num_sections != num_sections:
+            return False
+        self.rank_state.accept(step, section.record)
+        if self.has_step(step):  # else the section or a later error has changed the tensors
+            self._live = section.state
+        return True
+
+    # ------------------------------------------------------------ the result
+
+    def keep_result(self, *, is_committed: bool, is_sure: bool = True) -> None:
+        """Set the current state aside, because the script may overwrite it after its training.
+
+        If another step follows, this has no effect. Otherwise the last checkpoint has this state.
+        The first rank of each shard on a node copies its parameters to the host for this.
+
+        Args:
+            is_committed: the newest step is committed. Otherwise it is made or held, or the code
+                after the batches of an epoch amends it.
+            is_sure: everything so far belongs to the training. Otherwise a result that was set
+                aside before stays, if other weights have replaced it since.
+        """
+        live, registry = self._live, self._registry
+        if self.checkpoint_directory is None or live is None or registry is None:
+            return
+        if is_committed and self._result is not None and live is self._result.state:
+            return
+        if not is_sure and self.has_overwritten_result():
+            return
+        self.wait_for_copies()
+        self._result = None  # frees its memory
+        if is_committed:
+            self.begin_batches()
+            live.look()
+            if not live.is_intact():
+                return
+            state = self._live = self._set_apart(live.snapshot)  # a stop may come before the return
+        else:
+            state = self._read(live.step, self.rank_state.read(), is_apart=True)
+            state = self._set_apart(state.snapshot)
+        self._result = _Result(state, checksums_of(registry.parameters))
+
+    def _set_apart(self, snapshot: StateSnapshot) -> CommittedState:
+        """Return a state that survives a write to the parameters, or else notices it."""
+        if self.keeps_copy:
+            return CommittedState(snapshot)
+        parameters = {key: local_of(its) for key, its in snapshot.parameters.items()}
+        num_bytes = sum(its.nbytes for its in parameters.values())
+        if num_bytes < self._result_share * free_memory_bytes():
+            return CommittedState(replace(snapshot, parameters=_host_copies(parameters, {})))
+        state = CommittedState(snapshot)
+        state.take_checksums(PARAMETERS)
+        return state
+
+    def has_overwritten_result(self) -> bool:
+        """Return whether the parameters differ from those that `keep_result` has set aside."""
+        result, registry = self._result, self._registry
+        return bool(result and registry and checksums_of(registry.parameters) != result.checksums)
+
+    @property
+    def has_result(self) -> bool:
+        """Whether `keep_result` has set a state aside since the last optimizer step."""
+        return self._result is not None
+
+    def forget_result(self) -> None:
+        self._result = None
+
+    def _as_result(self, snapshot: StateSnapshot) -> CommittedState:
+        """Return the result in place of this later state of the same step.
+
+        Only the objects of the runtime come from the later state. They know that the epoch is over.
+        """
+        assert self._result is not None and self._registry is not None
+        state = self._result.state
+        state.look()
+        own = [name for name, its in self._registry.objects.items() if isinstance(its, Replicated)]
+        tree = state.snapshot.tree | {name: snapshot.tree[name] for name in own}
+        tree[RANK] = [with_values_of(snapshot.tree[RANK][0], tree[RANK][0]), tree[RANK][1]]
+        state.snapshot = replace(state.snapshot, step=snapshot.step, tree=tree)
+        return state
+
+    def end_function(self) -> None:
+        """Note that the train function has returned, after its last step was committed."""
+        self.wait_for_copies()
         live = self._live
         if live is None or self._registry is None or live.is_dirty:
             return
-        self.begin_batches()  # an epoch may have no batches
-        live.look()
-        before, has_written = live.before_sections or (live.snapshot, False)
-        has_written |= not live.is_intact()
-        of_rank = self.rank_state.commit(live.step, ends_section=True)
-        self._record(live.step, of_rank, ends_section=True).before_sections = before, has_written
-        self._copy_section_to_memory(live.step)
-
-    def num_sections(self, step: int) -> int:
-        """Return how many sections have ended after this step, or -1 if this process lacks it."""
-        trees = [part.tree for part in self.parts() if part.step == step]
-        return min(map(num_sections_in, trees), default=-1)
-
-    def drop_sections(self, step: int) -> None:
-        """Remove the changes of the sections that this generation has made after this step, because
-        some rank has not ended them.
-
-        Raises:
-            CheckpointMissing: they have changed the tensor state. This process gives up the step.
-        """
-        if self._memory_checkpoints is not None:
-            self._memory_checkpoints.erase_unsharded(step)  # see `_copy_section_to_memory`
-        live = self._live
-        if live is None or live.step != step or live.before_sections is None:
-            return
-        before, has_written = live.before_sections
-        self.rank_state.by_step[step] = before.tree[RANK][0]
-        was_intact, self._live = live.is_intact(), None
-        if was_intact and has_written:
-            raise CheckpointMissing(
-                "a section has changed the parameters of this rank, but other ranks have not ended "
-                "it, so the state must come from elsewhere",
-                rank=self._rank,
-                step=step,
-            )
-        if was_intact:
-            self._live = CommittedState(before)
-
-    def end_function(self) -> None:
-        """Add the changes that the train function has made after the last step to this step.
-
-        The function may have loaded the best weights, for example. The final checkpoint has them.
-        """
-        self.wait_for_copies()
-        live, registry = self._live, self._registry
-        if live is None or registry is None or live.is_dirty:
-            return
         live.take_marks()  # there are some if no epoch was left
         live.look()
-        has_written = not live.is_intact() or (live.before_sections and live.before_sections[1])
-        has_written = has_written or self._differs_from_copy()
-        live.accept()
-        # Only some shards may have changed, so a checkpoint with shards is not written again.
-        if self.placement.sharding_id or not has_written:
-            return
-        buffers = {key: tensor.clone() for key, tensor in registry.read_buffers().items()}
-        self._final = replace(live.snapshot, parameters=registry.parameters, buffers=buffers)
-        if self._publishes and self.page is not None:
-            # The newest checkpoint may already be of this step, but with the parameters from before
-            # the change. Report that there is none, so that the agent requests another one.
-            self.page.set_persisted(-1)
+        if self.checkpoint_directory is None:
+            live.accept()  # no checkpoint is written, and a recovery can use the changed state
+        else:
+            live.check_sample()
 
     def _read_states(self, registry: ProtectedObjects, tree: dict[str, Node]) -> Tensors:
         """Return the optimizer state, and add the metadata of the optimizers to the tree."""
@@ -855,17 +1087,20 @@ class Protected:
             if not live.is_dirty:
                 live.look()
             if live.is_intact():
-                found.append(self.placement.state_copy(live.step, "live"))
-        found += [placement_of(its.tree).state_copy(its.step, "copy") for its in self.borrowed]
+                num_sections = num_sections_in(live.snapshot.tree)
+                found.append(self.placement.state_copy(live.step, "live", num_sections))
+        found += [
+            placement_of(its.tree).state_copy(its.step, "copy", num_sections_in(its.tree))
+            for its in self.borrowed
+        ]
         in_memory: list[int] = []
         if checkpoints is not None and (not found or self.placement.num_shards > 1):
             # The leader knows the shards in the memory of each node, and chooses their readers.
             if not self.placement.sharding_id and (whole := checkpoints.newest_whole()):
                 found.append(StateCopy(whole.step, "memory", whole.generation))
-            if not (in_memory := checkpoints.steps()) and self._is_young and checkpoints.is_on:
-                found.append(StateCopy(0, BEGINNING))
+            in_memory = checkpoints.steps()
         if self.checkpoint_directory is not None and (found or in_memory):
-            self.rank_state.leave(disk_module(), self.checkpoint_directory, in_memory)
+            self.rank_state.leave(disk_module(), self.checkpoint_directory, in_memory, self._loaded)
         self.release()
         return tuple(dict.fromkeys(found))
 
@@ -930,7 +1165,7 @@ class Protected:
         else:
             copy_every = _common_interval([its.copy_every for its in options])
             checkpoints.enter(step, every, self._rank, places, generation, copy_every)
-        self._pinned_step = -1
+        self._pinned_step = self._persisted_step = -1
         if predecessor is not None and self.page is not None:
             for other in checkpoints.steps():
                 if record := predecessor.kept(other):
@@ -980,7 +1215,6 @@ class Protected:
         words = checkpoints.report(live.step, num_bytes + len(self.placement.tables))
         reports = [Readiness(*its) for its in _all_gather([*words], self._peers())]
         begins = checkpoints.agree(live.step, reports, is_extra=is_extra)
-        self._is_young = self._is_young and checkpoints.is_on and not checkpoints.steps()
         # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of
         # another step could displace the copy of that step.
         if begins and live.step % (self.verify_every or 1) == 0:
@@ -1012,9 +1246,13 @@ class Protected:
             return False
         label = self.placement.state_copy(step, "memory")
         has_begun = checkpoints.begin(label, self._own_part(step), request)
-        if self._known_writes.early or self._resume_point.step + FIRST_STEPS > step:
-            self.wait_for_copies()  # the script may change parameters before its optimizer step
+        self._wait_if_written_early(step)
         return has_begun
+
+    def _wait_if_written_early(self, step: int) -> None:
+        """Wait for the copies if the script may change parameters before its optimizer step."""
+        if self._known_writes.early or self._resume_point.step + FIRST_STEPS > step:
+            self.wait_for_copies()
 
     def _copy_section_to_memory(self, step: int) -> None:
         """Write the step again, if a section has changed it and it is in a memory checkpoint.
@@ -1028,13 +1266,31 @@ class Protected:
 
     # ------------------------------------------------------------ the disk
 
+    def survey_disk(self, step: int, *, lists: bool) -> DiskSurvey:
+        """Find out whether all ranks could begin a checkpoint of this step now. Collective.
+
+        Args:
+            lists: also find the newest step on disk. The ranks then wait for the storage.
+        """
+        on_disk = 0
+        if lists and self._publishes and not self._is_writing():
+            with self._waiting_for_storage(), suppress(CheckpointError):
+                on_disk = next(iter(steps_in(self._directory())), 0)
+        words = [self._is_writing(), not self.has_step(step), on_disk]
+        is_busy, is_lost, on_disk = map(max, zip(*_all_gather(words, self._peers()), strict=True))
+        return DiskSurvey(bool(is_busy), bool(is_lost), on_disk)
+
+    def _is_writing(self) -> bool:
+        checkpoints = self._memory_checkpoints
+        return self._writes and checkpoints is not None and checkpoints.is_writing_to_disk()
+
     def persist(self, step: int, directory: str, *, keep: int = 2, keep_every: int = 0) -> None:
-        """Begin to write the committed step to disk. All ranks call this at the same commit.
+        """Begin to write the committed step to disk. All ranks call this between the same steps.
 
         The first rank of each shard copies its state to the memory of the node, and the writer
         process writes the copy. If there is no memory for a copy, the rank writes the state itself
         before it returns. The other ranks only write their small state. If the storage
-        fails, the user gets a note.
+        fails, the user gets a note. Ask `survey_disk` first.
 
         Args:
             keep, keep_every: see `DiskRequest`.
@@ -1049,23 +1305,31 @@ class Protected:
             attempt=str(self.placement.generation),
             keep=keep,
             keep_every=keep_every,
+            num_sections=self.rank_state.num_sections,
         )
-        if self._writes and checkpoints is not None and checkpoints.is_writing_to_disk():
-            self._note(
-                f"checkpoint of step {step} is skipped: the one before is still being written"
-            )
-            if self.placement.num_shards == 1:  # for shards, see `ShardSlots.disk`
-                self._copy_to_memory(step)
-            self._pinned_step = step
-            return
         self.rank_state.leave_in_background(disk, directory, step)
-        if self._writes:
-            if not self._copy_to_memory(step, request):
+        is_again, self._persisted_step = self._persisted_step == step, step
+        if is_again and self.placement.num_shards > 1:
+            self._persist_shard_again(request, step)
+        elif self._writes:
+            if not self._copy_to_memory(step, request) and self.has_step(step):
                 self._write_without_copy(request, step)
         elif self.placement.num_shards == 1:
             self._copy_to_memory(step)
         elif checkpoints is not None:
             self.rank_state.pin(step, checkpoints.steps())
+
+    def _persist_shard_again(self, request: DiskRequest, step: int) -> None:
+        """Write a shard after a section. No recovery uses this copy, which has no sharding id,
+        because other shards of the step may be in memory without the section."""
+        checkpoints = self._memory_checkpoints
+        if not self._writes or not self.has_step(step):
+            return
+        label = msgspec.structs.replace(self.placement.state_copy(step, "memory"), sharding_id=0)
+        if checkpoints is not None and checkpoints.begin(label, self._own_part(step), request):
+            self._wait_if_written_early(step)
+        else:
+            self._write_without_copy(request, step)
 
     def persist_last(
         self,
@@ -1089,27 +1353,31 @@ class Protected:
         """
         disk, step, self.checkpoint_directory = disk_module(), order.step, request.directory
         self.wait_for_writer()
-        has_changed = self._final is not None
-        if not has_changed and disk.newest_complete(request.directory) == step:
+        self.include_sections(step, order.num_sections)
+        if disk.is_superseded(request.directory, step, order.num_sections):
             return
-        if step in self.rank_state.by_step:
-            disk.write_record(request.directory, step, self._rank, self.rank_state.by_step[step])
         for number, (its, snapshot) in enumerate(self._last_shards(order, request)):
             if number and is_stale():
                 raise CheckpointMissing("the leader has abandoned this checkpoint", step=step)
-            disk.write(its, snapshot, self._published, is_stale, is_last=True, replace=has_changed)
+            disk.write(its, snapshot, self._published, is_stale, is_last=True)
 
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""
-        checkpoints, snapshot = self._memory_checkpoints, self._own_part(step)
-
-        def is_stale() -> bool:
-            return checkpoints is not None and checkpoints.is_aborted()
-
-        if self.page is not None:  # so that the job does not count as hanging
-            self.page.enter_section("checkpoint", int(1e9 * WRITE_TIMEOUT_S))
-        if problem := disk_module().try_write(request, snapshot, self._published, is_stale):
+        with self._waiting_for_storage():
+            snapshot = self._own_part(step)
+            problem = disk_module().try_write(request, snapshot, self._published, self._is_aborted)
+        if problem:
             self._note(problem)
+
+    def _is_aborted(self) -> bool:
+        return self._memory_checkpoints is not None and self._memory_checkpoints.is_aborted()
+
+    @contextmanager
+    def _waiting_for_storage(self) -> Iterator[None]:
+        """Keep the job from counting as hanging."""
+        if self.page is not None:
+            self.page.enter_section("checkpoint", int(1e9 * WRITE_TIMEOUT_S))
+        yield
         if self.page is not None:
             self.page.leave_section(Activity.TRAINING)
 
@@ -1137,9 +1405,11 @@ class Protected:
                     f"this process does not have shard {shard} of step {step}", step=step
                 )
             placement, record = placement_of(parts[shard].tree), parts[shard].tree[RANK][0]
-            disk_module().write_record(request.directory, step, record_of(record).rank, record)
-            sizes = {"world_size": placement.world_size, "num_shards": placement.num_shards}
-            yield request._replace(shard=shard, **sizes), parts[shard]  # type: ignore[arg-type]
+            rank, num_sections = record_of(record).rank, record_of(record).num_sections
+            disk_module().write_record(request.directory, step, rank, record, num_sections)
+            its = request._replace(shard=shard, num_sections=num_sections)
+            its = its._replace(world_size=placement.world_size, num_shards=placement.num_shards)
+            yield its, parts[shard]
 
     def progress(self) -> None:
         """Tell the agent that this rank still makes progress."""

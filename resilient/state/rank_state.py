@@ -76,6 +76,7 @@ class EpochStart(msgspec.Struct, frozen=True, array_like=True):
         generators: only those from which the code before the batches has drawn numbers.
         schedules: see `ProtectedObjects.read_schedules`, with the tensors.
         peeks: the places at which this code has read a batch without training on it.
+        rates: the hyperparameters that this code has set; see settings.py.
     """
 
     step: int
@@ -83,6 +84,7 @@ class EpochStart(msgspec.Struct, frozen=True, array_like=True):
     values: Values
     schedules: bytes
     peeks: tuple[str, ...] = ()
+    rates: Values = {}
 
 
 class RankRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -158,6 +160,17 @@ def num_sections_in(tree: Mapping[str, Node]) -> int:
     return record_of(tree[RANK][0]).num_sections
 
 
+def by_sections(records: Iterable[bytes]) -> dict[int, bytes]:
+    """Return the first of these records for each number of sections."""
+    return {record_of(data).num_sections: data for data in reversed(list(records))}
+
+
+def with_values_of(record: bytes, earlier: bytes) -> bytes:
+    """Return a record with the generators and the values of an earlier one."""
+    new, old = record_of(record), record_of(earlier)
+    return _encoder.encode(replace(new, generators=old.generators, values=old.values))
+
+
 class RankState:
     """Keeps the small state of this rank, for the life of the process.
 
@@ -188,6 +201,7 @@ class RankState:
         self._objects: dict[str, Fields] = {}
         self._converter = Converter()
         self._first: Values = {}  # before the objects were restored
+        self._new: Values = {}  # see `find_new_fields`
         self._restored: _Restored  # set by `restore`
 
     # ------------------------------------------------------------ the objects of a generation
@@ -222,7 +236,7 @@ class RankState:
                 self._objects[PREFIX + name] = ModuleBuffers(its)
         self._converter = Converter(is_foreign)
         self.set_anchor("protect")
-        self._first, _ = self._read()
+        self._first, self._new = self._read()[0], {}
         self._converter.learns = False
 
     def _buffers(self) -> dict[str, ModuleBuffers]:
@@ -308,24 +322,42 @@ class RankState:
             self._within_step = [*self._within_step[1 - MAX_EARLIER :], record]
         self._store(step, record)
 
-    def commit(self, step: int, *, ends_section: bool = False) -> tuple[Node, Tensors]:
+    def commit(self, step: int) -> tuple[Node, Tensors]:
         """Write the complete record of a step.
-
-        Args:
-            ends_section: the step was committed before, and a section has changed it.
 
         Returns:
             The node for a snapshot, and the tensors of the large fields by reference.
         """
         values, large = self._read()
-        record = self._record(values, True)
-        if ends_section:
-            record = replace(record, num_sections=self._committed.num_sections + 1)
+        self._accept(step, self._record(values, True))
+        self._warn_of_large(large)
+        return self._for_snapshot(self.by_step[step], large)
+
+    def read(self) -> tuple[Node, Tensors]:
+        """Return the same as `commit`, as if a section had ended now. Nothing is written."""
+        values, large = self._read()
+        self._warn_of_large(large)
+        record = replace(self._record(values, True), num_sections=self.num_sections + 1)
+        return self._for_snapshot(_encoder.encode(record), large)
+
+    def prepare(self, step: int, data: bytes) -> None:
+        """Write a record of a section to the page, because other ranks may end the section now."""
+        if self._page is not None:
+            self._page.keep(step, data)
+
+    def accept(self, step: int, data: bytes) -> None:
+        """Take this complete record as that of a step."""
+        self._accept(step, record_of(data))
+
+    def _accept(self, step: int, record: RankRecord) -> None:
         self._committed, self._within_step = record, []
         self._store(step, record)
         self._forget_other_steps(step)
-        self._warn_of_large(large)
-        return self._for_snapshot(self.by_step[step], large)
+
+    @property
+    def num_sections(self) -> int:
+        """The number of sections that have ended after the committed step."""
+        return self._committed.num_sections
 
     def read_restored(self) -> tuple[Node, Tensors]:
         """Return the same as `commit`, for the values that `begin` or `restore` has chosen.
@@ -437,16 +469,33 @@ class RankState:
         """Return this rank's newest record of a step, from this process or from its predecessor.
 
         Args:
-            num_sections: ignore records with more sections, because these sections were dropped.
+            num_sections: ignore records with more sections, because these have not ended.
         """
+        found = self._by_sections(step, predecessor)
+        fitting = [its for its in found if num_sections < 0 or its <= num_sections]
+        return found[max(fitting)] if fitting else None
 
-        def is_dropped(data: bytes) -> bool:
-            return 0 <= num_sections < record_of(data).num_sections
-
-        if step in self.by_step and not is_dropped(self.by_step[step]):
-            return self.by_step[step]
+    def _by_sections(self, step: int, predecessor: Page | None = None) -> dict[int, bytes]:
+        """Return the newest record of a step for each number of sections."""
         pages = [page for page in (self._page, predecessor) if page is not None]
-        return next(filter(None, (page.kept(step, is_dropped) for page in pages)), None)
+        own = [self.by_step[step]] if step in self.by_step else []
+        return by_sections([*own, *(data for page in pages for data in page.all_kept(step))])
+
+    def find_new_fields(self, snapshot: StateSnapshot) -> list[str]:
+        """Let the fields that a checkpoint lacks keep their first values in the next `restore`.
+
+        Returns:
+            Those of them that belong to objects which the checkpoint has.
+        """
+        saved = record_of(snapshot.tree[RANK][0]).values
+        self._new = {k: v for k, v in _without_buffers(self._first).items() if k not in saved}
+        owners = {key.partition(".")[0] for key in saved}
+        return [key for key in self._new if key.partition(".")[0] in owners]
+
+    def _with_new_fields(self, record: RankRecord) -> RankRecord:
+        start = record.epoch_start
+        start = start and replace(start, values=self._new | start.values)
+        return replace(record, values=self._new | record.values, epoch_start=start)
 
     def restore(
         self,
@@ -460,8 +509,8 @@ class RankState:
             data: this rank's own record of this step. None: it is gone.
             generators_of: another rank and its record, whose generators this rank must share.
         """
-        step, reference = snapshot.step, record_of(snapshot.tree[RANK][0])
-        own = record_of(data) if data else None
+        step, reference = snapshot.step, self._with_new_fields(record_of(snapshot.tree[RANK][0]))
+        own = self._with_new_fields(record_of(data)) if data else None
         if own is None and step == 0:  # as in a run without faults
             own = RankRecord(self._read_generators(), self._first, self._layout)
         self._restored = _Restored(step, own, reference)
@@ -595,29 +644,38 @@ class RankState:
 
     # ------------------------------------------------------------ the disk
 
-    def leave(self, disk: Any, directory: str, in_memory: Iterable[int] = ()) -> None:
+    def leave(
+        self, disk: Any, directory: str, in_memory: Iterable[int], on_disk: tuple[int, int]
+    ) -> None:
         """Write the records to disk, because another rank may need them to write a checkpoint.
 
         Args:
             in_memory: the steps of the memory checkpoints that may become this checkpoint.
+            on_disk: the step and the number of sections of a checkpoint that is known to be there.
         """
-        pinned = {step: data for step in in_memory if (data := self.find(step, None))}
-        self._leave(disk, directory, pinned | self.by_step)
+        for step in sorted({*self.by_step, *in_memory}, reverse=True):
+            # No rank has ended fewer sections than the last two of this one.
+            newest = sorted(self._by_sections(step).items())[-2:]
+            needed = {number: data for number, data in newest if (step, number) > on_disk}
+            if not self._leave(disk, directory, step, needed):
+                return
 
     def leave_in_background(self, disk: Any, directory: str, step: int) -> None:
         """Write the record of one step to disk. The training does not wait for the storage."""
-        arguments = (disk, directory, {step: self.by_step[step]})
+        arguments = (disk, directory, step, {self.num_sections: self.by_step[step]})
         threading.Thread(target=self._leave, args=arguments, daemon=True).start()
 
-    def _leave(self, disk: Any, directory: str, by_step: dict[int, bytes]) -> None:
+    def _leave(self, disk: Any, directory: str, step: int, records: dict[int, bytes]) -> bool:
+        """Write the records of a step, and return False if the storage has failed."""
         rank = self._rank
-        for step, data in by_step.items():
+        for num_sections, data in records.items():
             try:
-                disk.write_record(directory, step, rank, data)
+                disk.write_record(directory, step, rank, data, num_sections)
             except OSError as error:
-                if not disk.is_superseded(directory, step):
+                if not disk.is_superseded(directory, step, num_sections):
                     self._note(f"rank {rank} cannot write to the checkpoint directory: {error}")
-                return
+                return False
+        return True
 
 
 def is_comparison_due(step: int) -> bool:

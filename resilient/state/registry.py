@@ -22,7 +22,15 @@ from resilient.state.encoding import Node, check_tensor, pack, unpack
 from resilient.state.fills import allocate, take_over
 from resilient.state.objects import Replicated
 from resilient.state.optimizers import OptimizerEntry, names_of
-from resilient.state.snapshot import RANK, StateSnapshot, Tensors, local_of, on_device
+from resilient.state.snapshot import (
+    NAMES,
+    PLACEMENT_KEY,
+    RANK,
+    StateSnapshot,
+    Tensors,
+    local_of,
+    on_device,
+)
 from resilient.torch_private.tensors import (
     init_scale,
     is_saved,
@@ -266,8 +274,9 @@ class ProtectedObjects:
             if name in schedules:
                 value.load_state_dict(schedules[name])
         for entry in self.optimizers:
-            del entry.optimizer.param_groups[len(schedules[entry.name]) :]
-            entry.set_hyperparameters(schedules[entry.name])
+            if entry.name in schedules:  # a later start may have added it
+                del entry.optimizer.param_groups[len(schedules[entry.name]) :]
+                entry.set_hyperparameters(schedules[entry.name])
 
     def state_dict_names(self) -> dict[str, dict[str, str]]:
         """Return the keys of each module's `state_dict()`, and the names of these tensors here.
@@ -312,6 +321,33 @@ class ProtectedObjects:
         self.fit_groups(snapshot.tree)
         for entry in self.optimizers:
             entry.check(snapshot.tree[entry.name])
+
+    def fit_objects(self, part: StateSnapshot) -> list[str]:
+        """Give a part of a checkpoint the objects that the script protects now, as far as this
+        loses no weights and no optimizer. Return the changes in words."""
+        tree, (own, copies) = part.tree, self.read_metadata()
+        new = own.keys() - tree.keys() - {*self.own_formats}
+        tree |= {name: own[name] for name in new}
+        part.others |= {k: its for k, its in copies.items() if k.partition(".")[0] in new}
+        for entry in () if self.is_sharded else self.optimizers:
+            if entry.name not in tree:
+                tree[entry.name] = entry.read()
+                part.states |= entry.states
+                new.add(entry.name)
+        with_state = {key.partition(".")[0] for key in part.states}
+        gone = tree.keys() - own.keys() - self.objects.keys() - with_state
+        gone -= {RANK, NAMES, PLACEMENT_KEY}
+        for name in gone:
+            del tree[name]
+        for key in [key for key in part.others if key.partition(".")[0] in gone]:
+            del part.others[key]
+        modules = {name for name, its in self.objects.items() if isinstance(its, nn.Module)}
+        for key, param in () if self.is_sharded else self.parameters.items():
+            if (name := key.partition(".")[0]) in modules - tree[NAMES].keys():
+                part.parameters[key] = param.detach()
+                new.add(name)
+        changes = [f"{name} is new" for name in sorted(new)]
+        return changes + [f"{name} is not protected any more" for name in sorted(gone)]
 
     def check_names(self, tree: Mapping[str, Node]) -> None:
         """Raise ConfigError if the tree of a snapshot belongs to other objects than these."""

@@ -3,8 +3,8 @@
 Every job takes this one path, whatever its layout, and wherever its state comes from:
 
 1. **Describe.** Each rank tells all others which parts it can give: its own, those of idle
-   processes, and those in the memory of its node. If the job continues from disk, the ranks have
-   read the parts first. From these offers, each rank computes the same choice.
+   processes, and those in the memory of its node. If the job continues from disk, one rank has read
+   each part first. From these offers, each rank computes the same choice.
 2. **Move.** If the tensors are divided as before, nothing has to be cut. A rank that has its part
    keeps the memory, and any other rank receives a copy. Replicas never need a cut. On a new
    mesh, each rank assembles its part from boxes of the old ones; see reshard.py.
@@ -45,7 +45,6 @@ class RankOptions(NamedTuple):
     Attributes:
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         verify_every: see `Protected`.
-        is_young: the job has begun at step 0, and has no memory checkpoint yet.
         needs_first_weights: a set-up has needed the weights that DDP broadcasts.
         local_group: see `Protected`.
         old_group: the `local_group` in which this process has made its own part.
@@ -55,7 +54,6 @@ class RankOptions(NamedTuple):
     checkpoint_every: int
     copy_every: int
     verify_every: int
-    is_young: bool
     needs_first_weights: bool
     local_group: int | None
     old_group: int | None
@@ -172,11 +170,14 @@ class Restoration:
         return bool(self.placement.tables) and self._old_id != self.placement.sharding_id
 
     def shards_to_read(self, num_shards: int) -> set[int]:
-        """Return the shards of a checkpoint on disk that this rank must read. Not a collective."""
+        """Return the shards of a checkpoint on disk that this rank must read. Not a collective.
+
+        One rank reads each shard, and its replicas receive it from there.
+        """
         if self._old_id == self.placement.sharding_id:
-            return {self.placement.shard}
-        share = set(range(self._rank, num_shards, len(self.shards)))
-        return share if self._is_new_mesh else share | {self._rank % num_shards}
+            shard = self.placement.shard
+            return {shard} if self._rank == self.shards.index(shard) else set()
+        return set(range(self._rank, num_shards, len(self.shards)))
 
     # ------------------------------------------------------------ describing
 

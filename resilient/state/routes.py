@@ -16,8 +16,7 @@ class Offer(NamedTuple):
 
     Attributes:
         generation: the generation that has restored or committed the part.
-        num_sections: the number of sections after the step that the part includes, or 0 if this is
-            not known.
+        num_sections: the number of sections after the step that the part includes.
         is_own: the process has trained with the part.
         is_in_memory: the part is in a memory checkpoint, and not in the process.
     """
@@ -38,7 +37,8 @@ def choose_offers(offers: Sequence[Iterable[Offer]]) -> dict[int, dict[int, Offe
     kinds, because their own parts may include a section that has run after the checkpoint.
 
     If the step was repeated, only the copies from the newest generation are valid. Of parts that
-    differ in their sections, those with the fewest are used, because all ranks have ended these.
+    differ in their sections, those with the most are used, because a section ends only when all
+    ranks have completed it.
 
     Args:
         offers: those of each rank.
@@ -53,13 +53,13 @@ def choose_offers(offers: Sequence[Iterable[Offer]]) -> dict[int, dict[int, Offe
         valid = {}
     chosen: dict[int, dict[int, Offer]] = {}
     for rank, of_rank in enumerate(offers):
-        for its in sorted(of_rank, key=lambda its: its.is_own):
+        for its in sorted(of_rank, key=lambda its: (its.num_sections, its.is_own)):
             is_newest = its.generation == valid.get(its.shard, in_processes.get(its.shard))
             if its.is_in_memory == (its.shard in valid) and (is_newest or its.is_own):
                 chosen.setdefault(its.shard, {})[rank] = its
     for shard, by_rank in chosen.items():
-        fewest = min(its.num_sections for its in by_rank.values())
-        chosen[shard] = {rank: its for rank, its in by_rank.items() if its.num_sections == fewest}
+        most = max(its.num_sections for its in by_rank.values())
+        chosen[shard] = {rank: its for rank, its in by_rank.items() if its.num_sections == most}
     return chosen
 
 

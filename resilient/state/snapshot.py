@@ -192,12 +192,21 @@ class BufferCopies:
         self._static: dict[str, tuple[Tensor, int, Tensor]] = {}  # tensor, its version, the copy
         self._changed_silently: set[str] = set()  # without increasing the version counter
 
-    def take(self, step: int, tensors: Tensors, always: set[str], *, compare: bool) -> Tensors:
+    def take(
+        self,
+        step: int,
+        tensors: Tensors,
+        always: set[str],
+        *,
+        compare: bool,
+        is_apart: bool = False,
+    ) -> Tensors:
         """Copy the buffers at a step.
 
         Args:
             always: keys of buffers that are copied even if their version counter is the same.
             compare: compare all bits of a buffer that seems to be unchanged, instead of a few.
+            is_apart: the last result stays valid, and no later call overwrites this one.
         """
         moving: list[str] = []
         copies: Tensors = {}
@@ -221,7 +230,8 @@ class BufferCopies:
                 copy = local_of(tensor).clone()
                 self._static[key] = (tensor, version_of(tensor), copy)
             copies[key] = copy
-        taken = self._copy_all([local_of(tensors[key]) for key in moving])
+        sources = [local_of(tensors[key]) for key in moving]
+        taken = [its.clone() for its in sources] if is_apart else self._copy_all(sources)
         copies.update(zip(moving, taken, strict=True))
         return copies
 

@@ -23,6 +23,7 @@ from contextlib import suppress
 
 import torch
 
+from resilient.errors import CheckpointError
 from resilient.ipc.node_memory import MemoryCheckpoint, NodeMemory
 from resilient.process_title import set_process_title
 from resilient.state import checkpoint_writer, peer_checkpoint
@@ -83,7 +84,8 @@ class SlotWriter:
                     )
                     self._threads[slot].start()
         if request := self._published:
-            with suppress(OSError):  # remove files that ranks have written after the last pruning
+            # Remove the files that ranks have written after the last pruning.
+            with suppress(OSError, CheckpointError):
                 checkpoint_writer.prune(request.directory, request.keep, request.keep_every)
 
     def _accept(self) -> bool:
@@ -137,9 +139,6 @@ class SlotWriter:
             # If another thread is writing a shard, this shard arrives even if the ranks are dead.
             return self._memory.is_stale(content.began_ns) and len(self._running()) == 1
 
-        if request.shard == 0:
-            # The first call finds damaged checkpoints, so that `prune` does not count them as kept.
-            checkpoint_writer.newest_complete(request.directory)
         if problem := checkpoint_writer.try_write(request, content.snapshot, published, is_stale):
             self._say(problem)
 

@@ -7,13 +7,10 @@ nothing. `data.interfaces.Hooks` describes the calls.
 
 from __future__ import annotations
 
-import dis
-import inspect
 import sys
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from types import FrameType
 
 import torch
 
@@ -23,7 +20,7 @@ from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import GlobalBatch
 from resilient.imports import is_script_module
 from resilient.ipc.page import Page
-from resilient.training.epochs import Epochs
+from resilient.training.epochs import Epochs, is_left_by_script
 from resilient.training.steps import StepPhase, Steps
 
 _NUM_WATCHED = 3
@@ -105,7 +102,7 @@ class BatchHooks:
         steps = self._steps
         if not self.protected or steps.phase is StepPhase.ENDED or steps.is_after_batches:
             return
-        if not _is_left_by_script(sys._getframe(1)):
+        if not is_left_by_script(sys._getframe(1)):
             return
         if steps.rounds is not None and self.loader.num_done > 1:
             with suppress(Interrupted, RuntimeError):  # see below
@@ -209,20 +206,3 @@ class BatchHooks:
 
     def progress(self) -> None:
         self._page.progress()
-
-
-def _is_left_by_script(frame: FrameType | None) -> bool:
-    """Return whether the script drops an iterator because its loop is over, and not because of an
-    exception or a call such as `next(iter(loader))`.
-
-    `break` and `return` remove the iterator with an instruction of its own. `zip` and `islice` drop
-    it in the instruction that asks for the next item. If the answer is wrongly False, the code
-    after the batches only has the hang timeout of a step.
-
-    Args:
-        frame: the frame of the iterator. Generators between it and the loop are skipped.
-    """
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
-    name = "" if frame is None else dis.opname[frame.f_code.co_code[frame.f_lasti]]
-    return name in ("POP_TOP", "POP_ITER", "FOR_ITER", "END_FOR")

@@ -6,6 +6,7 @@ returned, and `close` in any case.
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 import threading
@@ -39,13 +40,14 @@ from resilient.stderr import say
 from resilient.torch_private import ddp, gloo
 from resilient.torch_private.process_groups import backend_of, split_axis
 from resilient.torch_private.tensors import mark_as_stepped, sharded_parameters
-from resilient.training import epochs, first_call, first_weights, sections
+from resilient.training import epochs, first_call, first_weights, sections, starts
 from resilient.training.batch_hooks import BatchHooks
 from resilient.training.build import modules_in
 from resilient.training.checks import ScriptChecks
 from resilient.training.context import ProcessContext
 from resilient.training.diloco import DiLoCo, Rounds
 from resilient.training.monitors import Monitors
+from resilient.training.result import Result
 from resilient.training.steps import Steps
 
 Loader = TypeVar("Loader", bound=JobLoader)
@@ -67,9 +69,13 @@ class TrainCall:
     ) -> None:
         self.context, self.generation_context, self.device = context, generation_context, device
         self.steps = Steps(context, generation_context, device)
-        self.epochs = epochs.Epochs(context, generation_context, self.steps)
+        self.result = Result(context, generation_context, self.steps)
+        self.epochs = epochs.Epochs(context, generation_context, self.steps, self.result)
         self.monitors = Monitors(context, generation_context, self.steps)
-        self.fills = Fills(context.fill_record, puts_off=generation_context.resume_point.step > 0)
+        point = generation_context.resume_point
+        # A checkpoint of an earlier start may lack a module, which then needs its first values.
+        may_lack = point.is_start and point.kind is ResumeKind.DISK
+        self.fills = Fills(context.fill_record, puts_off=point.step > 0 and not may_lack)
         self.before_protect: Callable[[], None] = lambda: None
         self._checks: ScriptChecks | None = None
         self._mesh: DeviceMesh | None = None
@@ -98,11 +104,16 @@ class TrainCall:
     @property
     def first_world_size(self) -> int:
         context, first = self.context, self.context.first_call
-        if not first.world_size and context.checkpoints and self.step:
-            # Scripts read the value before `protect` restores it.
-            saved = newest_tree(context.checkpoints.directory).get(first_call.NAME, {})
-            first.world_size = saved.get("world_size", 0)
+        if not first.world_size:
+            first.world_size = self._saved_tree.get(first_call.NAME, {}).get("world_size", 0)
         return first.world_size or context.first_world_size
+
+    @functools.cached_property
+    def _saved_tree(self) -> dict[str, Any]:
+        """The metadata of the newest checkpoint up to the resume point, or {}. Scripts need some of
+        its values before `protect` restores them."""
+        checkpoints, step = self.context.checkpoints, self.generation_context.resume_point.step
+        return newest_tree(checkpoints.directory, step) if checkpoints and step else {}
 
     @property
     def _has_stages(self) -> bool:
@@ -177,15 +188,15 @@ class TrainCall:
             self.steps, self.epochs, context.page, self._at_request, self.monitors.verify
         )
         hooks.trains = not any(other.protected for other in self._batch_hooks)
-        checkpoints = context.checkpoints if generation_context.resume_point.step else None
         of_job = LoaderContext(
             hooks,
             generation_context.replica,
             generation_context.is_first_of_replica,
             context.exact,
             context.first_world_size,
-            checkpoints.directory if checkpoints else None,
+            self._saved_tree,
             lambda: context.streams.claim(hooks.name),
+            context.protected.note_changes if generation_context.resume_point.is_start else None,
         )
         loader = hooks.loader = kind(of_job, *arguments, **options)
         hooks.number = None if self.steps.is_protected else len(self._batch_hooks)
@@ -249,7 +260,7 @@ class TrainCall:
         if self.device.type != "cpu" and has_peers:
             make_own_group()
         steps.votes.confirm()  # the set-up may have used collectives
-        steps.sections.agree()
+        steps.sections.name_interrupted()
         generation = self.generation_context.generation
         if generation and self.generation_context.rank == 0:  # it has waited for the other ranks
             steps.set_up_s = time.monotonic() - self._began_s
@@ -257,6 +268,8 @@ class TrainCall:
         self._end_fills(objects, mesh)
         step = self._restore_and_compare(objects, mesh)
         self.fills.close(is_restored=True)
+        if context.checkpoints is not None and self.generation_context.rank == 0:
+            starts.leave_newer(context.checkpoints, self.generation_context.resume_point)
         if self.generation_context.resume_point.kind is ResumeKind.INITIAL:
             context.protected.compare_tensors(has_ddp=steps.gradients.has_ddp)
         if self.epochs.are_restored:
@@ -270,7 +283,9 @@ class TrainCall:
         self._checks = ScriptChecks(objects, self.generation_context, steps)
         self.monitors.attach()
         steps.between_steps.append(self._stop_if_due)
+        steps.after_commit.append(self._name_changes)
         steps.begin(step)
+        self.result.watch_loads()
         self.monitors.record(objects)
         if self.epochs.loaders:
             context.protected.watch_writes()
@@ -304,6 +319,7 @@ class TrainCall:
         loaders = [hooks.loader for hooks in self._batch_hooks if hooks.protected]
         for hooks in self._batch_hooks:
             hooks.trains = hooks.protected or not loaders
+        self.steps.has_loaders = bool(loaders)
         # A framework has its own loop over the epochs.
         self.epochs.loaders = [its for its in loaders if not isinstance(its, FrameworkLoader)]
         num_ranks = self.context.first_world_size
@@ -353,10 +369,31 @@ class TrainCall:
         built = first_call.hyperparameters_of(objects, has_stages=self._has_stages)
         if not first.world_size and not self.step:  # a later step comes with the first values
             first.world_size, first.hyperparameters = self.context.first_world_size, built
-        step = self._restore(objects, mesh)
-        if self.generation_context.rank == 0 and (changes := first.describe_changes(built)):
-            say(changes)
+        point = self.generation_context.resume_point
+        try:
+            step = self._restore(objects, mesh)
+        except ConfigError as error:
+            if not point.is_start:
+                raise
+            raise ConfigError(
+                f"{error}. The checkpoint of step {point.step} is unchanged. To keep its weights "
+                "and its optimizer, leave these as they were, and protect what has changed under a "
+                "new name"
+            ).with_traceback(error.__traceback__) from None
+        is_new_setting = point.is_start and first.world_size == self.context.first_world_size
+        line = first.describe_changes(built, is_new_setting=is_new_setting)
+        if self.generation_context.rank == 0 and line:
+            say(line)
         return step
+
+    def _name_changes(self) -> None:
+        """Say once how the script differs from the checkpoint of an earlier start."""
+        changes, step = (
+            self.context.protected.take_changes(),
+            self.generation_context.resume_point.step,
+        )
+        if changes and self.generation_context.rank == 0:
+            say(f"changed since the checkpoint of step {step}: {'; '.join(changes)}")
 
     def _restore(self, objects: dict[str, Any], mesh: Mesh | None) -> int:
         """Restore the state of the objects, and return the number of committed steps."""
@@ -428,8 +465,18 @@ class TrainCall:
 
     def finish(self) -> None:
         """Commit the last step after the train function has returned, and wait for the device."""
+        self.result.begin_return()
         self.epochs.finish()
         self.steps.end_step()
+        self.result.undo_sections()
+        self._name_changes()
+        point, is_first = self.generation_context.resume_point, self.generation_context.rank == 0
+        if point.is_start and is_first and self.steps.is_protected and not self.steps.has_committed:
+            say(
+                f"no step was left to make after the checkpoint of step {point.step}. To train "
+                "further, give the script more epochs or steps. To begin a new training, choose "
+                "another --checkpoint-dir"
+            )
         self.steps.votes.confirm()  # the last checkpoint has the changes after the last step
         if self.device.type != "cpu":
             torch.accelerator.synchronize(self.device)
@@ -450,6 +497,7 @@ class TrainCall:
         ddp.end_generation()
         self.steps.close()
         self.epochs.close()
+        self.result.close()
         self.monitors.close()
         if self._checks is not None:
             self._checks.close()

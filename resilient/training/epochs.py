@@ -16,8 +16,13 @@ batch and returns. Such an epoch does not count as ended, so a later job skips n
 
 from __future__ import annotations
 
+import dis
+import inspect
 import operator
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from types import FrameType
 from typing import Any
 
 import torch
@@ -28,14 +33,16 @@ from torch.utils.hooks import RemovableHandle
 from resilient.control.model import ResumeKind
 from resilient.data.loader import JobLoader
 from resilient.devices.generation import GenerationContext
-from resilient.errors import ConfigError
+from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import batch_seed
+from resilient.state import settings
 from resilient.state.gather import gather_words
 from resilient.state.objects import Replicated
 from resilient.state.rank_state import EpochStart
 from resilient.state.rng import Generators, set_seed
 from resilient.stderr import say
 from resilient.training.context import ProcessContext
+from resilient.training.result import Result
 from resilient.training.steps import StepPhase, Steps
 
 NAME = "job.epochs"
@@ -48,19 +55,36 @@ class AlreadyReturned(BaseException):
 
 
 class EpochNumbers:
-    """The numbers of the remaining epochs. It has a length, so a progress bar can show a total."""
+    """The numbers of the remaining epochs.
 
-    def __init__(self, numbers: Iterator[int], length: int) -> None:
-        self._numbers, self._length = numbers, length
+    Args:
+        at_break: is called when the script leaves a loop over them early. Each loop has an iterator
+            of its own for this, because a progress bar may keep this object for longer.
+    """
+
+    def __init__(self, numbers: Iterator[int], at_break: Callable[[], None]) -> None:
+        self._numbers, self._at_break = numbers, at_break
 
     def __iter__(self) -> Iterator[int]:
-        return self._numbers
+        try:
+            for number in self._numbers:  # noqa: UP028  `yield from` would close them
+                yield number
+        except GeneratorExit:
+            if is_left_by_script(sys._getframe().f_back):
+                self._at_break()
+            raise
 
     def __next__(self) -> int:
         return next(self._numbers)
 
+
+class CountedEpochNumbers(EpochNumbers):
+    """The same with a length, so a progress bar can show a total."""
+
+    length = 0
+
     def __len__(self) -> int:
-        return self._length
+        return self.length
 
 
 class Epochs(Replicated):
@@ -77,8 +101,13 @@ class Epochs(Replicated):
     """
 
     def __init__(
-        self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
+        self,
+        context: ProcessContext,
+        generation_context: GenerationContext,
+        steps: Steps,
+        result: Result,
     ) -> None:
+        self._result = result
         self.num_ended = 0
         self.loaders: list[JobLoader] = []
         self.read_loaders: list[int] = []
@@ -90,12 +119,14 @@ class Epochs(Replicated):
         self._was_left = False  # the train function has returned without asking for it
         self._max_steps: int | None = None  # of the loop in which the current epoch began
         self._loop = 0  # the number of the current loop over `job.epochs`, counted from 1
-        self._total: int | None = None  # the argument of the newest loop of the job
+        self._total: int | None = None  # the arguments of the newest loop of the job
+        self._total_steps: int | None = None
         self._lines: list[int] = []  # the line of each loop of the job in the script
         self._restored_loop = 0  # the loop in which the restored step was made
         self.has_returned = self.has_ended_pass = False
         self._start: EpochStart | None = None  # of the current epoch
         self._forward_hook: RemovableHandle | None = None
+        self._has_used_newer_model = False  # in the repeated code before the batches
 
     @property
     def are_restored(self) -> bool:
@@ -146,8 +177,10 @@ class Epochs(Replicated):
             ) from None
         numbers = self._run(num_epochs, max_steps, line)
         if num_epochs is None:
-            return numbers
-        return EpochNumbers(numbers, max(0, num_epochs - self._next_epoch))
+            return EpochNumbers(numbers, self._at_break)
+        counted = CountedEpochNumbers(numbers, self._at_break)
+        counted.length = max(0, num_epochs - self._next_epoch)
+        return counted
 
     def _run(self, num_epochs: int | None, max_steps: int | None, line: int) -> Iterator[int]:
         if not self.loaders:
@@ -156,7 +189,8 @@ class Epochs(Replicated):
                 "optimizer=optimizer, loader=loader) before the loop, with a loader that "
                 "job.loader() returned"
             )
-        self._enter_loop(num_epochs, line)
+        self._enter_loop(num_epochs, max_steps, line)
+        self._protected.keep_settings()
         self._rank_state.set_anchor(f"loop {self._loop}")
         if self._loop <= self._restored_loop and not self._steps.has_committed:
             self._rewind()
@@ -165,6 +199,7 @@ class Epochs(Replicated):
                 return
             if self.has_returned:
                 self._skip_the_rest()
+                self._result.end_loop()
                 return
             if self._loop > 1:
                 self._warn_of_newer_model("between the loops over job.epochs()")
@@ -176,6 +211,22 @@ class Epochs(Replicated):
             self._is_in_loop = True
             yield self.num_ended
             self._is_in_loop = False
+        self._end_loop(is_sure=True)
+
+    def _at_break(self) -> None:
+        # Python ignores exceptions while it closes a generator. The next call of a method of the
+        # job raises the error again.
+        with suppress(Interrupted, ConfigError, RuntimeError):
+            if self._steps.phase is not StepPhase.ENDED:
+                self._end_loop(is_sure=False)
+
+    def _end_loop(self, *, is_sure: bool) -> None:
+        """Keep the result, because the code after the loop may overwrite it."""
+        if self._protected.checkpoint_directory is None:
+            return
+        if self._is_in_epoch:
+            self._steps.end_batches()
+        self._result.end_loop(is_sure=is_sure)
 
     def _continues(self, num_epochs: int | None, max_steps: int | None) -> bool:
         num_steps = self._steps.step + self._steps.is_made
@@ -205,7 +256,7 @@ class Epochs(Replicated):
         if [1] not in results:
             raise AlreadyReturned
 
-    def _enter_loop(self, num_epochs: int | None, line: int) -> None:
+    def _enter_loop(self, num_epochs: int | None, max_steps: int | None, line: int) -> None:
         """Find out which loop of the job this is.
 
         Raises:
@@ -217,21 +268,25 @@ class Epochs(Replicated):
             self._loop += later.index(line)
         elif not later:
             self._lines.append(line)
-        before = self._total
-        is_after_fault = self._generation_context.generation > 0
-        if is_after_fault and self._loop == self._restored_loop and before != num_epochs:
+        before, is_restored = self._total, self._loop == self._restored_loop
+        if is_restored and self._generation_context.resume_point.is_start:
+            old = {"the number of epochs": before, "max_steps": self._total_steps}
+            new = dict(zip(old, (num_epochs, max_steps), strict=True))
+            self._protected.note_changes(settings.differences(old, new))
+        elif is_restored and before != num_epochs:
             raise ConfigError(
                 f"job.epochs({num_epochs}) was job.epochs({before}) before the fault: give it the "
                 "number of epochs of the whole training, which must not depend on files that the "
                 "script writes"
             )
         if self._loop >= self._restored_loop:
-            self._total = num_epochs
+            self._total, self._total_steps = num_epochs, max_steps
 
     def _begin(self) -> None:
         """Prepare for the code between `for epoch` and the loop over the batches."""
         self._is_in_epoch, self.has_returned, self.has_ended_pass = True, False, False
         self._steps.begin_epoch()
+        self._protected.forget_result()
         self._protected.watch_writes()
         if self._context.exact:  # the generators are not a part of the state then
             set_seed(batch_seed(self.loaders[0].seed, self.num_ended, -1))
@@ -245,6 +300,7 @@ class Epochs(Replicated):
         def warn(*_: Any) -> None:
             if not torch.compiler.is_compiling():
                 hook.remove()
+                self._has_used_newer_model = True
                 self._warn_of_newer_model("before the batches of the epoch")
 
         # A hook of the model itself would also get into its copies, and into pickles of it.
@@ -289,8 +345,14 @@ class Epochs(Replicated):
             drawn = (
                 b"" if old == new else old for old, new in zip(start.generators, now, strict=True)
             )
-            self._rank_state.epoch_start = replace(start, generators=Generators(*drawn))
+            rates = self._protected.read_rates(start)
+            start = replace(start, generators=Generators(*drawn), rates=rates)
+            self._rank_state.epoch_start = start
         elif not self._steps.has_committed:  # the restored state has the changes of this code
+            # Another rate is a new setting, unless it may follow from the newer model.
+            if self._generation_context.resume_point.is_start:
+                rates = self._protected.read_rates(start, keeps_new=not self._has_used_newer_model)
+                self._rank_state.epoch_start = replace(self._rank_state.epoch_start, rates=rates)
             self._rewind()
         self._protected.begin_batches()
         self._steps.begin_batches()
@@ -362,6 +424,7 @@ class Epochs(Replicated):
             "num_ended": self.num_ended,
             "loop": max(self._loop, self._restored_loop),
             "total": self._total,
+            "total_steps": self._total_steps,
             "lines": self._lines,
             "read_loaders": self.read_loaders,
             "has_returned": self.has_returned,
@@ -374,4 +437,21 @@ class Epochs(Replicated):
         self.has_returned = state["has_returned"] and is_same_job
         self._restored_loop, self._lines = state["loop"], state["lines"]
         if self._loop < self._restored_loop:
-            self._total = state["total"]
+            self._total, self._total_steps = state["total"], state["total_steps"]
+
+
+def is_left_by_script(frame: FrameType | None) -> bool:
+    """Return whether the script drops an iterator because its loop is over, and not because of an
+    exception or a call such as `next(iter(loader))`.
+
+    `break` and `return` remove the iterator with an instruction of its own. `zip` and `islice` drop
+    it in the instruction that asks for the next item. If the answer is wrongly False, the job
+    notices the end of the loop only at the next call.
+
+    Args:
+        frame: the frame of the iterator. Generators between it and the loop are skipped.
+    """
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    name = "" if frame is None else dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    return name in ("POP_TOP", "POP_ITER", "FOR_ITER", "END_FOR")

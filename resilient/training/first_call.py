@@ -31,8 +31,13 @@ class FirstCall(Replicated):
         self.world_size = 0
         self.hyperparameters: dict[str, str] = {}
 
-    def describe_changes(self, hyperparameters: Mapping[str, str]) -> str:
-        """Return a line about the hyperparameters that differ from the first ones, or ""."""
+    def describe_changes(self, hyperparameters: Mapping[str, str], *, is_new_setting: bool) -> str:
+        """Return a line about the hyperparameters that differ from the first ones, or "".
+
+        Args:
+            is_new_setting: the job was started again with the first number of ranks, so the user
+                has changed them.
+        """
         changes = [
             f"{name} is {value} and was {self.hyperparameters[name]}"
             for name, value in hyperparameters.items()
@@ -40,6 +45,14 @@ class FirstCall(Replicated):
         ]
         if not changes:
             return ""
+        if is_new_setting:
+            return (
+                f"the optimizer has new arguments: {'; '.join(changes)}. The checkpoint overwrites "
+                "them, as load_state_dict() does. To change the rate, write `for group in "
+                'optimizer.param_groups: group["lr"] = ...` after job.protect(), or in the '
+                "callback at the beginning of a framework's training. Also set the base_lrs of a "
+                "scheduler"
+            )
         return (
             "the train function builds its optimizer with other hyperparameters than at its first "
             f"call: {'; '.join(changes)}. job.protect() restores the optimizer, but not the "

@@ -9,6 +9,7 @@ from torch.utils.data import DataLoader
 from resilient import frameworks
 from resilient.data.loader import FrameworkLoader
 from resilient.errors import ConfigError
+from resilient.state.settings import differences
 from resilient.training.call import TrainCall
 from resilient.training.sections import Section
 from resilient.training.steps import EPOCH_TIMEOUT_S
@@ -32,6 +33,7 @@ class FrameworkLoop:
 
     def __init__(self, call: TrainCall, objects: dict[str, Any]) -> None:
         self.device, self.world_size = call.device, call.generation_context.world_size
+        self.is_start = call.generation_context.resume_point.is_start
         self._call, self._steps, self._objects = call, call.steps, objects
 
     @property
@@ -71,6 +73,12 @@ class FrameworkLoop:
     def show_total(self, num_steps: int) -> None:
         self._call.context.page.set_total_steps(num_steps)
 
+    def note_changes(self, before: dict[str, Any], now: dict[str, Any]) -> None:
+        self._call.context.protected.note_changes(differences(before, now))
+
+    def keep_settings(self) -> None:
+        self._call.context.protected.keep_settings()
+
     def rewind(self) -> None:
         self._call.context.protected.rewind_small_state()
 
@@ -81,19 +89,20 @@ class FrameworkLoop:
         self._call.monitors.verify()
 
     def begin_section(self, name: str, *, may_write: bool = True) -> Section:
-        return Section(self._call.context, name, EPOCH_TIMEOUT_S, may_write=may_write)
-
-    def wait_for_all(self) -> None:
-        self._steps.votes.wait_for_all()
+        return self._steps.sections.begin(name, EPOCH_TIMEOUT_S, may_write=may_write)
 
     def end_batches(self) -> None:
         self._steps.end_batches()
 
-    def end_epoch(self, loader: FrameworkLoader) -> None:
+    def end_epoch(self, loader: FrameworkLoader, *, is_cut_short: bool) -> None:
         epochs = self._call.epochs
 
         def advance() -> None:
-            epochs.num_ended += 1
-            loader.end_epoch()
+            if not is_cut_short:
+                epochs.num_ended += 1
+                loader.end_epoch()
 
         self._steps.end_epoch(advance)
+
+    def end_training(self) -> None:
+        self._call.result.end_loop()

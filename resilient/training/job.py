@@ -308,10 +308,11 @@ class Job:
 
         Use it on every rank, as `with job.section("evaluation"):` after the optimizer step. The
         section first commits this step. Its changes to protected objects take effect when every
-        rank has completed the section. Its random numbers do not change those of the training.
+        rank has completed the section, so the ranks wait for each other at its end. Its random
+        numbers do not change those of the training.
 
-        If a fault interrupts the section, it does not run again. To repeat it, use `every`. But
-        before and after the batches of an epoch, it runs again with the code around it.
+        If a fault or a stop interrupts the section, it does not run again. To repeat it, use
+        `every`. But before and after the batches of an epoch, it runs again with that code.
 
         Args:
             name: name of the section in the report, and in messages about hanging ranks.

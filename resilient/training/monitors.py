@@ -1,7 +1,6 @@
 """The work of the runtime on committed steps: checkpoints and comparisons.
 
-`Monitors.attach` shows in one place which of these run after a commit, and which collectives run
-between two steps.
+`Monitors.attach` shows in one place which collectives run between two steps.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from resilient.check.records import CUT
 from resilient.control import events as ev
 from resilient.devices.generation import GenerationContext
 from resilient.state.rank_state import is_comparison_due
+from resilient.stderr import say
 from resilient.training.context import ProcessContext
 from resilient.training.epochs import AlreadyReturned
 from resilient.training.steps import StepPhase, Steps
@@ -35,6 +35,10 @@ class Monitors:
         self._verifier: Verifier | None = None
         self._recorder: Recorder | None = None
         self._compared_step = max(1, generation_context.resume_point.step)
+        self._considered_step = self._written_step = -1  # for a checkpoint on disk
+        # A fault may have cancelled the newest checkpoint that was due.
+        self._may_lack_checkpoint = generation_context.generation > 0
+        self._is_overdue = False  # the newest checkpoint lacks a section
 
     def attach(self) -> None:
         """Add the monitors to the steps, after the state was restored."""
@@ -44,8 +48,8 @@ class Monitors:
             self._verifier = Verifier(every, self._generation_context.resume_point)
             steps.between_steps.append(self._verify_if_due)
         else:
-            steps.after_commit.append(self._checkpoint_on_disk)
-            steps.between_steps.append(self._protected.checkpoint_in_memory)
+            steps.between_steps += [self._checkpoint_on_disk, self._protected.checkpoint_in_memory]
+            steps.sections.after_section.append(self._write_again)
         steps.after_batches += [self.verify, self._run_tasks]
 
     def record(self, objects: Mapping[str, Any]) -> None:
@@ -75,12 +79,40 @@ class Monitors:
         steps.between_steps.append(between_steps)
 
     def _checkpoint_on_disk(self) -> None:
-        """Begin to write a step to disk if it is time, unless it was only restored."""
-        context, step = self._context, self._context.step
-        checkpoints = context.checkpoints
-        if checkpoints is None or not checkpoints.every or step % checkpoints.every:
+        """Begin to write the step to disk if it is time, or if the newest checkpoint that was due
+        is missing. Collective."""
+        checkpoints, step = self._context.checkpoints, self._context.step
+        if checkpoints is None or not checkpoints.every or step == self._considered_step:
             return
-        if self._steps.has_committed and context.client.may_persist:
+        self._considered_step, newest_due = step, step - step % checkpoints.every
+        is_regular = step == newest_due and self._steps.has_committed
+        is_due = is_regular or self._is_overdue
+        self._may_lack_checkpoint &= newest_due > 0
+        if not is_due and not self._may_lack_checkpoint:
+            return
+        survey = self._protected.survey_disk(step, lists=not is_due)
+        if survey.is_busy or survey.is_lost:
+            self._may_lack_checkpoint |= survey.is_lost
+            if is_regular and survey.is_busy and self._generation_context.rank == 0:
+                say(f"checkpoint of step {step} is skipped: the one before is still being written")
+            return
+        self._may_lack_checkpoint = self._is_overdue = False
+        if is_due or survey.newest_step < newest_due:
+            self._persist(step)
+
+    def _write_again(self) -> None:
+        """Replace the checkpoint of this step, because it lacks a section that runs only once. If
+        it is still being written, the training does not wait, and a later step is written."""
+        if (step := self._context.step) == self._written_step:
+            survey = self._protected.survey_disk(step, lists=False)
+            if survey.is_busy or survey.is_lost:
+                self._is_overdue = True
+            else:
+                self._persist(step)
+
+    def _persist(self, step: int) -> None:
+        checkpoints, self._written_step = self._context.checkpoints, step
+        if checkpoints is not None and self._context.client.may_persist:
             self._protected.persist(
                 step,
                 checkpoints.directory,

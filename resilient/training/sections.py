@@ -26,7 +26,7 @@ from resilient.state.rank_state import record_of
 from resilient.state.rng import set_seed
 from resilient.stderr import say
 from resilient.training.context import ProcessContext
-from resilient.training.votes import Votes
+from resilient.training.votes import VotePlace, Votes
 
 NAME = "job.every"
 """Name of the `Recurring` object among the protected objects."""
@@ -81,59 +81,60 @@ class Recurring(Replicated):
 
 
 class Sections:
-    """Runs the sections and tasks of one generation."""
+    """Runs the sections and tasks of one generation.
+
+    Attributes:
+        after_section: functions that all ranks call when a `job.section` has changed the step.
+        is_in_once: this rank is in such a section.
+    """
 
     def __init__(
         self, context: ProcessContext, generation_context: GenerationContext, votes: Votes
     ) -> None:
         self.recurring = Recurring()
+        self.after_section: list[Callable[[], None]] = []
+        self.is_in_once = False
         self._context, self._generation_context = context, generation_context
         self._votes = votes
 
-    def agree(self) -> None:
-        """Discard the changes of sections that not every rank has completed.
-
-        All ranks call this method before the state is restored, because it uses collectives.
-        """
+    def name_interrupted(self) -> None:
+        """Say if a fault has interrupted a section that does not run again. Collective."""
         context, generation_context = self._context, self._generation_context
-        was_interrupted, context.interrupted_section_step = (
-            context.interrupted_section_step == generation_context.resume_point.step,
-            -1,
-        )
-        if (
-            generation_context.resume_point.kind is not ResumeKind.MEMORY
-            or not generation_context.has_peers
-        ):
+        point = generation_context.resume_point
+        was_interrupted = context.interrupted_section_step == point.step
+        context.interrupted_section_step = -1
+        if point.kind is not ResumeKind.MEMORY or not generation_context.has_peers:
             return
-        step = generation_context.resume_point.step
-        number = -1  # not known
-        if generation_context.rank in generation_context.resume_point.source_ranks:
-            number = context.protected.num_sections(step)
-        else:  # the process with this rank may have died in a section that the others have ended
-            page = generation_context.predecessor or context.page
-            if data := page.kept(step):
-                number = record_of(data).num_sections
-            was_interrupted |= self._ended_in_section(page)
-        words = [number, int(was_interrupted)]
-        numbers, interrupted = zip(*gather_words(words, dist.group.WORLD), strict=True)
-        if len({number for number in numbers if number >= 0}) > 1:
-            context.protected.drop_sections(step)
-        if generation_context.rank == 0 and any(interrupted):
-            say(
-                f"a fault interrupted the code after step {step}, and this code does "
-                "not run again. If it must, pass it to job.every()"
+        if generation_context.rank not in point.source_ranks:
+            was_interrupted |= self._ended_in_section(
+                generation_context.predecessor or context.page
             )
+        interrupted = gather_words([int(was_interrupted)], dist.group.WORLD)
+        if generation_context.rank == 0 and [1] in interrupted:
+            say(interruption_text(point.step, "a fault"))
 
     def _ended_in_section(self, page: Page) -> bool:
         """Return whether the process died in a section that does not run again."""
-        seen = page.read()
+        seen, point = page.read(), self._generation_context.resume_point
         runs_again = {AFTER_BATCHES, *(task.name for task in self.recurring.tasks)}
+        record = page.kept(point.step)
         return (
             seen.activity is Activity.SECTION
-            and seen.step == self._generation_context.resume_point.step
+            and seen.step == point.step
             and seen.section not in runs_again
             and page.kept(seen.step + 1) is None  # else the section was a part of a held step
+            # Otherwise it may have died in the vote, and the other ranks have ended the section.
+            and not (record and 0 < record_of(record).num_sections == point.num_sections)
         )
+
+    @property
+    def is_running(self) -> bool:
+        """Whether this rank is in a section or in a task."""
+        return self._context.page.read().activity is Activity.SECTION
+
+    def begin(self, name: str, timeout_s: float | None, *, may_write: bool = True) -> Section:
+        """Begin a section; see `Section`."""
+        return Section(self._context, self._votes, name, timeout_s, may_write=may_write)
 
     @contextmanager
     def once(self, name: str, timeout_s: float | None, *, is_repeated: bool) -> Iterator[None]:
@@ -142,29 +143,42 @@ class Sections:
         Args:
             is_repeated: it is a part of code that does run again, so it changes no committed step.
         """
-        with Section(self._context, name, timeout_s) as section:
-            try:
-                with self._votes.in_section():
-                    yield
-            except BaseException:
-                if not is_repeated:
-                    self._context.interrupted_section_step = self._context.step
-                raise
-            if is_repeated:
+        if is_repeated or self.is_running:  # the code around it decides about its changes
+            with self.begin(name, timeout_s) as section, self._votes.in_section():
+                yield
                 section.rewind_random()
-            else:
-                section.end()
+            return
+        with self.begin(name, timeout_s) as section:
+            self.is_in_once = True
+            try:
+                with self._votes.voting_at_error(VotePlace.SECTION_END):
+                    yield
+                is_complete = section.end(place=VotePlace.SECTION_END)
+            except BaseException:
+                self._context.interrupted_section_step = self._context.step
+                raise
+            finally:
+                self.is_in_once = False
+        for call in self.after_section if is_complete else ():
+            call()
 
     def do_due(self, step: int) -> None:
         """Run the tasks that are due after this step."""
         for task in self.recurring.due(step):
-            with Section(self._context, task.name, task.timeout_s) as section:
+            with self.begin(task.name, task.timeout_s) as section:
                 if self._context.exact:  # the task must always draw the same random numbers
                     set_seed(mix(step))
                 task.call()
-                self._votes.wait_for_all()
                 self.recurring.mark(task, step)
                 section.end()
+
+
+def interruption_text(step: int, cause: str) -> str:
+    """Return the line about a section that was interrupted after this step."""
+    return (
+        f"{cause} interrupted the code after step {step}, and this code does not run again. If it "
+        "must, pass it to job.every()"
+    )
 
 
 class Section(AbstractContextManager["Section"]):
@@ -179,9 +193,15 @@ class Section(AbstractContextManager["Section"]):
     """
 
     def __init__(
-        self, context: ProcessContext, name: str, timeout_s: float | None, *, may_write: bool = True
+        self,
+        context: ProcessContext,
+        votes: Votes,
+        name: str,
+        timeout_s: float | None,
+        *,
+        may_write: bool = True,
     ) -> None:
-        self._context = context
+        self._context, self._votes = context, votes
         self._outside = context.page.read()
         if may_write and self._outside.activity is not Activity.SECTION:
             context.protected.begin_section()
@@ -193,20 +213,27 @@ class Section(AbstractContextManager["Section"]):
     def __exit__(self, *_: object) -> None:
         self.leave()
 
-    def end(self, *, keeps_random: bool = False) -> None:
-        """End the section, and add its changes of protected objects to the last committed step.
-
-        A vote must have confirmed the collectives of the section.
+    def end(self, *, keeps_random: bool = False, place: VotePlace = VotePlace.SECTION) -> bool:
+        """End the section on all ranks, and add its changes of protected objects to the last
+        committed step. Collective.
 
         Args:
             keeps_random: the random numbers that the section has drawn count for the training.
+
+        Returns:
+            The result of `Votes.wait_for_all`.
         """
-        self._context.client.is_interruptible = False
-        if not keeps_random:
-            self.rewind_random()
-        if self._outside.activity is not Activity.SECTION:  # else the outer section decides
-            self._context.protected.end_section()
-        self.leave()
+        protected, self._context.client.is_interruptible = self._context.protected, False
+        is_outermost = self._outside.activity is not Activity.SECTION  # else that one decides
+        with self:
+            if not keeps_random:
+                self.rewind_random()
+            if is_outermost:
+                protected.prepare_section()
+            is_complete = self._votes.wait_for_all(place)
+            if is_outermost:
+                protected.end_section(is_complete=is_complete)
+        return is_complete
 
     def rewind_random(self) -> None:
         """Set the random number generators to what they were before the section."""

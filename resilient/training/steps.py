@@ -136,6 +136,7 @@ class Steps:
 
     Attributes:
         is_protected: the script has called `job.protect`.
+        has_loaders: it has protected a loader.
         has_committed: a step was committed in this call.
         set_up_s: see `events.WorkerRestored`.
         pending: the sources of the protected batches that the loop has received in this step.
@@ -155,7 +156,7 @@ class Steps:
     ) -> None:
         self.phase = StepPhase.BUILDING
         self.set_up_s: float | None = None
-        self.is_protected = self.has_committed = False
+        self.is_protected = self.has_loaders = self.has_committed = False
         self.pending: set[object] = set()
         self.with_untrained_batch: set[int] = set()
         self.mismatch: Mismatch | ConfigError | None = None
@@ -296,8 +297,6 @@ class Steps:
             if "after-step" in points:
                 hook = optimizer.register_step_post_hook(lambda *_: self.reached("after-step"))
                 self._hooks.append(hook)
-        for call in self.after_commit:
-            call()
         self._context.client.call_at_abort(self._leave_step_early)
         self._report_restored()
 
@@ -343,6 +342,7 @@ class Steps:
         self.is_protected, self.optimizers, self.rounds, self._hooks = False, (), None, []
         self.after_commit, self.between_steps, self.after_batches = [], [], []
         self.sections.recurring.tasks.clear()
+        self.sections.after_section.clear()
         self.pending.clear()
 
     # ------------------------------------------------------------ in a step
@@ -603,7 +603,7 @@ class Steps:
             return
         self._move(StepPhase.AMENDING)
         self.pending.clear()
-        self._after_batches = Section(self._context, AFTER_BATCHES, EPOCH_TIMEOUT_S)
+        self._after_batches = self.sections.begin(AFTER_BATCHES, EPOCH_TIMEOUT_S)
 
     def _hold(self) -> None:
         """Keep the step that is made from being committed before the end of the epoch."""
@@ -612,8 +612,8 @@ class Steps:
             self._close_step()
         finally:
             self._move(StepPhase.HELD)  # even after an error, the step must not be committed now
-            self._after_batches = Section(
-                self._context, AFTER_BATCHES, EPOCH_TIMEOUT_S, may_write=False
+            self._after_batches = self.sections.begin(
+                AFTER_BATCHES, EPOCH_TIMEOUT_S, may_write=False
             )
         self._protected.hold_step()
 

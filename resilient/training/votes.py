@@ -18,7 +18,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -38,6 +38,17 @@ class VotePlace(enum.IntEnum):
     COMMIT = enum.auto()
     SECTION = enum.auto()
     """This also stands for every other place between two steps."""
+    SECTION_END = enum.auto()
+    """The end of `job.section`, where the ranks also find out whether all have completed it."""
+
+
+class _Vote(NamedTuple):
+    """A vote that this rank has cast. The tensors have their values when the works have ended."""
+
+    place: VotePlace
+    place_of_rank_0: torch.Tensor
+    is_complete: torch.Tensor
+    works: list[Any]
 
 
 class Votes:
@@ -65,21 +76,24 @@ class Votes:
         self._needs_confirmation = self.in_each_step = device.type != "cpu" and world_size > 1
         self._has_voted_in_step = False
         self._num_confirmed = 0  # `nccl.num_started()` at the last vote
-        self._cast_votes: list[tuple[VotePlace, torch.Tensor, list[Any]]] = []  # not yet waited for
+        self._cast_votes: list[_Vote] = []  # not yet waited for
 
-    def wait_for_all(self, place: VotePlace = VotePlace.SECTION) -> None:
+    def wait_for_all(self, place: VotePlace = VotePlace.SECTION) -> bool:
         """Vote, and wait until every rank has voted.
+
+        Returns:
+            False if a rank has voted at `SECTION_END` although its section has failed.
 
         Raises:
             ConfigError: the ranks have voted at different places.
         """
         if self._world_size == 1 or not dist.is_initialized():
-            return
+            return True
         self._wait_for_device()
         self._cast(place)
         votes, self._cast_votes = self._cast_votes, []
-        for mine, of_rank_0, works in votes:
-            for work in works:
+        for mine, of_rank_0, _, works in votes:
+            for work in works[:2]:  # a rank at another place would not take part in the others
                 gloo.wait(work)
             if (other := VotePlace(int(of_rank_0))) is not mine:
                 raise ConfigError(
@@ -87,9 +101,12 @@ class Votes:
                     f"{other.name.lower()} on rank 0): all ranks must make the same steps and "
                     "enter the same sections, so put `if job.rank == 0:` inside the section"
                 )
+            for work in works[2:]:
+                gloo.wait(work)
         if self._needs_confirmation:
             self._num_confirmed = nccl.num_started()
             nccl.unconfirmed.clear()
+        return bool(votes[-1].is_complete)
 
     def confirm(self) -> None:
         """Vote if the collectives of this rank can be wrong without an error."""
@@ -130,17 +147,24 @@ class Votes:
         if not self._needs_confirmation:
             yield
             return
-        try:
+        with self.voting_at_error(VotePlace.SECTION):
             yield
-        except Exception:  # the script may handle it, and the other ranks need the vote then
-            with suppress(Interrupted):
-                self._wait_for_device()
-                self._cast(VotePlace.SECTION)
-            raise
         if self._is_confirmed():
             self._cast(VotePlace.SECTION)
         else:
             self.wait_for_all()
+
+    @contextmanager
+    def voting_at_error(self, place: VotePlace) -> Iterator[None]:
+        """Vote without waiting if the block fails. The script may handle the error, and the other
+        ranks need the vote then."""
+        try:
+            yield
+        except Exception:
+            with suppress(Interrupted, RuntimeError):
+                self._wait_for_device()
+                self._cast(place, is_complete=False)
+            raise
 
     def _is_confirmed(self) -> bool:
         """Return whether this rank has started no NCCL operation since it last waited for a
@@ -156,10 +180,13 @@ class Votes:
             torch.accelerator.synchronize(self._device)
         self._check()
 
-    def _cast(self, place: VotePlace) -> None:
+    def _cast(self, place: VotePlace, *, is_complete: bool = True) -> None:
         """Vote without waiting for other ranks. With N ranks, each sends about log2(N) messages."""
-        if not dist.is_initialized():
+        if self._world_size == 1 or not dist.is_initialized():
             return
         backend, of_rank_0 = backend_of(group_of(None), "cpu"), torch.tensor(place, device="cpu")
         works = [backend.barrier(), backend.broadcast(of_rank_0, 0)]
-        self._cast_votes.append((place, of_rank_0, works))
+        on_all = torch.tensor(int(is_complete), device="cpu")
+        if place is VotePlace.SECTION_END:
+            works.append(backend.allreduce(on_all, dist.ReduceOp.MIN))
+        self._cast_votes.append(_Vote(place, of_rank_0, on_all, works))

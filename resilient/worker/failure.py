@@ -13,8 +13,9 @@ import traceback
 
 import torch
 
-from resilient.control.model import ErrorInfo, Harm
+from resilient.control.model import BadCheckpoint, ErrorInfo, Harm
 from resilient.devices.device import chain
+from resilient.errors import CheckpointCorrupt, CheckpointError
 from resilient.imports import user_line
 
 MAX_TEXT_CHARS = 16_000
@@ -58,7 +59,16 @@ def describe(
         in_section,
         reentered,
         exit_code=exit_code_of(error.__context__),
+        checkpoint=bad_checkpoint_of(error),
     )
+
+
+def bad_checkpoint_of(error: BaseException | None) -> BadCheckpoint | None:
+    """Return the checkpoint on disk that has caused the error, or None."""
+    if not isinstance(error, CheckpointError) or not error.is_on_disk:
+        return None
+    problem = _encodable(str(error)[:_MAX_NAME_CHARS])
+    return BadCheckpoint(error.step or 0, problem, isinstance(error, CheckpointCorrupt))
 
 
 def exit_code_of(error: BaseException | None) -> int:

@@ -46,20 +46,23 @@ from resilient.control.model import (
 from resilient.devices import groups, nccl
 from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
-from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
+from resilient.errors import CheckpointError, ConfigError, DeviceFault, Interrupted, ResilientError
 from resilient.ipc import startup, wire
 from resilient.ipc.node_memory import NodeMemory
 from resilient.ipc.page import Activity, Page
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.state import fills
 from resilient.state.checkpoint_files import DiskRequest
+from resilient.state.checkpoint_reader import step_to_resume
 from resilient.state.marks import ATOMS
 from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
-from resilient.state.protect import Protected
+from resilient.state.protect import Protected, disk_module
+from resilient.state.rank_state import by_sections
 from resilient.state.rng import set_seed
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
 from resilient.torch_private.tensors import deterministic_kernels
+from resilient.training import sections, starts
 from resilient.training.call import TrainCall
 from resilient.training.context import NoAgent, ProcessContext
 from resilient.training.diloco import DiLoCo
@@ -528,6 +531,7 @@ class _Worker:
         self._can_start_again = bool(client.handover.directory)
         # A call of the train function has come to `job.protect`, or only an abort prevented this.
         self._has_entered = False
+        self._rank = -1  # in the newest generation
 
     def run(self) -> None:
         """Carry out the orders of the agent until the job ends.
@@ -542,7 +546,11 @@ class _Worker:
         gloo.freeze_gc_in_forked_children()
         client.open()
         client.page.act(Activity.WAITING)
-        self._find_checkpoint()
+        if (checkpoints := self._context.checkpoints) is not None:
+            self._context.protected.checkpoint_directory = checkpoints.directory
+            disk_module()  # this import is slow, and must not delay a stop or a recovery
+            with suppress(CheckpointError):  # see `starts.check_beginning`
+                self._find_checkpoint()
         if taken_over is not None:
             self._enter(*taken_over)
         else:
@@ -555,11 +563,13 @@ class _Worker:
             elif isinstance(order, wire.Donate):
                 self._donate(order)
             elif isinstance(order, wire.LeaveRandom):
-                self._write_random_state(order, predecessor)
+                self._write_records(order.step, order.rank, predecessor)
+                if predecessor is not None:
+                    predecessor.close()
             elif isinstance(order, ev.Persist):
                 self._persist(order)
             elif isinstance(order, ev.ScanCheckpoints):
-                self._report_checkpoint()
+                self._report_checkpoint(order)
             elif isinstance(order, wire.Import):
                 imports.import_all(order.modules, stop=client.has_order)
                 if order.rehearsal and not self._has_entered and not client.has_order():
@@ -574,21 +584,28 @@ class _Worker:
                     say(str(error))  # the job is over, so this process need not be replaced
                 self._context.streams.close()
                 if isinstance(order, wire.ReturnFromMain):
+                    if checkpoints is not None and self._rank == 0:
+                        starts.finish(checkpoints, self._context.step)
                     return
                 self._stop(order)
 
     def _stop(self, order: wire.EndScript) -> NoReturn:
         """End the script with the error of the train function, or else with an exit code."""
-        is_mistake = isinstance(self._error, ConfigError)  # resilient-run prints its message
-        if self._error is not None and not is_mistake:
-            raise self._error
+        error, context = self._error, self._context
+        # resilient-run prints the messages of these errors.
+        is_known = isinstance(error, ConfigError) or failure.bad_checkpoint_of(error)
+        if error is not None and not is_known:
+            raise error
+        if self._rank == 0 and context.checkpoints and context.interrupted_section_step >= 0:
+            say(sections.interruption_text(context.interrupted_section_step, "the end of the job"))
         sys.exit(order.exit_code)
 
     # ------------------------------------------------------------ one generation
 
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Call the train function once, and answer the order with exactly one report."""
-        client, context = self._client, self._context
+        client, context, self._rank = self._client, self._context, start.rank
+        self._include_sections(start.resume_point.step, start.resume_point.num_sections)
         if start.in_new_process and self._has_entered and self._can_start_again:
             may_retry = new_process.start_again(client, context, start, predecessor)
             if not may_retry:  # the error of the train function ends the job
@@ -626,6 +643,11 @@ class _Worker:
                 predecessor.close()
         context.injector.reached("waiting", context.step)
 
+    def _include_sections(self, step: int, num_sections: int) -> None:
+        """End the section in whose vote this rank was interrupted, if another rank has ended it."""
+        if self._context.protected.include_sections(step, num_sections):
+            self._context.interrupted_section_step = -1
+
     def _join(self, start: wire.Start, predecessor: Page | None) -> TrainCall:
         """Create the process groups of the generation, and return its `TrainCall`."""
         client, context = self._client, self._context
@@ -636,6 +658,7 @@ class _Worker:
         set_process_title(title_of_rank(start.rank))
         context.first_world_size = start.first_world_size or start.world_size
         self._prepare(start)
+        self._prepare_disk(start, predecessor)
         is_new = context.device is None
         device = context.device or self._take_device(start.local_rank)
         context.injector.reached("joining", context.step)
@@ -699,6 +722,7 @@ class _Worker:
         client = self._client
         client.enter(order.generation, (order.store_host, order.store_port), 2)
         client.page.act(Activity.RESTORING)
+        self._include_sections(order.resume_point.step, order.resume_point.num_sections)
         check = functools.partial(self._context.check, order.generation)
         try:
             check()
@@ -864,52 +888,56 @@ class _Worker:
 
     # ------------------------------------------------------------ checkpoints on disk
 
-    def _find_checkpoint(self) -> None:
-        """Find the newest complete checkpoint, and write its step to the page."""
-        checkpoints = self._context.checkpoints
-        if checkpoints is None:
-            return
-        # Import this only if there are checkpoints, because it imports the slow
-        # `torch.distributed.checkpoint`.
-        from resilient.state.checkpoint_writer import newest_complete
+    def _find_checkpoint(self, damaged_steps: tuple[int, ...] = ()) -> int | None:
+        """Return the step of the checkpoint from which the job would continue, and write it to the
+        page. This only lists the directory.
 
-        self._context.protected.checkpoint_directory = checkpoints.directory
-        is_first = os.environ.get("LOCAL_RANK", "0") == "0"  # all ranks skip the same checkpoints
-        step = newest_complete(checkpoints.directory, say if is_first else None)
+        Raises:
+            CheckpointUnreadable: the directory cannot be read.
+        """
+        checkpoints = self._context.checkpoints
+        step = None if checkpoints is None else step_to_resume(checkpoints, damaged_steps)
         if step is not None:
             self._client.page.set_persisted(step)
+        return step
 
-    def _report_checkpoint(self) -> None:
-        """Report the newest complete checkpoint. A rank on another node may have written it."""
-        note = ""
+    def _report_checkpoint(self, order: ev.ScanCheckpoints) -> None:
+        """Report the newest checkpoint. A rank on another node may have written it."""
         try:
             self._context.protected.wait_for_writer(WRITER_WAIT_S)
-            self._find_checkpoint()
+            answer = ev.Persisted(wire.SELF, self._find_checkpoint(order.damaged_steps))
         except Exception as error:
-            note = f"{type(error).__name__}: {error}"
-        self._client.send(ev.Persisted(wire.SELF, self._persisted_step(), note))
+            answer = ev.Persisted(wire.SELF, None, f"{type(error).__name__}: {error}")
+        self._client.send(answer)
+
+    def _prepare_disk(self, start: wire.Start, predecessor: Page | None) -> None:
+        """Check that the job may begin, or complete a checkpoint that a dead rank has left."""
+        checkpoints, point = self._context.checkpoints, start.resume_point
+        if checkpoints is None:
+            return
+        if point.kind is ResumeKind.INITIAL and start.rank == 0:
+            starts.check_beginning(checkpoints)
+        elif point.kind is ResumeKind.MEMORY and checkpoints.every:
+            due = point.step - point.step % checkpoints.every
+            if due > (self._persisted_step() or 0):
+                self._write_records(due, start.rank, predecessor)
 
     def _persisted_step(self) -> int | None:
         """Return the step of the newest complete checkpoint that is known."""
         return self._client.page.read().persisted_step
 
-    def _write_random_state(self, order: wire.LeaveRandom, page: Page | None) -> None:
-        """Write the small state of a rank whose process has ended.
+    def _write_records(self, step: int, rank: int, page: Page | None) -> None:
+        """Write the small state of a rank for the checkpoint of a step.
 
         Args:
-            page: the page of this process, which has its small state.
+            page: the page of a process that has or had this rank.
         """
         checkpoints = self._context.checkpoints
-        random = None if page is None else page.kept(order.step)
-        if random is not None and checkpoints is not None:
-            from resilient.state.checkpoint_writer import write_record
-
-            try:
-                write_record(checkpoints.directory, order.step, order.rank, random)
-            except OSError as error:  # the order to write the checkpoint follows, and fails, too
-                say(f"the small state of rank {order.rank} cannot be written: {error}")
-        if page is not None:
-            page.close()
+        if page is None or checkpoints is None:
+            return
+        with suppress(OSError):  # the write of the checkpoint fails, too, and says so
+            for num_sections, record in by_sections(page.all_kept(step)).items():
+                disk_module().write_record(checkpoints.directory, step, rank, record, num_sections)
 
     def _persist(self, order: ev.Persist) -> None:
         """Write a checkpoint, or this worker's shard of it."""
@@ -918,7 +946,13 @@ class _Worker:
             note = "the job has no checkpoint directory"
             client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
             return
+        if client.has_order():  # the leader has already given up this attempt
+            return
+        if not order.shards:  # the orders before this one have done the work
+            client.send(ev.Persisted(wire.SELF, None, "", order.attempt))
+            return
         client.page.act(Activity.PERSISTING)
+        self._include_sections(order.step, order.num_sections)
         try:
             request = DiskRequest(
                 checkpoints.directory,
@@ -930,6 +964,8 @@ class _Worker:
         except Exception as error:
             if not client.has_order():  # else the leader has already decided what comes next
                 note = f"{type(error).__name__}: {error}"
+                if isinstance(error, OSError) and error.strerror:  # its file has a random name
+                    note = f"{error.strerror} in {checkpoints.directory}"
                 client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
         else:
             # The worker that writes the first shard also completes the checkpoint.

@@ -107,6 +107,13 @@ MUTANTS = {
         new="pass",
         killer=DISK + "test_the_directories_of_all_shards_are_durable",
     ),
+    "a load of the best weights is not noticed": Mutant(
+        "resilient/training/result.py",
+        old="self._keep(is_sure=True)",
+        new="pass",
+        killer="tests/jobs/recovery/test_starts.py::"
+        "test_a_checkpoint_has_the_sections_that_all_ranks_have_completed",
+    ),
     # ------------------------------------------------------------ steps and epochs
     "a rank does not record its state at the end of an epoch": Mutant(
         "resilient/training/steps.py",

@@ -35,7 +35,10 @@ of each that is inside on these nodes (on all, if none is named).
     stacks 0:load 1:waits:all_reduce 2:stopped
                                  where these ranks are, according to their stacks
     in-memory n0 36 32@0         steps of which the node has a checkpoint in memory, generations
-    persisted w3 step=40         the answer to persist, and to look; without step=: nothing there
+    persisted w3 step=40         the answer to persist, and to look; without step=: nothing there,
+                                 or not the first shard. "refused": the storage has failed
+    failed w0 none damaged=40    the checkpoint of this step is damaged; unreadable=: the storage
+                                 has failed
 
 A file is complete: an effect that is not listed fails it. `python -m tests.scenarios.scenario
 FILE...` prints files with what happens now; look at every line before you keep it.
@@ -54,6 +57,7 @@ from msgspec.structs import fields, replace
 from resilient.control import events as ev
 from resilient.control.job import coordinator
 from resilient.control.model import (
+    BadCheckpoint,
     Config,
     ErrorInfo,
     Fault,
@@ -97,7 +101,12 @@ def show_resume_point(resume_point: ResumePoint) -> str:
     )
     shards = ",".join(map(str, iterate(from_spans(resume_point.lost))))
     lost = f" lost {shards}/{resume_point.num_shards}" if shards else ""
-    return f"{resume_point.kind.value} {resume_point.step}{source_ranks}{lost}"
+    damaged = show_damaged(resume_point.damaged_steps)
+    return f"{resume_point.kind.value} {resume_point.step}{source_ranks}{lost}{damaged}"
+
+
+def show_damaged(steps: tuple[int, ...]) -> str:
+    return f" damaged {','.join(map(str, steps))}" if steps else ""
 
 
 def show_fault(fault: Fault | None) -> str:
@@ -131,12 +140,14 @@ def show_effect(effect: ev.Effect) -> str:
             return f"kill {show_worker(worker)}" + f" after {after_s:g}" * bool(after_s)
         case ev.ExcludeSlot(slot, _):
             return f"exclude {show_slot(slot)}"
-        case ev.ScanCheckpoints(worker):
-            return f"scan-checkpoints {show_worker(worker)}"
-        case ev.Persist(worker, step):
-            return f"persist {show_worker(worker)} {step}"
-        case ev.Close(workers):
-            return f"close {show_workers(workers)}"
+        case ev.ScanCheckpoints(worker, damaged_steps):
+            return f"scan-checkpoints {show_worker(worker)}{show_damaged(damaged_steps)}"
+        case ev.Persist(worker, step, shards=shards, from_memory=from_memory):
+            how = " from memory" * from_memory + " small state only" * (not shards)
+            return f"persist {show_worker(worker)} {step}{how}"
+        case ev.Close(workers, outcome):
+            how = f" ({outcome.value})" * (outcome is not Outcome.DONE)
+            return f"close {show_workers(workers)}{how}"
         case ev.Stop(workers, outcome, _):
             return f"stop {show_workers(workers)} ({outcome.value})"
         case ev.Release(node):
@@ -237,7 +248,9 @@ def _error(line: Line) -> ErrorInfo:
     name = line.options.get("error", "builtins.ValueError")
     harm = Harm[line.options.get("harm", "none").upper()]
     where = line.options.get("at", "train.py:7")
-    return ErrorInfo(name, where, harm=harm, reentered="reentered" in line.words)
+    step = line.number("damaged") or line.number("unreadable")
+    bad = BadCheckpoint(step, "bad", "damaged" in line.options) if step else None
+    return ErrorInfo(name, where, harm=harm, reentered="reentered" in line.words, checkpoint=bad)
 
 
 def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
@@ -266,9 +279,9 @@ def _exited(line: Line, state: JobState) -> ev.Event:
 
 
 def _persisted(line: Line, state: JobState) -> ev.Event:
-    """Return the answer to the newest attempt. The writer of a further shard names no step."""
+    """Return the answer to the newest attempt to write, or else to a look at the disk."""
     ending = state.ending or Ending(Outcome.DONE)
-    note = "" if line.worker() in ending.shard_writers else "disk full"
+    note = "disk full" if "refused" in line.words else ""
     return ev.Persisted(line.worker(), line.number("step"), note, ending.attempt)
 
 

@@ -43,6 +43,7 @@ from resilient.control.job.draft import DecisionDraft
 from resilient.control.job.membership import Membership
 from resilient.control.job.policy import FaultVerdict
 from resilient.control.model import (
+    BadCheckpoint,
     Group,
     Outcome,
     Phase,
@@ -56,7 +57,7 @@ from resilient.control.model import (
 )
 from resilient.control.ranks import Ranks, from_ranks, iterate, spans
 from resilient.control.state import Ending, JobState, WorkerState
-from tests.simulation.faults.kinds import MESHES, settings
+from tests.simulation.faults.kinds import MESHES, draw_all, plain_settings, with_stops
 from tests.simulation.run import Violation, run
 
 MAX_SEEDS = 1000
@@ -82,6 +83,8 @@ class Mutant:
         nodes: of the seeds in turn.
         memory_steps: the number of steps between two memory checkpoints in all of its runs.
         has_mesh: all of its runs have a mesh. Otherwise none has.
+        has_disk: all of its runs have a checkpoint directory with its faults, and may get the
+            notice of a stop. Otherwise none has these faults, which end many jobs early.
     """
 
     name: str
@@ -91,17 +94,24 @@ class Mutant:
     nodes: tuple[int, ...]
     memory_steps: int
     has_mesh: bool
+    has_disk: bool
 
     def violation(self, seed: int) -> Violation | None:
         num_nodes = self.nodes[seed % len(self.nodes)]
         parallel = MESHES[seed % len(MESHES)] if self.has_mesh else None
-        drawn = settings(seed, num_nodes)
+        drawn = plain_settings(seed, num_nodes)
         # A job that may train on fewer ranks meets more faults before it ends.
         config = replace(drawn.config, min_world_size=drawn.config.min_world_size or 1)
         chosen = dataclasses.replace(
             drawn, config=config, memory_steps=self.memory_steps, parallel=parallel
         )
-        return run(seed, num_nodes=num_nodes, chosen=chosen).violation
+        if self.has_disk:
+            config = replace(config, persists=True)
+            chosen = with_stops(
+                seed, dataclasses.replace(chosen, config=config, checkpoint_steps=7)
+            )
+        faults = draw_all(seed, chosen, with_disk=self.has_disk)
+        return run(seed, num_nodes=num_nodes, faults=faults, chosen=chosen).violation
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -123,13 +133,15 @@ def mistake(
     nodes: tuple[int, ...] = NUM_NODES,
     memory_steps: int = 0,
     has_mesh: bool = False,
+    has_disk: bool = False,
 ) -> Callable[[Callable[..., Any]], Mutant]:
     def registered(broken: Callable[..., Any]) -> Mutant:
         patches = tuple((where, key, _stands_in(broken, where, key)) for where, key in places)
         name = broken.__name__.replace("_", " ")
         assert broken.__doc__ is not None
         told = " ".join(broken.__doc__.split())
-        mutant = MUTANTS[name] = Mutant(name, told, patches, seed, nodes, memory_steps, has_mesh)
+        job = nodes, memory_steps, has_mesh, has_disk
+        mutant = MUTANTS[name] = Mutant(name, told, patches, seed, *job)
         return mutant
 
     return registered
@@ -696,6 +708,119 @@ def forgets_the_peer_checkpoints(
         or its.shard in plan.ranks_on(event.node)
     )
     right(draft, replace(event, state_copies=tuple(kept)))
+
+
+# ---------------------------------------------------------------- the last write
+
+_DISK: dict[str, Any] = {"nodes": (1, 2, 3), "has_disk": True}
+
+
+@mistake((ending, "_give_up"), seed=11, **_DISK)
+def claims_an_unsaved_step(right: Callable[..., None], draft: DecisionDraft, *_: Any) -> None:
+    """A job whose last write has failed ends as done, or as stopped."""
+    assert draft.state.outcome is not None
+    ending.close(draft, draft.state.outcome, "the write has failed")
+
+
+@mistake((coordinator, "note_written"), seed=1, **_DISK)
+def writes_the_last_step_once(
+    right: Callable[..., None], draft: DecisionDraft, event: ev.Persisted
+) -> None:
+    """The job gives up when the first attempt to write its last step has failed."""
+    right(draft, event)
+    if draft.state.ending is not None and draft.state.ending.problem:
+        draft.set_ending(by_s=draft.now_s)
+
+
+@mistake((coordinator, "note_written"), seed=1, **_DISK)
+def pauses_until_the_end(
+    right: Callable[..., None], draft: DecisionDraft, event: ev.Persisted
+) -> None:
+    """After a failed write, the job waits until its time is over, but makes no other attempt."""
+    right(draft, event)
+    if draft.state.ending is not None and draft.state.ending.problem:
+        draft.set_ending(retry_s=draft.state.ending.by_s)
+
+
+@mistake((ending, "_last_step"), seed=6, memory_steps=4, **_DISK)
+def stops_without_the_memory_checkpoint(right: Callable[..., Any], state: JobState, _: Any) -> Any:
+    """If the ranks die during a stop, the job does not write the memory checkpoint."""
+    return right(state, ())
+
+
+@mistake((ending, "_may_be_newer_elsewhere"), seed=299, **_DISK)
+def stops_without_the_absent_nodes(right: Callable[..., bool], *_: Any) -> bool:
+    """A stop claims that the newest step is on disk, although all ranks are cut off."""
+    return False
+
+
+@mistake((node, "_has_unsaved_step"), seed=6, **_DISK)
+def a_node_claims_an_unsaved_step(right: Callable[..., bool], state: node.NodeState) -> bool:
+    """A node that stops without a leader claims that its newest step is on disk."""
+    return False
+
+
+@mistake((node, "_has_reacted"), seed=86, **_DISK)
+def takes_a_notice_for_the_end(right: Callable[..., bool], *_: Any) -> bool:
+    """A script returns early at the notice of a stop, and the job ends as done."""
+    return False
+
+
+# ---------------------------------------------------------------- checkpoints that cannot be used
+
+
+@mistake((coordinator, "_doubt_disk"), seed=2, **_DISK)
+def takes_an_error_for_damage(
+    right: Callable[..., None], draft: DecisionDraft, bad: BadCheckpoint
+) -> None:
+    """After an error of the storage, the job takes the checkpoint before."""
+    right(draft, replace(bad, is_damaged=True))
+
+
+@mistake((recovery, "_has_had_no_copy"), seed=2, **_DISK)
+def begins_again_after_damage(right: Callable[..., bool], state: JobState) -> bool:
+    """If no checkpoint can be used, the job begins at step 0."""
+    return right(state) or state.doubts_disk
+
+
+@mistake((recovery, "_has_had_no_copy"), seed=0, memory_steps=4)
+def begins_again_after_any_loss(right: Callable[..., bool], state: JobState) -> bool:
+    """A job whose memory checkpoints are lost with their nodes begins at step 0."""
+    return True
+
+
+@mistake((recovery, "_has_had_no_copy"), seed=173, **_DISK)
+def never_begins_again(right: Callable[..., bool], state: JobState) -> bool:
+    """A job whose ranks die before its first copy ends."""
+    return False
+
+
+@mistake((recovery, "_needs_scan"), seed=3, **_DISK)
+def does_not_look_for_the_one_before(
+    right: Callable[..., bool], state: JobState, *rest: Any
+) -> bool:
+    """After a damaged checkpoint, the job ends without a look for an older one."""
+    return not state.damaged_steps and right(state, *rest)
+
+
+@mistake((policy, "_judge_checkpoint"), seed=2, **_DISK)
+def reads_a_checkpoint_once(right: Callable[..., Any], state: JobState) -> Any:
+    """A single error of the storage ends the job."""
+    verdict = right(state)
+    is_error = verdict is not None and not state.damaged_steps
+    return dataclasses.replace(verdict, outcome=Outcome.UNREADABLE) if is_error else verdict
+
+
+@mistake((DecisionDraft, "know"), seed=46, **_DISK)
+def believes_in_a_damaged_checkpoint(
+    right: Callable[..., None],
+    draft: DecisionDraft,
+    committed_step: int = 0,
+    persisted_step: int | None = None,
+) -> None:
+    """A worker still remembers a damaged checkpoint, and its report counts."""
+    draft.see_on_disk(persisted_step)
+    right(draft, committed_step)
 
 
 def main(names: Sequence[str]) -> None:

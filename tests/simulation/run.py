@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from resilient.control.model import Outcome
 from tests.simulation.checks.checkers import CheckFailed
-from tests.simulation.faults.kinds import InjectedFault, Settings, draw, draw_wipes, settings
+from tests.simulation.faults.kinds import InjectedFault, Settings, draw_all, settings
 from tests.simulation.world.cluster import Cluster
 
 
@@ -70,10 +70,7 @@ def run(
         chosen: use this cluster and job instead of those of the seed.
     """
     chosen = chosen or settings(seed, num_nodes)
-    if faults is None:
-        wipes = draw_wipes(seed, num_nodes) if chosen.memory_steps else ()
-        faults = sorted((*draw(seed, num_nodes), *wipes), key=lambda fault: fault.at_s)
-    injected = tuple(faults)
+    injected = tuple(draw_all(seed, chosen) if faults is None else faults)
     cluster = Cluster(seed, chosen, injected)
     violation = None
     collects = gc.isenabled()
@@ -112,7 +109,7 @@ def bound_s(chosen: Settings) -> float:
     """Return how long a job may take after all faults were repaired.
 
     This is the time for two recoveries in which every time limit is used up once, after the leases
-    of lost nodes have ended, and for the remaining steps.
+    of lost nodes have ended, for the remaining steps, and for the last write.
     """
     config = chosen.config
     recovery_s = (
@@ -129,7 +126,8 @@ def bound_s(chosen: Settings) -> float:
         + config.last_call_s
         + config.grow_delay_s
     )
-    return 2 * recovery_s + 2 * config.grace_s + 200 * 3 * chosen.step_s
+    write_s = config.last_write_timeout_s if config.persists else 0.0
+    return 2 * recovery_s + 2 * config.grace_s + 200 * 3 * chosen.step_s + write_s
 
 
 if __name__ == "__main__":

@@ -49,6 +49,7 @@ def _show_plan(plan: Plan) -> str:
     point = plan.resume_point
     text = f"{plan.generation}[{ranks}] {point.kind.value} {point.step}"
     text += f" from {','.join(map(str, point.source_ranks))}" if point.source_ranks else ""
+    text += f" damaged {show(point.damaged_steps)}" if point.damaged_steps else ""
     text += f" mesh {show(plan.mesh)}" if plan.mesh else ""
     return text + (f" donors {show(plan.donors)}" if plan.donors else "")
 
@@ -92,6 +93,7 @@ def settings_lines(chosen: Settings) -> list[str]:
     config = chosen.config
     slots = chosen.slots[:1] if len(set(chosen.slots)) == 1 else chosen.slots
     on_disk = f"every {chosen.checkpoint_steps} steps" if config.persists else "none"
+    on_disk += f", at the start {show(chosen.steps_on_disk)}" * bool(chosen.steps_on_disk)
     in_memory = f"every {chosen.memory_steps} steps" if chosen.memory_steps else "none"
     return [
         f"nodes {len(chosen.slots)}, slots of each {','.join(map(str, slots))}, "
@@ -99,12 +101,15 @@ def settings_lines(chosen: Settings) -> list[str]:
         f"ranks at least {chosen.min_world_size}, spares of each {config.num_spares}, "
         f"replace {'yes' if config.replace else 'no'}, checkpoints {on_disk}, "
         f"memory checkpoints {in_memory}, mesh {show(chosen.parallel or 'none')}, "
-        f"steps {chosen.length or 'until some after the heal'}, of {chosen.step_s:g} s",
+        f"steps {chosen.length or 'until some after the heal'}, of {chosen.step_s:g} s"
+        + f", the script {chosen.reaction} at a notice"
+        * bool(chosen.reaction),
         f"lease {chosen.ttl_s:g} s, renewed every {chosen.renew_s:g} s; timeouts in s: "
         f"interrupt {config.interrupt_timeout_s:g}, kill {config.kill_timeout_s:g}, "
         f"start {config.start_timeout_s:g}, rendezvous {config.rendezvous_timeout_s:g}, "
         f"last holder {config.last_source_timeout_s:g}, quorum {config.min_nodes_timeout_s:g}, "
         f"orphans {config.orphan_timeout_s:g}, last call {config.last_call_s:g}, "
         f"scale-up {config.grow_delay_s:g}, hang {chosen.hang_timeout_s:g}, "
+        f"last write {config.last_write_timeout_s:g}, "
         f"collective {f'{chosen.group_timeout_s:g}' if chosen.group_timeout_s else 'never'}",
     ]

@@ -40,7 +40,7 @@ def describe(result: Result, num_nodes: int) -> str:
 
 def calm(seed: int, num_nodes: int, **changes: Any) -> fl.Settings:
     """The seed's cluster, in which all nodes take part and nobody answers late."""
-    chosen = fl.settings(seed, num_nodes)
+    chosen = fl.plain_settings(seed, num_nodes)
     config = structs.replace(chosen.config, min_nodes=num_nodes, max_nodes=num_nodes)
     chosen = dataclasses.replace(chosen, memory_steps=0, parallel=None)
     return dataclasses.replace(chosen, config=config, sloppy=False, length=30, **changes)
@@ -135,9 +135,9 @@ def test_a_seed_tells_the_same_story_whatever_the_hash_seed() -> None:
 
 
 def test_faults_are_plain_data_and_may_be_left_out() -> None:
-    seed = next(
-        s for s in range(50) if len(fl.draw(s, 8)) > 6 and not fl.settings(s, 8).memory_steps
-    )
+    jobs = ((seed, fl.settings(seed, 8)) for seed in range(50))
+    plain = (seed for seed, job in jobs if not (job.memory_steps or job.config.persists))
+    seed = next(seed for seed in plain if len(fl.draw(seed, 8)) > 6)
     whole = run(seed)
     assert whole.faults == fl.draw(seed, 8)
     assert run(seed, faults=whole.faults).trace_hash == whole.trace_hash
@@ -146,8 +146,9 @@ def test_faults_are_plain_data_and_may_be_left_out() -> None:
 
 
 def test_the_swarm_has_every_kind_of_fault_and_every_trigger() -> None:
-    faults = [fault for seed in range(200) for fault in fl.draw(seed, 8)]
-    assert {fault.kind for fault in faults} == {*fl.KINDS, *fl.RARE_KINDS, *fl.ENDING_KINDS}
+    faults = [fault for seed in range(200) for fault in fl.draw_all(seed, fl.settings(seed, 8))]
+    kinds = {*fl.KINDS, *fl.RARE_KINDS, *fl.ENDING_KINDS, *fl.DISK_KINDS, "wipe"}
+    assert {fault.kind for fault in faults} == kinds
     assert {fault.when for fault in faults} == {"", *fl.PHASES}
     assert all(0 < fault.at_s < fl.HURT_S for fault in faults)
 
@@ -259,5 +260,7 @@ def test_ancestors_across_generations() -> None:
 @pytest.mark.parametrize("case", [(62, 3, 1), (64, 4, 10), (37, 3, 4), (24, 2, 10)], ids=str)
 def test_a_job_with_memory_checkpoints_does_not_end_needlessly(case: tuple[int, int, int]) -> None:
     seed, num_nodes, every = case
-    chosen = dataclasses.replace(fl.settings(seed, num_nodes), memory_steps=every, parallel=None)
-    assert run(seed, num_nodes=num_nodes, chosen=chosen).violation is None
+    chosen = fl.plain_settings(seed, num_nodes)
+    chosen = dataclasses.replace(chosen, memory_steps=every, parallel=None)
+    faults = fl.draw_all(seed, chosen, with_disk=False)
+    assert run(seed, num_nodes=num_nodes, faults=faults, chosen=chosen).violation is None

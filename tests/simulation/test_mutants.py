@@ -7,8 +7,8 @@ import pytest
 from tests.simulation.mutants import MAX_SEEDS, MUTANTS, find
 from tests.simulation.run import run
 
-MIN_MUTATIONS = 55
-MIN_CHECKERS = 16
+MIN_MUTATIONS = 69
+MIN_CHECKERS = 19
 
 
 @pytest.mark.slow

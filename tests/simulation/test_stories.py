@@ -217,7 +217,7 @@ def a_new_leader_has_a_memory_checkpoint_in_its_backlog(patch: pytest.MonkeyPatc
     patch.setattr(failover, "_see_memories", lambda draft, inventories, backlog: backlog)
 
 
-@story(Outcome.DRAINED)
+@story(Outcome.NOT_SAVED)
 def a_new_leader_asks_a_frozen_writer_again(patch: pytest.MonkeyPatch) -> None:
     """Each order to write begins the count of the probes anew."""
 
@@ -275,6 +275,19 @@ def a_node_thaws_after_its_time_to_stop(patch: pytest.MonkeyPatch) -> None:
         checks.checks.ensure(not agent.runs, "end of a node", text)
 
     patch.setattr(NodeChecks, "_check_ended", check_ended)
+
+
+@story(Outcome.NOT_SAVED)
+def a_node_is_frozen_while_its_script_has_notice(patch: pytest.MonkeyPatch) -> None:
+    """The grace period begins only when the node thaws."""
+
+    def end_notice(right: Any, state: node.NodeState, event: Any, now_s: float) -> Any:
+        if state.notice is not None:
+            at_s = max(state.notice.at_s, now_s - state.config.grace_s / 2 - 1e-6)
+            state = replace(state, notice=state.notice._replace(at_s=at_s))
+        return right(state, event, now_s)
+
+    wrap(patch, node, "_end_notice_if_due", end_notice)
 
 
 # ---------------------------------------------------------------- the tests

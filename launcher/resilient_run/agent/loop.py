@@ -68,6 +68,7 @@ class Agent:
 
     Attributes:
         has_seen_end: the whole job has ended, and not only this node.
+        was_stopped: it was asked to stop.
     """
 
     def __init__(self, options: Options, zygote: ZygoteChannel) -> None:
@@ -99,15 +100,14 @@ class Agent:
             drain=lambda why: self.feed(node.Unfit(why)),
         )
         self.copies = CheckpointCopies(
-            options.checkpoint_dir,
+            options.checkpoints,
             options.checkpoint_copy_to,
-            options.checkpoint_keep,
             newest=lambda: self.pool.newest_checkpoint,
             say=self.console.say,
             stored=lambda step: self.journal.add_bucket_step(time.monotonic(), step),
             timeout_s=options.config.start_timeout_s,
         )
-        self.has_seen_end = False
+        self.has_seen_end = self.was_stopped = False
         self.leading: Leading | None = None
         self.meeting: RendezvousSession | None = None
         meeting = options.rendezvous
@@ -198,7 +198,8 @@ class Agent:
             if self._wake is not None:
                 self._wake.cancel()
         self.reminder.begin("the last checkpoint and the report to be written")
-        await self.pool.writer.finish(has_failed=end.outcome not in SUCCESSFUL)
+        timeout_s = self.options.config.last_write_timeout_s
+        await self.pool.writer.finish(timeout_s, has_failed=end.outcome not in SUCCESSFUL)
         self.console.close()
         self.logs.close()
         self._tell_end(end, leads)
@@ -339,7 +340,8 @@ class Agent:
         if self._done.done():
             return
         job = self.leading.job if self.leading is not None else None
-        self._decide(node.Broke(reason, job.outcome, job.root_cause) if job else node.Broke(reason))
+        decided = (job.outcome, job.root_cause, job.phase is Phase.CLOSED) if job else ()
+        self._decide(node.Broke(reason, *decided))
         end = next(effect for effect in self._effects if isinstance(effect, node.End))
         self._effects.clear()
         self._done.set_result(end)
@@ -405,7 +407,7 @@ class Agent:
         elif isinstance(event, node.Changed) and isinstance(event.change, ch.Closed):
             if not self.has_seen_end:
                 slurm.tell_end()
-            self.has_seen_end = True
+            self.has_seen_end, self.was_stopped = True, event.change.signum is not None
 
     def _carry_out(self, effect: node.NodeEffect) -> None:
         match effect:

@@ -30,6 +30,7 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
+from resilient.ipc.startup import CheckpointOptions
 from resilient.ipc.wire import checkpoint_name
 from resilient.lifeline import Lifeline
 from resilient.stderr import one_line
@@ -55,9 +56,8 @@ class CheckpointCopies:
     """Uploads and downloads the checkpoints of one agent.
 
     Args:
-        directory: the checkpoint directory of the job.
+        checkpoints: the options for the disk. As many checkpoints stay in the storage.
         url: the place in the object storage. "": nothing is copied.
-        keep: the number of checkpoints that stay in the storage.
         newest: returns the newest step on disk, or None if another node has to upload it.
         say: prints one line for the user.
         stored: is called with each new value of `stored_step`.
@@ -69,19 +69,22 @@ class CheckpointCopies:
 
     def __init__(
         self,
-        directory: str,
+        checkpoints: CheckpointOptions,
         url: str,
-        keep: int,
         newest: Callable[[], int | None],
         say: Callable[[str], None],
         stored: Callable[[int], None],
         timeout_s: float,
     ) -> None:
-        self._directory, self._url, self._keep = os.path.abspath(directory), url, keep
-        self._newest, self._say, self._stored = newest, say, stored
-        self._timeout_s = timeout_s
+        self._checkpoints, self._url, self._timeout_s = checkpoints, url, timeout_s
+        self._newest_on_disk, self._say, self._stored = newest, say, stored
         self.stored_step: int | None = None
         self._uploads: asyncio.Task[None] | None = None
+
+    def _newest(self) -> int | None:
+        """Return the step to upload. Until the job has gone back for `--resume-from`, the newest
+        checkpoint is one that it gives up."""
+        return None if self._checkpoints.chosen_step() else self._newest_on_disk()
 
     async def start(self) -> None:
         """Download the newest checkpoint if the disk has only older ones. Then start to upload.
@@ -92,6 +95,11 @@ class CheckpointCopies:
         if self._url:
             if error := await self._transfer("download"):
                 raise ConfigError(f"--checkpoint-copy-to {self._url}: {error}")
+            if 0 < self._checkpoints.chosen_step() < (self.stored_step or 0):
+                raise ConfigError(
+                    f"--checkpoint-copy-to {self._url} has step {self.stored_step}, from which a "
+                    "later start would continue in spite of --resume-from: choose another URL"
+                )
             self._ending = asyncio.get_running_loop().create_future()
             self._uploads = asyncio.create_task(self._upload_all())
 
@@ -129,7 +137,7 @@ class CheckpointCopies:
 
     async def _transfer(self, action: str) -> str:
         """Run a transfer in another process. Return why it has failed, or ""."""
-        arguments = (action, self._directory, self._url, str(self._keep))
+        arguments = (action, self._checkpoints.directory, self._url, str(self._checkpoints.keep))
         try:
             process = subprocess.Popen(
                 [sys.executable, "-u", "-m", __name__, *arguments],

@@ -14,7 +14,6 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from resilient.control.job.ending import LAST_STEP_TIMEOUT_S
 from resilient.ipc.node_memory import NodeMemory
 from resilient_run.network.peers import Connection
 from resilient_run.workers.process import ZygoteChannel
@@ -101,7 +100,7 @@ class WriterProcess:
                     socket.send_fds(request, [b"."], [fd])
                 connection.close()
 
-    async def finish(self, *, has_failed: bool) -> None:
+    async def finish(self, timeout_s: float, *, has_failed: bool) -> None:
         """Wait until the submitted checkpoints are on disk, after all workers have ended.
 
         Args:
@@ -116,7 +115,7 @@ class WriterProcess:
         while self._channel is not None and (memory.submitted() or memory.persisted_step):
             waited_s = time.monotonic() - began_s
             is_useful = memory.is_writer_alive or (has_failed and memory.submitted())
-            if self._is_cancelled or waited_s > LAST_STEP_TIMEOUT_S or not is_useful:
+            if self._is_cancelled or waited_s > timeout_s or not is_useful:
                 break
             if waited_s > PATIENCE_S and not has_said:
                 has_said = True

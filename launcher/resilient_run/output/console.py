@@ -100,10 +100,7 @@ class Console:
         for recovery in self._summarizer.recoveries:
             self._tell_recovered(recovery)
         self._summarizer.recoveries.clear()  # they have the tracebacks of all ranks
-        has_written = (after.persisted_step or 0) >= after.committed_step
-        is_over = before.phase is Phase.COLLECTING and after.phase is Phase.CLOSED
-        if is_over and after.outcome is Outcome.DONE and not has_written:
-            self.say(decision.reason)
+        self._tell_failed_write(before, after, now_s)
         wait = decision.wait
         if wait is not None and wait.kind in _FOR_NODES and not before.waits_for(wait.kind):
             self.say(f"waiting for {wait.text}")
@@ -111,8 +108,18 @@ class Console:
         for effect in decision.effects:
             if isinstance(effect, ev.PublishPlan):
                 self._tell_published(effect.plan, before)
-            else:
+            elif not (isinstance(effect, ev.Persist) and after.ending and after.ending.problem):
                 self._tell_effect(before.plan, effect, decision.reason.removeprefix(told))
+
+    def _tell_failed_write(self, before: JobState, after: JobState, now_s: float) -> None:
+        """Print why the last step is not written, while a person can still do something."""
+        old, new = before.ending, after.ending
+        if old is not None and new is not None and new.problem not in ("", old.problem):
+            by_s = min(new.by_s, after.drain.by_s) if after.drain else new.by_s
+            self.say(
+                f"the last step cannot be written to disk: {new.problem}. The job keeps it in "
+                f"memory, and tries again for {by_s - now_s:.0f} s"
+            )
 
     def _tell_faults(self, before: JobState, decision: ev.Decision, step: int) -> None:
         """Print why the training stops. Each death, and each other kind of fault, is named once.
@@ -129,7 +136,10 @@ class Console:
         for fault in decision.faults:
             # For a ConfigError, print only the final line, which says what to change.
             is_raised = fault.kind in _RAISED_BY_THE_SCRIPT
-            if is_raised and fault.error is not None and fault.error.type_name != CONFIG_ERROR:
+            if fault.error is not None and fault.error.checkpoint is not None:
+                self.say(fault.error.checkpoint.problem)
+                self._told.add(fault.kind)
+            elif is_raised and fault.error is not None and fault.error.type_name != CONFIG_ERROR:
                 self._tell_error(_who(before.plan, fault.worker), fault.error, step)
                 self._told.add(fault.kind)
         if after.managed and after.outcome is None:  # otherwise the report names the fault

@@ -97,14 +97,8 @@ def of_process(
 
 def of_settings(options: Options, run_directory: str, memory_fd: int) -> dict[str, str]:
     """Return the variable with the `WorkerSettings`, which are the same for all workers."""
-    checkpoints = startup.CheckpointOptions(
-        os.path.abspath(options.checkpoint_dir),
-        options.checkpoint_every,
-        options.checkpoint_keep,
-        options.checkpoint_keep_every,
-    )
     settings = startup.WorkerSettings(
-        checkpoints if options.checkpoint_dir else None,
+        options.checkpoints if options.checkpoint_dir else None,
         memory_path=f"/proc/{os.getpid()}/fd/{memory_fd}",
         memory_every=options.memory_checkpoint_every,
         metrics_directory=os.path.abspath(os.path.join(run_directory, metrics.DIRECTORY)),

@@ -119,6 +119,7 @@ class WorkerPool:
         self.writer = WriterProcess(zygote, self._memory, say, connect)
         self._reported_checkpoints: tuple[StateCopy, ...] = ()
         self._persisted_by_ended = 0  # the newest step on disk that dead workers have reported
+        self._pages_given = -1, -1  # the attempt and the step; see `_persist`
         self.work = WorkSummary()
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
         self._hung_ranks: set[int] = set()  # the ranks that began a hang in the newest generation
@@ -382,11 +383,12 @@ class WorkerPool:
     def _persist(self, effect: ev.Persist) -> None:
         """Have a worker write a checkpoint.
 
-        The small state of a rank whose process has ended is only in its old progress
-        page. So the worker first gets these pages.
+        A rank may have died, or found the disk full, before it has written its small state. So the
+        worker first gets the progress pages of the ranks of this node.
         """
-        if 0 in effect.shards:
-            for rank, page in self.rank_pages.orphaned(effect.step):
+        if (effect.attempt, effect.step) != self._pages_given:  # once for all writers of the node
+            self._pages_given = effect.attempt, effect.step
+            for rank, page in self.rank_pages.of_step(effect.step):
                 self._send(effect.worker, wire.LeaveRandom(effect.step, rank), (page.fd,))
         self._send(effect.worker, effect)
 
@@ -585,12 +587,7 @@ class WorkerPool:
 
     def _on_left(self, left: ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished) -> None:
         self._report_memory_checkpoints()
-        # A train function that has returned may have changed the model after the checkpoint of its
-        # last step. Only the worker knows this, so the leader must ask the worker to write this
-        # step.
-        if not isinstance(left, ev.WorkerFinished):
-            left = replace(left, persisted_step=self._newest_on_disk(left.persisted_step))
-        self._see(left)
+        self._see(replace(left, persisted_step=self._newest_on_disk(left.persisted_step)))
 
     def _on_imported(self, imported: wire.Imported) -> None:
         self._imports = max(self._imports, imported.modules, key=len)

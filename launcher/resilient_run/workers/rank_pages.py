@@ -29,6 +29,7 @@ class RankPages:
     def __init__(self) -> None:
         self._by_rank: dict[int, list[tuple[Worker, Page]]] = {}
         self._of_dead: dict[Worker, Page] = {}  # the pages that are still open
+        self._ranks: dict[Worker, int | None] = {}  # in the newest plan
         self._restored: set[Worker] = set()
         self._injections_done: Counter[int] = Counter()
 
@@ -55,6 +56,7 @@ class RankPages:
 
     def enter(self, plan: Plan, pages: dict[Worker, Page]) -> None:
         """Note which worker has which rank from now on."""
+        self._ranks = {worker: plan.rank_of(worker) for worker in pages}
         for worker, page in pages.items():
             if (rank := plan.rank_of(worker)) is not None:
                 held = self._by_rank.setdefault(rank, [])
@@ -76,13 +78,11 @@ class RankPages:
                 return page
         return None
 
-    def orphaned(self, step: int) -> Iterator[tuple[int, Page]]:
-        """Yield the ranks without a living worker that has restored its state, each with a page.
-
-        The page has the small state of the rank at this step.
-        """
+    def of_step(self, step: int) -> Iterator[tuple[int, Page]]:
+        """Yield each rank of this node with a page that has its small state at this step."""
         for rank, held in self._by_rank.items():
-            if held and held[-1][0] not in self._restored:
+            worker = held[-1][0]
+            if worker not in self._restored or self._ranks.get(worker) == rank:
                 page = next((p for _, p in reversed(held) if p.kept(step) is not None), None)
                 if page is not None:
                     yield rank, page

@@ -67,6 +67,7 @@ class LeaderState(Struct, frozen=True):
             last plan.
         managed: an older leader knows that the script has a train function.
         ended: the outcome that an older leader has told the workers, and the reason.
+        scripts_go_on: that leader has let the scripts run their code after the training.
         backlog: reports that came before every node had reported its workers. They end with the
             incarnation of their node.
         job: the state of the coordinator. None while the leader is still waiting for the nodes.
@@ -89,6 +90,7 @@ class LeaderState(Struct, frozen=True):
     newest_worker: int = -1
     managed: bool = False
     ended: tuple[Outcome, str] | None = None
+    scripts_go_on: bool = False
     backlog: tuple[ch.Reported, ...] = ()
     job: JobState | None = None
     queue: tuple[Record, ...] = ()
@@ -437,10 +439,9 @@ def _ordered(turn: _Turn, change: ch.Ordered) -> None:
     for effect in change.effects:
         if isinstance(effect, ev.StartWorker):
             turn.set(newest_worker=max(turn.state.newest_worker, effect.worker.number))
-        elif isinstance(effect, ev.Close):
-            turn.set(ended=(Outcome.DONE, "every rank has finished"))
-        elif isinstance(effect, ev.Stop):
+        elif isinstance(effect, (ev.Close, ev.Stop)):
             turn.set(ended=(effect.outcome, effect.reason))
+            turn.set(scripts_go_on=isinstance(effect, ev.Close))
 
 
 def _reported(turn: _Turn, change: ch.Reported) -> None:
@@ -530,6 +531,7 @@ def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
         state.managed,
         state.ended,
         tuple(sorted(state.dead.items())),
+        state.scripts_go_on,
     )
     resumed = failover.resume(state.config, inputs, turn.now_s)
     turn.took_over = (resumed.state, inputs)

@@ -242,11 +242,13 @@ class Broke(Struct, frozen=True):
 
     Attributes:
         outcome, cause: what the coordinator has decided so far, if this node leads.
+        is_closed: the coordinator has also written the last step, if that was necessary.
     """
 
     reason: str
     outcome: Outcome | None = None
     cause: Fault | None = None
+    is_closed: bool = False
 
 
 NodeEvent = (
@@ -573,6 +575,7 @@ class NodeState(Struct, frozen=True):
         writers: the workers that write the last checkpoint, if others could do so instead.
         probe_s: when to probe these workers next.
         persisted_step: the newest step on disk that a worker has reported.
+        doubted_step: see `Durable`.
         committed_step: the newest step that a worker has reported, even if it has ended since.
         in_memory: the complete checkpoints in the memory of this node, as last reported.
         managed: a worker has reached the train function.
@@ -624,6 +627,7 @@ class NodeState(Struct, frozen=True):
     writers: Mapping[Worker, Writing] = {}
     probe_s: float = 0.0
     persisted_step: int | None = None
+    doubted_step: int = 0
     committed_step: int = 0
     in_memory: tuple[StateCopy, ...] = ()
     managed: bool = False
@@ -936,6 +940,7 @@ def _published(state: NodeState, change: ch.Published, now_s: float) -> _Result:
         return state, effects, "the plan is not newer than the last one"
     meant = change.incarnations.get(state.config.node) == state.incarnation
     state = replace(state, plan=change.plan, is_meant=meant)
+    state = _doubt_disk(state, change.archive.doubted_step if change.archive else 0)
     older = _generation_inside(state)
     if older is not None and older > state.fenced_generation:
         # The other nodes have begun a new generation while workers of this node are still in an old
@@ -1109,11 +1114,23 @@ def _note_steps(state: NodeState, event: ev.Event) -> NodeState:
     """Note the newest steps that are committed and on disk."""
     if isinstance(event, _WITH_STEP) and event.step > state.committed_step:
         state = replace(state, committed_step=event.step)
-    reported_step = event.step if isinstance(event, ev.Persisted) else None
-    persisted_step = getattr(event, "persisted_step", reported_step)
-    if persisted_step is not None and persisted_step > (state.persisted_step or -1):
-        state = replace(state, persisted_step=persisted_step)
+    if isinstance(event, ev.WorkerFailed) and event.error.checkpoint is not None:
+        state = _doubt_disk(state, event.error.checkpoint.step)
+    step = getattr(event, "persisted_step", None)
+    if isinstance(event, ev.Persisted):
+        step = event.step
+    elif 0 < (step or 0) <= state.doubted_step:
+        return state
+    if step is not None and step > (state.persisted_step or -1):
+        state = replace(state, persisted_step=step)
     return state
+
+
+def _doubt_disk(state: NodeState, step: int) -> NodeState:
+    """Forget a checkpoint that could not be used, or this node would take it for saved work."""
+    if 0 < (state.persisted_step or 0) <= step:
+        state = replace(state, persisted_step=None)
+    return replace(state, doubted_step=max(state.doubted_step, step))
 
 
 def _note_reentry_error(state: NodeState, error: ErrorInfo) -> tuple[NodeState, list[NodeEffect]]:
@@ -1300,9 +1317,10 @@ def _has_reacted(state: NodeState, seen: ev.Event) -> bool:
 
 def _end_notice_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:
     """Pass the request to stop on to the leader, because the script has had its time."""
-    if state.notice is None or now_s < state.notice.at_s + state.config.grace_s / 2:
+    if state.notice is None or now_s < (due_s := state.notice.at_s + state.config.grace_s / 2):
         return None
-    return _leave(state, state.notice._replace(at_s=now_s), at_once=False)
+    # A machine that was suspended comes here late, which must not postpone its end.
+    return _leave(state, state.notice._replace(at_s=due_s), at_once=False)
 
 
 def _unfit(state: NodeState, event: Unfit, now_s: float) -> _Result:
@@ -1332,21 +1350,39 @@ def _leave(state: NodeState, asked: StopRequest, *, at_once: bool) -> _Result:
     if state.plan is None and not state.workers:
         before = End("asked to stop before the start", Outcome.SIGNALLED, signum=asked.signum)
         return _end(state, before)
-    if not state.workers or (at_once and state.config.has_peers):
+    if not (state.workers or _has_unsaved_step(state)) or (at_once and state.config.has_peers):
         return _end_as_asked(state, asked)  # the other nodes continue
     return _request_stop(state, asked, state.config.node, at_once=at_once), [], asked.reason
 
 
 def _end_as_asked(state: NodeState, asked: StopRequest, addition: str = "") -> _Result:
+    """End this node without the leader, and so without a checkpoint."""
     outcome = Outcome.DRAINED if state.managed else Outcome.SIGNALLED
+    if _has_unsaved_step(state):
+        outcome = Outcome.NOT_SAVED
+        addition += ": the newest step of this node is not written to disk"
+        if state.persisted_step is not None:
+            addition += f", but step {state.persisted_step} is there"
     return _end(state, End(asked.reason + addition, outcome, signum=asked.signum))
+
+
+def _has_unsaved_step(state: NodeState) -> bool:
+    """Return whether this node may have a newer step than the checkpoint directory."""
+    steps: list[float] = [its.step for its in state.in_memory]
+    for known in state.workers.values():
+        steps += [its.step for its in known.state_copies]
+        if known.status in INSIDE:  # a rank that trains has reported only its first step
+            steps.append(math.inf if known.status is Status.RESTORED else known.step)
+    return state.config.persists and max(steps, default=0) > (state.persisted_step or 0)
 
 
 def _broke(state: NodeState, event: Broke, now_s: float) -> _Result:
     """End this node at once. If the job was stopping on request, this is no failure."""
-    is_stopping = event.outcome in (Outcome.DRAINED, Outcome.SIGNALLED)
+    is_stopping = event.outcome in (Outcome.DRAINED, Outcome.NOT_SAVED, Outcome.SIGNALLED)
     failure = Outcome.NODE_LOST if state.config.has_peers else Outcome.UNRECOVERABLE
     outcome = event.outcome if is_stopping else failure
+    if outcome is Outcome.DRAINED and not event.is_closed and _has_unsaved_step(state):
+        outcome = Outcome.NOT_SAVED
     signum = state.asked.signum if state.asked is not None else None
     return _end(state, End(event.reason, outcome, event.cause, signum))
 
@@ -1518,11 +1554,7 @@ def _stop_if_asked(state: NodeState, event: NodeEvent, now_s: float) -> _Result 
         if state.kill_s is not None:
             return None
         return _fence(state, generation, asked.reason, now_s, end_s)
-    addition = ", and the rendezvous cannot be reached"
-    step = max((known.step for known in state.workers.values()), default=0)
-    if state.config.persists and step > (state.persisted_step or 0):
-        addition += f": step {step} is not written to disk, because other nodes may have continued"
-    return _end_as_asked(state, asked, addition)
+    return _end_as_asked(state, asked, ", and the rendezvous cannot be reached")
 
 
 def _stop_times(config: NodeConfig, asked: StopRequest) -> tuple[float, float, float]:

@@ -64,6 +64,9 @@ The decisions keep the following promises, and the simulator checks their conseq
 9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
    deaths in each slot, and the generations without progress.
 10. No plan has fewer ranks than the user allows (`JobState.min_world_size`).
+11. A job with a checkpoint directory is done or stopped only if the newest step that any memory
+    holds is on disk.
+12. A job never begins again at step 0 if it has had a checkpoint, even a damaged one.
 """
 
 from __future__ import annotations
@@ -99,6 +102,7 @@ from resilient.control.model import (
     INSIDE,
     NEEDS_RANK,
     SIGKILL_STATUS,
+    BadCheckpoint,
     Config,
     FaultKind,
     Outcome,
@@ -217,6 +221,7 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
                 draft.count_step(report.step)
     draft.know_progress(event)
     draft.set(managed=draft.state.managed or event.managed)
+    draft.set(is_young=draft.state.is_young and not event.in_memory)
     _ask_for_mesh(draft, event.parallel)
     roster = draft.state.roster
     # The report of the node lists its ranks that are still in the generation. All its other ranks
@@ -355,15 +360,24 @@ def _delayed(draft: DecisionDraft, event: ev.OrdersDelayed) -> None:
 
 def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
     """Note what is on disk. This may end the search for a checkpoint, or the job itself."""
-    draft.know(persisted_step=event.step)
-    if draft.state.recovery.scan_worker == event.worker:
+    if event.attempt:
+        draft.see_on_disk(event.step)
+        note_written(draft, event)
+        return
+    if event.step in draft.state.damaged_steps:
+        return  # this look began before the damage was found
+    draft.see_on_disk(event.step)
+    recovery = draft.state.recovery
+    if recovery.scan_worker == event.worker and event.note:
+        draft.set_recovery(scan_worker=None, scan_problems=(*recovery.scan_problems, event.note))
+    elif recovery.scan_worker == event.worker:
         draft.set_recovery(scan_worker=None, scan_needed=False, scan_done=True)
-    note_written(draft, event)
 
 
 def _in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
     """Note which checkpoints the memory of a node has."""
     draft.set(in_memory={**draft.state.in_memory, event.node: event.state_copies})
+    draft.set(is_young=draft.state.is_young and not event.state_copies)
 
 
 def _health(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
@@ -463,6 +477,7 @@ def _unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFai
         draft.kill([reported.worker], LOST_DEVICE, ENDS_WITHIN_S)
     if draft.state.is_current(reported.generation):
         draft.cannot_train(_rank_bit(draft, reported.worker))
+        draft.set_generation(is_step_known=True)
 
 
 @_of_ranks
@@ -490,7 +505,8 @@ def _is_beyond_resume_point(draft: DecisionDraft, step: int) -> bool:
 
 @_of_ranks
 def _finished(draft: DecisionDraft, event: ev.WorkerFinished, ranks: Ranks) -> None:
-    _leave(draft, event, ranks, Status.FINISHED)
+    if _leave(draft, event, ranks, Status.FINISHED):
+        draft.set_generation(finished_step=max(draft.state.generation.finished_step, event.step))
 
 
 def _leave(draft: DecisionDraft, event: Leaving, ranks: Ranks, status: Status) -> Ranks:
@@ -500,6 +516,7 @@ def _leave(draft: DecisionDraft, event: Leaving, ranks: Ranks, status: Status) -
     ranks &= roster.inside
     if ranks:
         draft.know(event.step, event.persisted_step)
+        draft.set_generation(is_step_known=True)
         if ranks & roster.restored and _is_beyond_resume_point(draft, event.step):
             draft.count_step(event.step)
         draft.put(ranks, status, draft.usable(event.state_copies, event.generation))
@@ -527,6 +544,8 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
         _discard_state(draft, event)
         return
     draft.fault(event.kind, event.worker, event.step, error=event.error)
+    if event.error.checkpoint is not None:
+        _doubt_disk(draft, event.error.checkpoint)
     if event.error.ends_process:
         draft.kill([event.worker], LOST_DEVICE, ENDS_WITHIN_S)
     if draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
@@ -535,6 +554,14 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
         # later.
         what = "a collective was interrupted" if event.in_collective else event.error.type_name
         abort(draft, f"rank {draft.state.rank_of(event.worker)}: {what}")
+
+
+def _doubt_disk(draft: DecisionDraft, bad: BadCheckpoint) -> None:
+    """Forget what is known of the disk, so that a worker has to look at it again."""
+    damaged = {*draft.state.damaged_steps, *[bad.step] * bad.is_damaged}
+    draft.set(persisted_step=None, damaged_steps=tuple(sorted(damaged)))
+    draft.set(doubted_step=max(draft.state.doubted_step, bad.step))
+    draft.set_recovery(scan_needed=True)
 
 
 def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
@@ -571,6 +598,7 @@ def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     if member is None:
         _lose_unranked(draft, event, known)
         return
+    draft.set_generation(is_step_known=True)
     if known.status is Status.RESTORED and _is_beyond_resume_point(draft, event.step):
         draft.count_step(event.step)
     # If the coordinator has killed the process, its end is the consequence of a fault, and no new
@@ -670,7 +698,7 @@ def _exited_closed(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     member = draft.member(event.worker)
     draft.drop([event.worker])
     failed = event.status != 0 and not known.killed and member is not None
-    if failed and draft.state.outcome is Outcome.DONE:
+    if failed and draft.state.scripts_go_on:
         draft.fault(
             FaultKind.DIED,
             event.worker,
@@ -686,7 +714,7 @@ def _fail_closed(draft: DecisionDraft) -> None:
     """End all processes, because one script has failed after the training. Any launcher does
     this."""
     draft.set(root_cause=draft.state.recovery.faults[-1])
-    draft.set_ending(outcome=Outcome.SCRIPT_FAILED)
+    draft.set_ending(outcome=Outcome.SCRIPT_FAILED, scripts_go_on=False)
     terminate_all(draft, SIGTERM)
 
 
@@ -694,11 +722,7 @@ def _hung_closed(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     """Handle ranks that were told that the training is over, and do not return from main()."""
     known = ((worker, draft.state.worker(worker)) for worker in event.workers)
     living = [worker for worker, k in known if k and not k.killed]
-    if (
-        not draft.state.is_current(event.generation)
-        or draft.state.outcome is not Outcome.DONE
-        or not living
-    ):
+    if not draft.state.is_current(event.generation) or not draft.state.scripts_go_on or not living:
         return
     draft.do(ev.DumpStacks(tuple(living)))
     details = {"began_s": draft.time_ago(event.age_s), "status": SIGKILL_STATUS, "note": event.note}

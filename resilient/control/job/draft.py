@@ -229,18 +229,22 @@ class DecisionDraft:
     def know(self, committed_step: int = 0, persisted_step: int | None = None) -> None:
         """Note the newest committed step and the newest step on disk, if these are newer than what
         is known."""
+        if not 0 < (persisted_step or 0) <= self.state.doubted_step:
+            self.see_on_disk(persisted_step)
+        self.set(committed_step=max(self.state.committed_step, committed_step))
+
+    def see_on_disk(self, step: int | None) -> None:
+        """Note a step that is on disk, if it is newer than the known one."""
         known = self.state.persisted_step
-        if persisted_step is not None and (known is None or persisted_step > known):
-            self.set(persisted_step=persisted_step)
-        newest = max(self.state.committed_step, committed_step, self.state.persisted_step or 0)
-        self.set(committed_step=newest)
+        if step is not None and (known is None or step > known):
+            self.set(persisted_step=step, committed_step=max(self.state.committed_step, step))
 
     def count_step(self, step: int) -> None:
         """Reset what is counted until the current generation commits a step."""
         if not self.state.generation.stepped:
             newer = frozenset(key for key in self.state.errors_seen if key[0] >= step)
             self.set_generation(stepped=True)
-            self.set(deaths={}, errors_seen=newer, mismatch=None)
+            self.set(deaths={}, errors_seen=newer, mismatch=None, damaged_steps=())
             self.why(f"step {step - 1} is committed in this generation")
 
     def know_progress(self, joined: ev.NodeJoined) -> None:

@@ -71,6 +71,7 @@ class FailoverInputs(Struct, frozen=True):
         managed: an older leader knows that the script has a train function.
         ended: the outcome that an older leader has told the workers, and the reason. It remains
             valid.
+        scripts_go_on: that leader has let the scripts run their code after the training.
         dead: nodes whose processes are known to be gone, each with its incarnation.
     """
 
@@ -81,6 +82,7 @@ class FailoverInputs(Struct, frozen=True):
     managed: bool = False
     ended: tuple[Outcome, str] | None = None
     dead: tuple[tuple[str, int], ...] = ()
+    scripts_go_on: bool = False
 
     @property
     def is_beginning(self) -> bool:
@@ -116,7 +118,7 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
         if not same & plan.nodes:
             # No remaining rank knows whether the last generation has committed a step. If it has,
             # the earlier faults must not count any more.
-            draft.set(deaths={}, errors_seen=frozenset())
+            draft.set(deaths={}, errors_seen=frozenset(), damaged_steps=())
             draft.set_generation(stepped=True, commit_status_unknown=True)
     draft.set(unreachable_nodes=_unreachable(state, here, dead))
     if draft.state.unreachable_nodes:  # they may have the newest state, so wait for them anew
@@ -125,7 +127,7 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
         draft.know_progress(joined)
     backlog = _see_memories(draft, {node: here[node] for node in sorted(same)}, backlog)
     if ended is not None:
-        close(draft, *ended)
+        close(draft, *ended, has_returned=inputs.scripts_go_on)
     elif plan is not None:
         draft.do(ev.OpenStore(plan.generation + 1))
     events = (*_changes_of_nodes(state, here, same, dead), *backlog, *lost)

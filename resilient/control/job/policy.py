@@ -83,6 +83,8 @@ def judge(state: JobState) -> FaultVerdict:
     state = replace(state, root_cause=cause)
     if state.drain is not None:
         return FaultVerdict(state, Outcome.DRAINED, state.drain.reason)
+    if (verdict := _judge_checkpoint(state)) is not None:
+        return verdict
     error = cause.error if cause is not None and cause.kind in _RAISED else None
     if error is not None and error.type_name == CONFIG_ERROR:
         return FaultVerdict(state, Outcome.MISCONFIGURED, config_error_text(error))
@@ -91,12 +93,12 @@ def judge(state: JobState) -> FaultVerdict:
     reentered = error is not None and error.reentered
     needs_new_process = False
     seen = set(state.errors_seen)
-    for key, fault, verdict in _symptoms(state):
+    for key, fault, reason in _symptoms(state):
         if reentered and fault is cause:
             needs_new_process = key not in state.errors_seen
         elif key in state.errors_seen:
             return FaultVerdict(
-                replace(state, root_cause=fault), Outcome.TRAIN_FUNCTION_FAILED, verdict
+                replace(state, root_cause=fault), Outcome.TRAIN_FUNCTION_FAILED, reason
             )
         seen.add(key)
     state = replace(state, errors_seen=frozenset(seen))
@@ -116,6 +118,33 @@ def judge(state: JobState) -> FaultVerdict:
         return FaultVerdict(state, Outcome.UNRECOVERABLE, reason)
     what = f"{cause.kind.value}, rank {cause.rank}" if cause else "interrupted"
     return FaultVerdict(state, None, f"continuing after: {what}", excluded)
+
+
+def _judge_checkpoint(state: JobState) -> FaultVerdict | None:
+    """Return the verdict if a rank could not read the checkpoint of the generation.
+
+    This says nothing about the script or the slots, so nothing is counted against them. The job
+    tries each checkpoint before a damaged one. After an error of the storage, it tries once more.
+    """
+    for fault in state.recovery.faults:
+        if fault.error is None or (bad := fault.error.checkpoint) is None:
+            continue
+        state, key = replace(state, root_cause=fault), (bad.step, "storage", "")
+        if bad.is_damaged:
+            return FaultVerdict(state, None, f"continuing after: {bad.problem}")
+        if key in state.errors_seen:
+            return FaultVerdict(state, Outcome.UNREADABLE, unreadable_text(bad.problem))
+        state = replace(state, errors_seen=state.errors_seen | {key})
+        return FaultVerdict(state, None, f"trying again after: {bad.problem}")
+    return None
+
+
+def unreadable_text(problem: str) -> str:
+    """Return why a job ends whose storage has failed."""
+    return (
+        f"{problem}. An error of the storage is not damage, so the job takes no older "
+        "checkpoint and changes no file. Start it again when the storage works"
+    )
 
 
 def _symptoms(state: JobState) -> Iterator[tuple[tuple[int, str, str], Fault, str]]:

@@ -18,7 +18,7 @@ wait for nodes has a limit of its own. When it is over, the workers get their wh
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -46,7 +46,7 @@ from resilient.control.job.placement import (
     why_no_mesh,
     without_waiting,
 )
-from resilient.control.job.policy import is_too_full_to_recover, root_cause
+from resilient.control.job.policy import is_too_full_to_recover, root_cause, unreadable_text
 from resilient.control.job.resume_point import (
     is_newer_with,
     lost_shards,
@@ -84,6 +84,7 @@ from resilient.control.state import (
 )
 
 MAX_RESUME_STEPS = 1000
+MAX_FAILED_SCANS = 2
 FOR_WORKERS = (WaitKind.WORKERS, WaitKind.RETURNED, WaitKind.SCAN, WaitKind.STORE)
 FOR_CUT_OFF = (WaitKind.NEWER_STEP, WaitKind.ORPHANS)
 
@@ -272,20 +273,18 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
     # Two generations that train at the same time would write different states for the same step.
     for_orphans = waits.for_orphans(state, now_s)
     has_waited = state.waits_for(*FOR_CUT_OFF) and not (wait or for_orphans)
-    scanner = _scanner(state, chosen, found.resume_point, has_waited) if now_s < by_s else None
-    if scanner is not None:
-        wait = Wait(WaitKind.SCAN, "a worker to find the newest checkpoint on disk", by_s)
-        if scanner != state.recovery.scan_worker:
-            yield ev.ScanCheckpoints(scanner)
+    needs_scan = _needs_scan(state, found.resume_point, has_waited)
+    is_blind = needs_scan and _may_discard(state, found.resume_point)
+    if needs_scan and (scanner := _scanner(state, chosen)) is not None:
+        wait = (yield from _scan(state, now_s, scanner, by_s, is_blind)) or wait
     # Give up only if no copy of the state can appear any more. A worker that is still starting may
     # find a checkpoint on disk.
     may_appear = wait is not None or (chosen.waiting and state.config.persists)
-    if found.resume_point is None and not may_appear:
-        # A node that leaves may still be there with a copy, even if it was released: the order may
-        # be on its way, or lost with its leader.
-        holders = frozenset(filter(state.may_hold, state.leaving_nodes))
-        yield KeepNodes(holders) if holders else _without_state(state, found.held)
-        return
+    if (found.resume_point is None or is_blind) and not may_appear:
+        if (action := _without_resume_point(state, found, is_blind)) is not None:
+            yield action
+            return
+        found = found._replace(resume_point=ResumePoint(ResumeKind.INITIAL, 0))
     yield StartWorkers(chosen.to_start)
     if wait is None and chosen.waiting:
         wait = _for_workers(by_s)
@@ -346,16 +345,14 @@ def _find_state(state: JobState, chosen: Membership) -> _Found:
     resume_point = newest_resume_point(
         held,
         # If the state was corrupted before the first checkpoint, the job begins again.
-        committed_step=0 if state.mismatch else state.committed_step,
+        committed_step=0 if state.mismatch and not state.doubts_disk else state.committed_step,
         persisted_step=state.persisted_step,
     )
     return _Found(held, resume_point, is_checkpoint)
 
 
-def _scanner(
-    state: JobState, chosen: Membership, resume_point: ResumePoint | None, has_waited: bool
-) -> Worker | None:
-    """Return the worker that must find the newest checkpoint on disk before the job continues.
+def _needs_scan(state: JobState, resume_point: ResumePoint | None, has_waited: bool) -> bool:
+    """Return whether a worker must find the newest checkpoint on disk before the job continues.
 
     Ranks that were lost with their nodes may have written a newer step than anybody has reported.
 
@@ -364,19 +361,51 @@ def _scanner(
             checkpoint during this wait, so an earlier search does not count.
     """
     recovery = state.recovery
-    may_be_newer = recovery.scan_needed or has_waited
+    is_doubted = state.doubts_disk and not recovery.scan_done
+    may_be_newer = recovery.scan_needed or has_waited or is_doubted
     if resume_point is None:
         needed = may_be_newer or not recovery.scan_done
     else:
         in_memory = resume_point.kind is ResumeKind.MEMORY
         is_newest = in_memory and resume_point.step >= state.committed_step
         needed = may_be_newer and not is_newest
-    if not needed or not state.config.persists:
+    return needed and state.config.persists
+
+
+def _scan(
+    state: JobState, now_s: float, scanner: Worker, by_s: float, is_blind: bool
+) -> Generator[Action, None, Wait | None]:
+    """Ask this worker to look at the disk, unless it does so already. Return the wait for its
+    answer, or None if the time for it is over.
+
+    Args:
+        is_blind: the job would end without an answer. So a worker that is asked late gets the whole
+            time.
+    """
+    is_new = scanner != state.recovery.scan_worker
+    if now_s >= by_s:
+        if not (is_blind and is_new):
+            return None
+        by_s = now_s + worker_timeout_s(state)
+    if is_new:
+        yield ev.ScanCheckpoints(scanner, state.damaged_steps)
+    return Wait(WaitKind.SCAN, "a worker to find the newest checkpoint on disk", by_s)
+
+
+def _may_discard(state: JobState, resume_point: ResumePoint | None) -> bool:
+    """Return whether the job must rather end than go on without a look at the disk."""
+    return resume_point is None or resume_point.kind is ResumeKind.INITIAL or state.doubts_disk
+
+
+def _scanner(state: JobState, chosen: Membership) -> Worker | None:
+    """Return the worker that looks at the disk; None if none is ready, or if the storage fails."""
+    recovery = state.recovery
+    if len(recovery.scan_problems) >= MAX_FAILED_SCANS:
         return None
     if recovery.scan_worker is not None and state.worker(recovery.scan_worker) is not None:
         return recovery.scan_worker
     ready = [chosen.substitutes[rank] for rank in sorted(chosen.substitutes)]
-    return next(iter(ready or state.workers_of(chosen.filled)), None)
+    return next(iter(ready or state.workers_of(chosen.filled) or chosen.idle.values()), None)
 
 
 def _for_lost_nodes(state: JobState, now_s: float, found: _Found, by_s: float) -> Wait | None:
@@ -407,9 +436,54 @@ def _for_lost_nodes(state: JobState, now_s: float, found: _Found, by_s: float) -
     return waits.for_newer_step(state, now_s, step, state.cut_off_s + timeout_s)
 
 
+def _without_resume_point(
+    state: JobState, found: _Found, is_blind: bool
+) -> KeepNodes | Ending | None:
+    """Return what a job does that has nothing to continue from. None: it begins again.
+
+    Args:
+        is_blind: no worker could tell which checkpoints the disk has.
+    """
+    if is_blind:
+        problem = (*state.recovery.scan_problems[-1:], "no worker has answered in time")[0]
+        text = unreadable_text(f"the checkpoint directory cannot be listed: {problem}")
+        return Ending(Outcome.UNREADABLE, text)
+    # A node that leaves may still be there with a copy, even if it was released: the order may be
+    # on its way, or lost with its leader.
+    if holders := frozenset(filter(state.may_hold, state.leaving_nodes)):
+        return KeepNodes(holders)
+    return None if _has_had_no_copy(state) else _without_state(state, found.held)
+
+
+def _has_had_no_copy(state: JobState) -> bool:
+    """Return whether the job has lost its state before its first checkpoint, in memory or on disk.
+    It may then begin again, because it discards nothing.
+
+    A node reports its memory checkpoints only when its ranks stop. So a node that has stayed with
+    the job must confirm that there were none.
+    """
+    assert state.plan is not None
+    lost = {its.worker.node for its in state.recovery.faults if its.kind is FaultKind.NODE_LOST}
+    has_witness = bool(state.plan.nodes & (state.nodes.keys() - lost))
+    has_had_copy = state.doubts_disk or any(state.in_memory.values())
+    return state.config.makes_copies and state.is_young and has_witness and not has_had_copy
+
+
 def _without_state(state: JobState, held: list[Group]) -> Ending:
     """Return the end of a job of which no whole step is left."""
     assert state.plan is not None
+    for fault in state.recovery.faults:
+        bad = fault.error.checkpoint if fault.error else None
+        if bad is not None and bad.step not in state.damaged_steps:
+            return Ending(Outcome.UNREADABLE, unreadable_text(bad.problem))
+    if state.damaged_steps:
+        steps = ", ".join(map(str, state.damaged_steps))
+        return Ending(
+            Outcome.MISCONFIGURED,
+            f"no checkpoint can be used (tried: step {steps}). The job does not begin again by "
+            "itself, and has changed none of them. Restore one from a copy, or choose another "
+            "--checkpoint-dir for a new training",
+        )
     # Ranks may have died since the verdict. Then their deaths have lost the state, and not an error
     # of the script.
     cause = root_cause(state.recovery.faults)
@@ -472,6 +546,7 @@ def _next_plan(
     plan = Plan(generation, (), store, resume_point, in_new_processes=is_full)
     if state.parallel is not None:
         return _with_mesh(state, chosen, plan)
+    resume_point = _with_history(state, resume_point)
     members = members_of(state, chosen)
     if (mismatch := state.mismatch) is not None:
         if [member.slot for member in members] != [member.slot for member in last.members]:
@@ -479,6 +554,12 @@ def _next_plan(
         resume_point = replace(resume_point, mismatch=mismatch)
     size = last.first_world_size or len(members)
     return replace(plan, runs=runs_of(members), resume_point=resume_point, first_world_size=size)
+
+
+def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
+    """Return the resume point with what the job knows about the origin of its step."""
+    first_step = state.resume_steps[0][1] if state.resume_steps else point.step
+    return replace(point, is_start=0 < point.step <= first_step, damaged_steps=state.damaged_steps)
 
 
 def _with_mesh(state: JobState, chosen: Membership, template: Plan) -> Plan | Ending:
@@ -490,8 +571,11 @@ def _with_mesh(state: JobState, chosen: Membership, template: Plan) -> Plan | En
     assert state.plan is not None
     placed = lay_out(state, chosen)
     assert isinstance(placed, PlacedMesh)  # _too_few() has checked that a mesh fits
+    begins = template.resume_point.kind is ResumeKind.INITIAL
     resume_point, donors = resume_point_with_donors(
-        placed, committed_step=state.committed_step, persisted_step=state.persisted_step
+        placed,
+        committed_step=0 if begins else state.committed_step,
+        persisted_step=state.persisted_step,
     )
     if resume_point is None:
         why = f"no rank in the mesh has the state of step {template.resume_point.step}"
@@ -499,7 +583,7 @@ def _with_mesh(state: JobState, chosen: Membership, template: Plan) -> Plan | En
     return replace(
         template,
         runs=runs_of(placed.members),
-        resume_point=resume_point,
+        resume_point=_with_history(state, resume_point),
         first_world_size=state.plan.first_world_size or placed.layout.dp,
         mesh=placed.layout.mesh,
         idle=placed.idle,
@@ -519,7 +603,10 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
     _make_spares(draft, plan)
     continue_from(draft, plan.generation, point.step)
     draft.know(point.step)
+    was_young = state.is_young and point.kind is ResumeKind.MEMORY
     draft.set(
+        is_young=(point.kind is ResumeKind.INITIAL or was_young)
+        and not any(state.in_memory.values()),
         stores={g: s for g, s in state.stores.items() if g > plan.generation},
         mismatch=point.mismatch or state.mismatch,
         generation=GenerationState(draft.now_s, draft.state.committed_step),
@@ -568,8 +655,8 @@ def continue_from(draft: DecisionDraft, generation: int, step: int) -> None:
     The job has abandoned these steps. A rank that used such a copy would have different
     parameters.
     """
-    kept = tuple(pair for pair in draft.state.resume_steps if pair[1] < step)[-MAX_RESUME_STEPS:]
-    draft.set(resume_steps=(*kept, (generation, step)))
+    kept = [pair for pair in draft.state.resume_steps if pair[1] < step]
+    draft.set(resume_steps=(*kept[:1], *kept[1:][-MAX_RESUME_STEPS:], (generation, step)))
     held = [(w, known) for w, known in draft.state.unranked.items() if known.state_copies]
     for worker, known in held:
         draft.change(worker, state_copies=draft.usable(known.state_copies, known.generation))

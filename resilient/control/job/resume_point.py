@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from resilient.control.model import BEGINNING, Group, ResumeKind, ResumePoint, StateCopy
+from resilient.control.model import Group, ResumeKind, ResumePoint, StateCopy
 from resilient.control.ranks import Ranks, bit, from_ranks, spans, union
 
 
@@ -23,12 +23,14 @@ class Whole(NamedTuple):
     Attributes:
         source_ranks: for each shard, the ranks that have it at this step.
         sharding_id: the sharding metadata; see StateCopy.
+        num_sections: the most sections after the step that one of its copies includes.
     """
 
     step: int
     source_ranks: Mapping[int, Ranks]
     num_shards: int
     sharding_id: int = 0
+    num_sections: int = 0
 
 
 def newest_resume_point(
@@ -56,24 +58,26 @@ def newest_resume_point(
             newest.step,
             spans(union(newest.source_ranks.values())),
             sharding_id=newest.sharding_id,
+            num_sections=newest.num_sections,
         )
     if persisted_step is not None:
         lost, num_shards = lost_shards(held)
         return ResumePoint(ResumeKind.DISK, persisted_step, (), spans(from_ranks(lost)), num_shards)
-    is_young = any(its.source == BEGINNING for _, state_copies in held for its in state_copies)
-    if committed_step == 0 or is_young:
+    if committed_step == 0:
         return ResumePoint(ResumeKind.INITIAL, 0)
     return None
 
 
 def newest_whole(held: Iterable[Group]) -> Whole | None:
     """Return the newest step of which every shard is available."""
+    held = list(held)
     there = _by_step(held)
     whole = [key for key, shards in there.items() if len(shards) == key.num_shards]
     if not whole:
         return None
     key = max(whole, key=_age)
-    return Whole(key.step, there[key], key.num_shards, key.sharding_id)
+    sections = (its.num_sections for _, what in held for its in what if _key_of(its) == key)
+    return Whole(key.step, there[key], key.num_shards, key.sharding_id, max(sections))
 
 
 def is_newer_with(held: list[Group], in_memory: Iterable[tuple[StateCopy, ...]]) -> bool:
@@ -130,6 +134,10 @@ class _StepKey(NamedTuple):
     step: int
 
 
+def _key_of(state_copy: StateCopy) -> _StepKey:
+    return _StepKey(state_copy.sharding_id, state_copy.num_shards, state_copy.step)
+
+
 def _age(key: _StepKey) -> tuple[int, int, int]:
     """Return a key that sorts steps by age. Of two copies of the same step, the one with fewer
     shards is preferred."""
@@ -151,9 +159,7 @@ def _by_step(held: Iterable[Group]) -> _ByStep:
         for state_copy in state_copies:
             if not 0 <= state_copy.shard < state_copy.num_shards:
                 continue
-            if state_copy.source == BEGINNING:
-                continue
-            key = _StepKey(state_copy.sharding_id, state_copy.num_shards, state_copy.step)
+            key = _key_of(state_copy)
             is_second = state_copy.source == "memory" and not state_copy.sharding_id
             shards = (in_memory if is_second else there).setdefault(key, {})
             shards[state_copy.shard] = shards.get(state_copy.shard, 0) | ranks

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from resilient.control import events as ev
 from resilient.control.job.draft import DecisionDraft
-from resilient.control.job.ending import end
+from resilient.control.job.ending import cut_short, end
 from resilient.control.job.script import stop_script
 from resilient.control.job.workers import terminate_all, wait_for_killed
 from resilient.control.model import Outcome, Phase, Plan
@@ -61,7 +61,8 @@ def _stop_job(draft: DecisionDraft, signum: int) -> None:
         # only take as long as the grace period.
         end(draft, Outcome.DRAINED, reason)
     elif state.phase is Phase.CLOSED and state.deadline_s is None:
-        draft.set_ending(outcome=Outcome.SIGNALLED)  # the training has finished, but not the script
+        # The training has finished, but not the script.
+        draft.set_ending(outcome=Outcome.SIGNALLED, scripts_go_on=False)
         terminate_all(draft, signum)
 
 
@@ -71,6 +72,8 @@ def _kill_everything(draft: DecisionDraft, signum: int) -> None:
         drain=state.drain or Drain(signum, draft.now_s + state.config.grace_s),
         ending=state.ending or Ending(Outcome.DRAINED if state.managed else Outcome.SIGNALLED),
     )
+    if state.phase is not Phase.CLOSED:
+        cut_short(draft, "asked to stop twice")
     draft.kill(draft.living(), "asked to stop twice")
     draft.enter(Phase.CLOSED)
     wait_for_killed(draft)

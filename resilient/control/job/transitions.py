@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from msgspec.structs import replace
+
 from resilient.control import events as ev
 from resilient.control.job import ending, recovery, script, waits
 from resilient.control.job.draft import DecisionDraft
@@ -159,7 +161,10 @@ def _advance_stopping(draft: DecisionDraft) -> None:
     if not draft.state.managed:
         script.advance_stopping_script(draft)
         return
-    inside = draft.inside()
+    inside, wait = draft.inside(), draft.state.wait
+    by_s = ending.leave_by_s(draft.state)
+    if inside and wait and wait.until_s is not None and draft.now_s < by_s < wait.until_s:
+        draft.set(wait=replace(wait, until_s=by_s))
     if not inside and not draft.state.roster.killed:
         _decide(draft)
     elif draft.expired and inside:
@@ -176,12 +181,13 @@ def _enforce(draft: DecisionDraft, inside: Ranks) -> None:
     """
     state, config = draft.state, draft.state.config
     may_extend = state.waits_for(WaitKind.LEAVE) and not draft.drain_is_over
+    may_extend = may_extend and draft.now_s < ending.leave_by_s(state)
     if may_extend and state.committed_step > 0 and not is_held_outside(state):
         more_s = config.last_source_timeout_s
         if _has_unreported_source(state):
             more_s = max(more_s, config.orphan_timeout_s)
         text = f"the ranks with the last copies of step {state.committed_step} to report them"
-        draft.wait(WaitKind.LAST_SOURCE, text, more_s)
+        draft.wait(WaitKind.LAST_SOURCE, text, min(more_s, ending.leave_by_s(state) - draft.now_s))
         draft.why("the ranks with the last copies of the state get more time")
         return
     draft.do(ev.DumpStacks(tuple(state.workers_of(inside))))

@@ -18,7 +18,7 @@ from torch import nn
 from resilient.control.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import ConfigError, Interrupted
 from resilient.ipc.page import Page
-from resilient.state import checkpoint_writer, transfer
+from resilient.state import checkpoint_reader, checkpoint_writer, transfer
 from resilient.state import reshard_plan as core_reshard
 from resilient.state.protect import Protected
 from resilient.state.restore import Restoration
@@ -387,9 +387,9 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     dist.all_gather_object(everyones, (mine, notes))
     assert [said for _, said in everyones] == [[]] * world_size
     if rank == 0:
-        assert checkpoint_writer.newest_complete(target) == 2
+        assert checkpoint_reader.newest_complete(target) == 2
         for other, (rng, _) in enumerate(everyones):
-            assert checkpoint_writer.read_record(target, 2, other) == rng
+            assert checkpoint_reader.load_record(target, 2, other) == rng
         checkpoint_writer.prune(target, 2)
         assert os.listdir(target) == ["step-00000002"]
 

@@ -35,7 +35,7 @@ from resilient.ipc.node_memory import NodeMemory
 from resilient.ipc.wire import SELF
 from resilient.state import checkpoint_reader, checkpoint_writer
 from resilient.state.checkpoint_files import DiskRequest, step_dir
-from resilient.state.parts import Placement
+from resilient.state.parts import Placement, placement_of
 from resilient.state.protect import Protected
 from resilient.state.snapshot import SECTIONS, StateSnapshot
 from resilient.stderr import say
@@ -75,22 +75,17 @@ def submit(directory, snapshot, world_size=1, *, is_stale=False, **options) -> l
     return notes
 
 
-@pytest.fixture(autouse=True)
-def forget_scans():
-    checkpoint_reader._damaged.clear()
-    yield
-    checkpoint_reader._damaged.clear()
-
-
 @pytest.mark.parametrize("can_exchange", [True, False])
-def test_a_checkpoint_with_other_weights_replaces_the_one_of_the_same_step(
+def test_a_checkpoint_with_a_further_section_replaces_the_one_of_the_same_step(
     tmp_path, monkeypatch, can_exchange
 ):
     if not can_exchange:
         monkeypatch.setattr(checkpoint_writer, "_exchange", lambda *paths: False)
     save(tmp_path, 5)
     snapshot = make_snapshot(5, **{"model.weight": torch.ones(3)})
-    checkpoint_writer.save(DiskRequest(str(tmp_path)), snapshot, replace=True)
+    checkpoint_writer.write_record(tmp_path, 5, 0, b"after the section", 1)
+    checkpoint_writer.save(DiskRequest(str(tmp_path), num_sections=1), snapshot)
+    save(tmp_path, 5)  # a slow writer with the older state
     assert [path.name for path in tmp_path.iterdir() if "rank" not in path.name] == [
         "step-00000005"
     ]
@@ -110,9 +105,9 @@ def test_every_kind_of_tensor_comes_back(tmp_path, through_memory):
         assert submit(tmp_path, snapshot, 3) == []
     else:
         save(tmp_path, 7, 3, snapshot)
-    assert checkpoint_writer.newest_complete(tmp_path) == 7
-    back = checkpoint_writer.load(tmp_path, 7)
-    record = checkpoint_writer.read_record(tmp_path, 7, 2)
+    assert checkpoint_reader.newest_complete(tmp_path) == 7
+    back = checkpoint_reader.load(tmp_path, 7)
+    record = checkpoint_reader.load_record(tmp_path, 7, 2)
     assert record == b"generators 2" and back.step == 7 and back.tree == snapshot.tree
     for section in SECTIONS:
         assert list(back.section(section)) == list(snapshot.section(section))
@@ -120,7 +115,7 @@ def test_every_kind_of_tensor_comes_back(tmp_path, through_memory):
             got = back.section(section)[key]
             assert got.dtype == tensor.dtype and got.shape == tensor.shape, key
             assert _bits(got) == _bits(tensor), key
-    assert checkpoint_writer.read_record(tmp_path, 7, 5) is None, "a rank of a larger world"
+    assert checkpoint_reader.load_record(tmp_path, 7, 5) is None, "a rank of a larger world"
     checkpoint_writer.prune(tmp_path, 2)
     assert os.listdir(tmp_path) == ["step-00000007"]
 
@@ -155,10 +150,10 @@ def test_dcp_itself_reads_it(tmp_path):
 
 
 def test_not_there(tmp_path):
-    assert checkpoint_writer.newest_complete(tmp_path / "nowhere") is None
-    assert checkpoint_writer.newest_complete(tmp_path) is None
+    assert checkpoint_reader.newest_complete(tmp_path / "nowhere") is None
+    assert checkpoint_reader.newest_complete(tmp_path) is None
     with pytest.raises(CheckpointMissing):
-        checkpoint_writer.load(tmp_path, 3)
+        checkpoint_reader.load(tmp_path, 3)
 
 
 # ---------------------------------------------------------------- damage
@@ -172,6 +167,12 @@ def _flip(path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 4
     path.write_bytes(data)
+
+
+def read_as_a_job(directory: Path, step: int) -> None:
+    checkpoint_reader.load_tree(directory, step)
+    checkpoint_reader.load(directory, step)
+    checkpoint_reader.load_record(directory, step, 1)
 
 
 def _grow(path: Path) -> None:
@@ -201,13 +202,14 @@ def test_damage_is_found_and_the_older_one_used(tmp_path, name, harm, word):
     save(tmp_path, 10, 2)
     harm(save(tmp_path, 20, 2) / name)
     notes = []
-    assert checkpoint_writer.newest_complete(tmp_path, notes.append) == 10
+    assert checkpoint_reader.newest_complete(tmp_path, notes.append) == 10
     assert len(notes) == 1 and "step-00000020" in notes[0] and word in notes[0]
-    with pytest.raises(CheckpointCorrupt):
-        checkpoint_writer.load(tmp_path, 20)
-    assert checkpoint_writer.newest_complete(tmp_path) == 10, "asked again, in a recovery"
+    if name != ".metadata":  # only other tools read this file
+        with pytest.raises(CheckpointCorrupt, match=word) as caught:
+            read_as_a_job(tmp_path, 20)
+        assert caught.value.is_on_disk and caught.value.step == 20
     save(tmp_path, 20, 2)
-    assert checkpoint_writer.newest_complete(tmp_path) == 20, "written anew"
+    assert checkpoint_reader.newest_complete(tmp_path) == 20, "written anew"
 
 
 @pytest.mark.security
@@ -222,7 +224,7 @@ def test_strangers_in_the_directory(tmp_path):
         (30, True),
         (10, False),
     ]
-    assert checkpoint_writer.newest_complete(tmp_path) == 10
+    assert checkpoint_reader.newest_complete(tmp_path) == 10
 
 
 # ---------------------------------------------------------------- malice
@@ -249,9 +251,9 @@ def test_a_malicious_metadata_file_is_never_unpickled(tmp_path):
     touched = tmp_path / "touched"
     path = save(tmp_path / "c", 20)
     replace_file(path, ".metadata", pickle.dumps(RunsCode(touched)))
-    assert checkpoint_writer.newest_complete(tmp_path / "c") == 20
-    snapshot = checkpoint_writer.load(tmp_path / "c", 20)
-    assert checkpoint_writer.load_placement(tmp_path / "c", 20) == Placement()
+    assert checkpoint_reader.newest_complete(tmp_path / "c") == 20
+    snapshot = checkpoint_reader.load(tmp_path / "c", 20)
+    assert placement_of(checkpoint_reader.load_tree(tmp_path / "c", 20)) == Placement()
     assert torch.equal(snapshot.parameters["model.weight"], torch.full((300, 40), 20.0))
     assert not touched.exists()
     with pytest.raises(BaseException):  # noqa: B017  DCP's CheckpointException is no Exception
@@ -280,9 +282,9 @@ def test_an_index_that_points_elsewhere_is_refused(tmp_path, place):
     index = json.loads((path / "tensors.json").read_text())
     assert index["model.weight"][:2] == ["float32", [300, 40]]
     replace_file(path, "tensors.json", json.dumps({**index, "model.weight": place}).encode())
-    assert checkpoint_writer.newest_complete(tmp_path) == 10
+    assert checkpoint_reader.newest_complete(tmp_path) == 10
     with pytest.raises(CheckpointCorrupt, match=r"tensors\.json|dtype"):
-        checkpoint_writer.load(tmp_path, 20)
+        checkpoint_reader.load(tmp_path, 20)
 
 
 def test_a_small_file_cannot_fill_the_memory(tmp_path):
@@ -291,7 +293,7 @@ def test_a_small_file_cannot_fill_the_memory(tmp_path):
     index = json.loads((path / "tensors.json").read_text())
     index |= {f"copy {number}": index["model.weight"] for number in range(10)}
     replace_file(path, "tensors.json", json.dumps(index).encode())
-    assert checkpoint_writer.newest_complete(tmp_path) == 10
+    assert checkpoint_reader.newest_complete(tmp_path) == 10
 
 
 @pytest.mark.parametrize(
@@ -313,9 +315,9 @@ def test_a_state_that_cannot_be_loaded_is_not_chosen(tmp_path, state):
     index["resilient.small"] = ["uint8", [len(state)], len(data)]
     replace_file(path, "__0_0.distcp", data + state)
     replace_file(path, "tensors.json", json.dumps(index).encode())
-    assert checkpoint_writer.newest_complete(tmp_path) == 10
+    assert checkpoint_reader.newest_complete(tmp_path) == 10
     with pytest.raises(CheckpointCorrupt):
-        checkpoint_writer.load(tmp_path, 20)
+        checkpoint_reader.load(tmp_path, 20)
 
 
 @pytest.mark.security
@@ -331,7 +333,7 @@ def test_a_hostile_manifest_gives_one_printable_line(tmp_path, capsys, step, nam
     manifest["step"] = step
     manifest["files"].setdefault(name, [1, 1])
     (path / "manifest.json").write_text(json.dumps(manifest))
-    assert checkpoint_writer.newest_complete(tmp_path, say) == 10
+    assert checkpoint_reader.newest_complete(tmp_path, say) == 10
     told = capsys.readouterr().err
     assert told.startswith(f"resilient: checkpoint {path.name} is skipped: ")
     assert told.endswith("\n") and told[:-1].isprintable()
@@ -345,7 +347,7 @@ def test_a_fifo_does_not_block_the_start(tmp_path, name):
     (path / name).unlink()
     os.mkfifo(path / name)
     notes = []
-    assert checkpoint_writer.newest_complete(tmp_path, notes.append) == 10
+    assert checkpoint_reader.newest_complete(tmp_path, notes.append) == 10
     assert len(notes) == 1 and "not a regular file" in notes[0]
 
 
@@ -357,7 +359,8 @@ def test_a_fifo_in_the_place_of_random_numbers_does_not_block_a_recovery(tmp_pat
     path = save(tmp_path, 20)
     (path / "rank-00000.bin").unlink()
     os.mkfifo(path / "rank-00000.bin")
-    assert checkpoint_writer.read_record(tmp_path, 20, 0) is None
+    with pytest.raises(CheckpointCorrupt, match="not a regular file"):
+        checkpoint_reader.load_record(tmp_path, 20, 0)
 
 
 UNPICKLES = {"load", "loads", "Unpickler", "_Unpickler"}
@@ -486,13 +489,12 @@ def test_killed_at_any_time_one_is_always_whole(tmp_path):
             while (line := _line(process.stdout)) != "gone":
                 announced = int(line.split()[1])
             unfinished += any(name.startswith(".") for name in os.listdir(tmp_path))
-            checkpoint_reader._damaged.clear()
             notes = []
-            newest = checkpoint_writer.newest_complete(tmp_path, notes.append)
+            newest = checkpoint_reader.newest_complete(tmp_path, notes.append)
             assert newest in (announced, announced + 1), (newest, announced)
             assert notes == [], "what is visible is whole"
-            snapshot = checkpoint_writer.load(tmp_path, newest)
-            record = checkpoint_writer.read_record(tmp_path, newest, 2)
+            snapshot = checkpoint_reader.load(tmp_path, newest)
+            record = checkpoint_reader.load_record(tmp_path, newest, 2)
             assert record == b"2 of %d" % newest
             assert all(bool((t == newest).all()) for t in snapshot.parameters.values())
             announced = newest
@@ -552,7 +554,7 @@ def test_saved_in_the_background_and_loaded(tmp_path):
         objects = begin(protected, ResumePoint(ResumeKind.INITIAL, 0))
         train(protected, objects, 1, 4, tmp_path, every=4)
         train(protected, objects, 5, 6)  # goes on while it is written
-    assert memory.persisted_step == 4 and checkpoint_writer.newest_complete(tmp_path) == 4
+    assert memory.persisted_step == 4 and checkpoint_reader.newest_complete(tmp_path) == 4
     memory.close()
 
     torch.manual_seed(77)
@@ -569,7 +571,7 @@ def test_only_the_newest_are_kept(tmp_path):
     assert sorted(os.listdir(tmp_path)) == ["step-00000004", "step-00000005"]
 
 
-def test_persist_when_asked(tmp_path):
+def test_persist_when_asked(tmp_path, monkeypatch):
     """One rank of three is told to write what it holds; the others left their generators."""
     ranks = [Protected(checkpoint_directory=str(tmp_path)) for _ in range(3)]
     for rank, protected in enumerate(ranks):
@@ -592,16 +594,16 @@ def test_persist_when_asked(tmp_path):
     ranks[1]._note = notes.append
     ranks[2].release()
     ranks[1].persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
-    assert checkpoint_writer.newest_complete(tmp_path) == 3
-    for rank in (0, 1):
+    assert checkpoint_reader.newest_complete(tmp_path) == 3
+    records = [checkpoint_reader.load_record(tmp_path, 3, rank) for rank in range(3)]
+    for rank, record in enumerate(records):
+        # Without a group, only rank 0 gets the tensors. So it takes the place of each rank.
+        monkeypatch.setattr(checkpoint_reader, "load_record", lambda *_, its=record: its)
         late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
-        objects = begin(late, ResumePoint(ResumeKind.DISK, 3), rank, 2)
-        assert bits(objects) == expected
-        assert torch.initial_seed() == 50 + rank
-    assert notes == []
-    late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
-    begin(late, ResumePoint(ResumeKind.DISK, 3), 2, 3)
-    assert len(notes) == 1 and "rank 2" in notes[0], "it left none: said, and seeded"
+        assert notes == []
+        assert bits(begin(late, ResumePoint(ResumeKind.DISK, 3))) == expected
+        assert (torch.initial_seed() == 50 + rank) == (rank < 2)
+    assert len(notes) == 1 and "are seeded" in notes[0], "it left none: said, and seeded"
     with pytest.raises(CheckpointMissing):
         ranks[1].persist_last(Persist(SELF, 9), DiskRequest(str(tmp_path)))
 
@@ -610,10 +612,10 @@ def test_a_rank_that_never_comes(tmp_path):
     save(tmp_path, 5)
     notes = submit(tmp_path, make_snapshot(10), 2, is_stale=True)  # rank 1 is dead
     assert len(notes) == 1 and "rank-00001.bin" in notes[0] and "step 10" in notes[0]
-    assert checkpoint_writer.newest_complete(tmp_path) == 5
+    assert checkpoint_reader.newest_complete(tmp_path) == 5
     checkpoint_writer.write_record(tmp_path, 15, 1, b"theirs")
     submit(tmp_path, make_snapshot(15), 2)
-    assert checkpoint_writer.newest_complete(tmp_path) == 15
+    assert checkpoint_reader.newest_complete(tmp_path) == 15
     assert sorted(os.listdir(tmp_path)) == ["step-00000005", "step-00000015"]
 
 
@@ -671,12 +673,12 @@ def test_checkpoints_that_do_not_fit_pile_nothing_up(tmp_path):
 def test_damaged_ones_do_not_count_as_kept(tmp_path):
     save(tmp_path, 10)
     for step in (80, 90):
-        _flip(save(tmp_path, step) / "__0_0.distcp")
+        _cut(save(tmp_path, step) / "__0_0.distcp")
     for step in (20, 30):
         submit(tmp_path, make_snapshot(step))
     complete = [found.step for found in scan(tmp_path) if not found.problem]
     assert complete == [30, 20]
-    assert checkpoint_writer.newest_complete(tmp_path) == 30
+    assert checkpoint_reader.newest_complete(tmp_path) == 30
 
 
 def test_some_checkpoints_are_kept_for_ever(tmp_path):
@@ -692,13 +694,13 @@ def test_the_newest_complete_checkpoint_is_never_removed(tmp_path):
     _cut(save(tmp_path, 20) / "__0_0.distcp")
     checkpoint_writer.prune(tmp_path, 1, 20)
     assert sorted(path.name[-2:] for path in tmp_path.glob("step-*")) == ["15", "20"]
-    assert checkpoint_writer.newest_complete(tmp_path) == 15
+    assert checkpoint_reader.newest_complete(tmp_path) == 15
 
 
 def test_a_rank_that_died_is_no_news_when_a_newer_one_is_there(tmp_path):
     save(tmp_path, 12, 2)  # by another rank, which was asked to
     notes = submit(tmp_path, make_snapshot(10), 2, is_stale=True)  # rank 1 never comes
-    assert notes == [] and checkpoint_writer.newest_complete(tmp_path) == 12
+    assert notes == [] and checkpoint_reader.newest_complete(tmp_path) == 12
 
 
 def test_two_writers_of_one_step(tmp_path, monkeypatch):
@@ -707,10 +709,10 @@ def test_two_writers_of_one_step(tmp_path, monkeypatch):
     arrived = []
     publish = checkpoint_writer._publish
 
-    def together(pending, final, **options):
+    def together(pending, *arguments):
         arrived.append(pending)
         wait_until(lambda: len(arrived) == 2, "both writers are there")
-        publish(pending, final, **options)
+        publish(pending, *arguments)
 
     monkeypatch.setattr(checkpoint_writer, "_publish", together)
     other = threading.Thread(
@@ -720,7 +722,7 @@ def test_two_writers_of_one_step(tmp_path, monkeypatch):
     notes = submit(tmp_path, make_snapshot(10))
     other.join()
     assert notes == [] and os.listdir(tmp_path) == ["step-00000010"]
-    assert checkpoint_writer.newest_complete(tmp_path) == 10
+    assert checkpoint_reader.newest_complete(tmp_path) == 10
 
 
 def test_what_was_left_for_steps_that_are_done_anew_is_forgotten(tmp_path):
@@ -785,19 +787,15 @@ def test_a_directory_without_checkpoints_is_one_line(tmp_path, capsys):
         assert message in printed.err and printed.err.count("\n") == 1 and printed.out == ""
 
 
-def test_a_replaced_checkpoint_keeps_the_generators_of_all_ranks(tmp_path: Path) -> None:
-    """The train function has loaded the best weights after the checkpoint of its last step."""
-    snapshot = StateSnapshot(3, {}, parameters={"w": torch.ones(2)})
-    for rank in range(2):
-        checkpoint_writer.write_record(tmp_path, 3, rank, b"old")
-    checkpoint_writer.save(DiskRequest(str(tmp_path), 2), snapshot)
-    checkpoint_writer.prune(tmp_path, 2)
-    checkpoint_writer.write_record(tmp_path, 3, 1, b"new")
-    checkpoint_writer.save(DiskRequest(str(tmp_path), 2), snapshot, is_last=True, replace=True)
-    assert [checkpoint_writer.read_record(tmp_path, 3, rank) for rank in range(2)] == [
-        b"old",
-        b"new",
-    ]
+def test_a_checkpoint_has_only_records_with_its_own_sections(tmp_path: Path) -> None:
+    for rank, num_sections in [(0, 0), (0, 1), (1, 0), (1, 2)]:
+        checkpoint_writer.write_record(tmp_path, 3, rank, b"%d" % num_sections, num_sections)
+    request = DiskRequest(str(tmp_path), 2, num_sections=1)
+    with pytest.raises(CheckpointMissing, match="rank-00001"):
+        checkpoint_writer.save(request, make_snapshot(3), lambda: True)
+    checkpoint_writer.write_record(tmp_path, 3, 1, b"1", 1)
+    checkpoint_writer.save(request, make_snapshot(3))
+    assert [checkpoint_reader.load_record(tmp_path, 3, rank) for rank in range(2)] == [b"1", b"1"]
 
 
 @pytest.mark.parametrize(("shard", "grows"), [(1, True), (2, True), (1, False)])

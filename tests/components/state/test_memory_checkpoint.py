@@ -111,7 +111,8 @@ def test_a_checkpoint_stays_if_the_sections_after_the_newest_one_are_dropped():
     checkpoints = ready(NodeMemory.create())
     for step in (4, 8, 8, 8):  # each section writes its step again
         begin(checkpoints, step)
-    checkpoints.erase_unsharded(8)
+    checkpoints._wait_copied()
+    checkpoints.erase(*checkpoints.find(8, 0))
     assert checkpoints.steps() == [4]
 
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import nn
 
-from resilient.control.model import BEGINNING, ResumeKind, ResumePoint
+from resilient.control.model import ResumeKind, ResumePoint
 from resilient.ipc.node_memory import NodeMemory
 from resilient.state.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import FIRST_STEPS, Protected
@@ -174,9 +174,9 @@ def test_what_is_held_is_what_was_committed(name, num_before):
             if here == moment:
                 break
         is_same = all(map(torch.equal, parameters, script.model.parameters()))
-        (held,) = protected.state_copies()
-        assert (held.source == "live") == is_same, moment
-        if held.source == BEGINNING:
+        sources = [its.source for its in protected.state_copies()]
+        assert (sources == ["live"]) == is_same, moment
+        if not sources:
             assert num_before < 2, "the first checkpoint is that of step 2"
         else:
             again = Script(protected, name, ResumePoint.in_memory(num_before, (0,)))

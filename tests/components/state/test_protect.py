@@ -8,6 +8,7 @@ import itertools
 import threading
 from dataclasses import replace
 
+import msgspec
 import pytest
 import torch
 import torch.nn.functional as F
@@ -23,12 +24,12 @@ from torch.optim.lr_scheduler import (
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from resilient.control.events import Persist
-from resilient.control.model import BEGINNING, ResumeKind, ResumePoint, StateCopy
+from resilient.control.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.ipc.node_memory import NodeMemory
 from resilient.ipc.page import Page
 from resilient.ipc.wire import SELF
-from resilient.state import checkpoint_writer, memory_checkpoint
+from resilient.state import checkpoint_reader, memory_checkpoint
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.committed import KnownWrites
 from resilient.state.encoding import decode, encode
@@ -38,7 +39,6 @@ from resilient.state.registry import ProtectedObjects
 from tests.components.state.passes import Passes
 from tests.components.worker.sources import StatefulItems, make_source
 from tests.support.forms import slow
-from tests.support.waiting import wait_until
 
 
 class Net(nn.Module):
@@ -389,19 +389,6 @@ def test_what_is_held_when():
     assert protected.state_copies() == ()
 
 
-@pytest.mark.parametrize(("every", "offered"), [(4, (StateCopy(0, BEGINNING),)), (0, ())])
-def test_step_0_is_offered_only_while_the_first_checkpoint_is_to_come(every, offered):
-    memory = NodeMemory.create()
-    protected = Protected(memory_checkpoints=MemoryCheckpoints(memory, every, print))
-    Run(protected, BUILDS["SGD"]).train(3).half_step()
-    assert protected.state_copies() == offered
-    Run(protected, BUILDS["SGD"]).train(13).half_step()
-    protected.wait_for_writer()
-    for checkpoint in memory.checkpoints():
-        memory.erase(checkpoint.slot)
-    assert protected.state_copies() == ()
-
-
 def large(model=None):
     model = model or nn.Linear(1024, 1024, bias=False)
     return {"model": model, "optimizer": torch.optim.AdamW(model.parameters(), fused=True)}
@@ -421,6 +408,7 @@ def test_no_step_and_no_section_allocates_a_copy_of_the_state():
             run.protected.begin_batches()
             step_large(run)
             run.protected.begin_section()
+            run.protected.prepare_section()
             run.protected.end_section()
     assert passes.num_allocated == pytest.approx(2, abs=0.1), "only the two moments of AdamW"
 
@@ -800,8 +788,7 @@ def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     notes = []
     protected = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
     Run(protected, BUILDS["SGD"]).train(7)
-    (tmp_path / "step-00000007").mkdir()
-    (tmp_path / "step-00000007" / "rank-00000.bin").write_bytes(protected.rank_state.by_step[7])
+    protected.persist(7, str(tmp_path))
     first = torch.rand(3)
     for is_on_disk in (True, False):
         protected.rank_state.by_step.clear()
@@ -934,28 +921,28 @@ def test_other_objects_at_the_next_entry(change):
     assert protected.state_copies() == (StateCopy(0, "live"),)
 
 
+@pytest.mark.parametrize("has_ended", [False, True])
 @pytest.mark.parametrize("writes", [False, True])
-def test_sections_that_some_rank_has_not_ended_are_all_dropped(writes):
-    """If they have changed parameters, only an older checkpoint has a state without them."""
+def test_a_second_section_counts_only_if_some_rank_has_ended_it(writes, has_ended):
+    """The first one stays in any case. A fault interrupts this rank in the vote of the second."""
     protected, build = with_memory(), BUILDS["AdamW"]
-    checkpoints, run = protected._memory_checkpoints, Run(protected, build).train(3)
-    before = {3: state_of(run.objects), 4: state_of(run.train().objects)}
-    for _ in range(2):
+    run, states = Run(protected, build).train(4), []
+    for number in range(2):
         protected.begin_section()
         if writes:
             run.model.frozen.weight.data.mul_(2)  # as a target network
         run.objects["cursor"].consumed += 1
-        protected.end_section()
-    assert protected.num_sections(run.step) == 2
-    checkpoints.wait_for_copies()
-    wait_until(lambda: run.step in checkpoints.steps(), "the copy is complete")
-    with pytest.raises(CheckpointMissing) if writes else contextlib.nullcontext():
-        protected.drop_sections(run.step)
-    assert run.step not in checkpoints.steps()
+        states.append(state_of(run.objects))
+        protected.prepare_section()
+        if number == 0:
+            protected.end_section()
+            protected.wait_for_writer()
     (held,) = protected.state_copies()
-    assert held == (StateCopy(3, "memory") if writes else StateCopy(4, "live"))
-    again = Run(protected, build, ResumePoint.in_memory(held.step, (0,)))
-    assert_same(state_of(again.objects), before[held.step])
+    assert held == (StateCopy(4, "memory") if writes else StateCopy(4, "live", num_sections=1))
+    if writes and has_ended:
+        return  # the rank that has ended it gives its state to this one
+    point = msgspec.structs.replace(ResumePoint.in_memory(4, (0,)), num_sections=1 + has_ended)
+    assert_same(state_of(Run(protected, build, point).objects), states[has_ended])
 
 
 def test_a_new_process_continues_from_the_memory_checkpoint():
@@ -1054,30 +1041,21 @@ def test_strides_are_those_of_the_parameter():
     assert_same(new["optimizer"].state_dict(), run.optimizer.state_dict())
 
 
-def test_the_last_checkpoint_has_the_weights_with_which_the_function_has_ended(tmp_path):
-    """Also if there is a checkpoint of the last step already."""
-    page = Page.create()
-    protected = Protected(page)
-    model = nn.Linear(2, 1)
-
-    def build():
-        return {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.1)}
-
-    run = Run(protected, build)
-    for _ in range(3):
-        model(torch.ones(1, 2)).sum().backward()
-        protected.rank_state.keep(run.step + 1)
-        run.optimizer.step()
-        run.step += 1
-        protected.commit(run.step)
-    protected.persist(3, str(tmp_path))
-    assert page.read().persisted_step == 3
-    with torch.no_grad():
-        model.weight.fill_(7.0)
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_the_last_checkpoint_never_has_weights_that_were_loaded_after_the_last_step(
+    tmp_path, is_kept
+):
+    protected = Protected(checkpoint_directory=str(tmp_path))
+    run = Run(protected, BUILDS["AdamW"]).train(3)
+    last = {f"model.{name}": its.detach().clone() for name, its in run.model.named_parameters()}
+    if is_kept:
+        protected.keep_result(is_committed=True)
+    for param in run.model.parameters():
+        param.data.fill_(7.0)
     protected.end_function()
-    assert page.read().persisted_step is None
-    protected.persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
-    snapshot = checkpoint_writer.load(tmp_path, 3)
-    assert (snapshot.parameters["model.weight"] == 7).all()
-    assert page.read().persisted_step == 3
-    page.close()
+    assert protected.state_copies() == ((StateCopy(3, "live"),) if is_kept else ())
+    if is_kept:
+        protected.persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
+        torch.testing.assert_close(
+            checkpoint_reader.load(tmp_path, 3).parameters, last, rtol=0, atol=0
+        )

@@ -268,6 +268,7 @@ def end_a_section_alone(rank: int) -> float:
     if rank == 1:
         entries.state.begin_section()
         optimizer.param_groups[0]["lr"] = 0.5
+        entries.state.prepare_section()
         entries.state.end_section()
         parts, entries.state = entries.state.parts(), Protected()
         entries.state.borrowed = parts

@@ -66,7 +66,7 @@ def make_loader(
     """
     kept = {} if shards is None else shards
     context = LoaderContext(
-        hooks or Hooks(), (rank, world_size), True, exact, world_size, None, lambda: kept
+        hooks or Hooks(), (rank, world_size), True, exact, world_size, {}, lambda: kept
     )
     return JobLoader(context, dataset, batch_size, **options)
 

@@ -229,9 +229,9 @@ def test_data_workers_follow_a_position_that_jumps():
 )
 def test_a_cursor_of_another_order_is_refused(change, word):
     state = make(Numbers(24)).state_dict()
-    with pytest.raises(ConfigError, match=f"{word} was .* and is"):
+    with pytest.raises(ConfigError, match=f"{word} is .* and was"):
         make(Numbers(24), **change).load_state_dict(state)
-    with pytest.raises(ConfigError, match="num_samples was 24 and is 25"):
+    with pytest.raises(ConfigError, match="num_samples is 25 and was 24"):
         make(Numbers(25)).load_state_dict(state)
 
 

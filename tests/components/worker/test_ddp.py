@@ -203,7 +203,7 @@ def test_a_batch_size_may_be_rounded_for_each_number_of_ranks(before, after, con
             return job.loader(torch.zeros(999), batch_size)
 
         state, new = loader(*before).state_dict(), loader(*after)
-        with nullcontext() if continues else pytest.raises(ConfigError, match="batch_size was"):
+        with nullcontext() if continues else pytest.raises(ConfigError, match="batch_size is"):
             new.load_state_dict(state)
 
     main()

@@ -622,12 +622,12 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
 
 def test_a_position_in_other_data_is_refused_in_one_line():
     state = stream(Making()).state_dict()
-    with pytest.raises(ConfigError, match="global_batch_size was 3 and is 4") as told:
+    with pytest.raises(ConfigError, match="global_batch_size is 4 and was 3") as told:
         stream(Making(), num_replicas=4).load_state_dict(state)
     assert "\n" not in str(told.value)
-    with pytest.raises(ConfigError, match="seed was 0 and is 1"):
+    with pytest.raises(ConfigError, match="seed is 1 and was 0"):
         stream(Making(), seed=1).load_state_dict(state)
-    with pytest.raises(ConfigError, match="num_samples was 9 and is None"):
+    with pytest.raises(ConfigError, match="num_samples is None and was 9"):
         stream(Count(), batch_size=1).load_state_dict(make_loader(range(9), 1).state_dict())
     adopts = stream(Making(), num_replicas=None)
     adopts.load_state_dict(state)

@@ -110,11 +110,8 @@ while True:
     show(told=type(message).__name__)
     if isinstance(message, ev.Persist):
         full = os.path.exists("disk-full")
-        tell(
-            ev.Persisted(wire.SELF, None, "no space")
-            if full
-            else ev.Persisted(wire.SELF, message.step)
-        )
+        step, note = (None, "no space") if full else (message.step, "")
+        tell(ev.Persisted(wire.SELF, step, note, message.attempt))
     elif isinstance(message, wire.ReturnFromMain):
         sys.exit(0)
     elif isinstance(message, wire.EndScript):

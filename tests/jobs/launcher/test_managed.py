@@ -67,7 +67,7 @@ def test_a_replacement_is_shown_as_the_place_it_takes(launch: Launcher) -> None:
 
 def test_recovery_by_a_spare(launch: Launcher) -> None:
     options = ("--inject", "kill:rank=1,step=999999", "--checkpoint-dir", "ck")
-    run = launch("--nproc-per-node", 3, *options, FAKE)
+    run = launch("--nproc-per-node", 3, *options, "--last-write-timeout=1.5", FAKE)
     first = wait_started(run, 0, 3)
     wait_spare(run)
     wait_step(run, 10)
@@ -85,9 +85,9 @@ def test_recovery_by_a_spare(launch: Launcher) -> None:
     assert run.ask_status()["recoveries"] == 1
     (launch.base / "disk-full").touch()
     (launch.base / "finish").touch()
-    assert run.wait() == 0, run.stderr
+    assert run.wait() == 74, run.stderr
     assert "rank 1 died (SIGKILL)" in run.stderr
-    assert run.stderr.count("the newest step was not written to disk: no space\n") == 1
+    assert run.stderr.count("the last step cannot be written to disk: no space.") == 1
     assert "newest checkpoint" not in run.stderr
 
 
@@ -219,7 +219,7 @@ def test_an_error_that_stays(launch: Launcher, error: str, status: int) -> None:
 
 
 def test_everybody_dies(launch: Launcher) -> None:
-    run = launch("--nproc-per-node", 2, "--spares", 0, FAKE)
+    run = launch("--nproc-per-node", 2, "--spares", 0, "--memory-checkpoint-every=0", FAKE)
     pids = [line["pid"] for line in wait_started(run, 0, 2).values()]
     wait_step(run, 2)
     for pid in pids:

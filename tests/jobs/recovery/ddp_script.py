@@ -223,9 +223,10 @@ def main(job: resilient.Job) -> int:
         model.module.load_state_dict(weights)
         log("epoch", stats.num_steps, job.step, stats.best, optimizer.param_groups[0]["lr"])
     log("end", meter.count, stats.num_steps, *fixed_noise.tolist())
+    last = copy.deepcopy(model.module.state_dict())
     model.module.load_state_dict(stats.best_weights)
     state = {"net": model.module.state_dict(), "optimizer": optimizer.state_dict(), "rank": rank}
-    torch.save(state, ARGS.out / f"final-{rank}.pt")
+    torch.save(state | {"last": last}, ARGS.out / f"final-{rank}.pt")
     destroy_process_group()
     return rank
 

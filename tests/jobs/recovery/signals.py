@@ -44,12 +44,6 @@ class Fault(NamedTuple):
     target: str
     signal: str
 
-    @property
-    def may_cost_a_rank(self) -> bool:
-        """The job kills a rank that is stopped while it should leave its generation."""
-        harmless = self.target in ("data", "spare", "writer", "etcd") and self.signal != "STOP"
-        return not harmless and self != ("zygote", "PAUSE")
-
 
 SIGNALS = {
     # The job needs its hang timeout to end a lasting STOP. For other targets, it needs minutes.
@@ -74,11 +68,8 @@ class Round(NamedTuple):
 
 
 def may_follow(first: Fault, second: Fault) -> bool:
-    if "STOP" in (first.signal, second.signal):
-        return False  # during a recovery, only the timeouts of a start would end it
-    # A limit of the product: a stop drops the memory checkpoint if ranks die during the stop.
-    is_stop = "TERM" in (first.signal, second.signal)
-    return not (is_stop and first.may_cost_a_rank and second.may_cost_a_rank)
+    # During a recovery, only the timeouts of a start would end a lasting STOP.
+    return "STOP" not in (first.signal, second.signal)
 
 
 def draw_rounds(draw: random.Random, *, with_etcd: bool) -> list[Round]:
@@ -282,9 +273,6 @@ class SignalledJob:
 
         self._wait_until(is_whole, "the faults are over")
         self._train(STRIDE + 1)
-        # A limit of the product: the job ends with 70 if all ranks die after its first step, and
-        # before its first checkpoint. So the second round waits for this checkpoint.
-        self._wait_until(lambda: steps_in(self.checkpoints), "a checkpoint")
         self._wait_until(is_whole, "the agents that have stopped with the job are back")
         self._other_codes.clear()
         self._hanging.clear()

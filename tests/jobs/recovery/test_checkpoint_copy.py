@@ -29,7 +29,7 @@ import torch
 
 from resilient import cli
 from resilient.report.journal import find_journal, read_journal
-from resilient.state import checkpoint_writer
+from resilient.state import checkpoint_reader, checkpoint_writer
 from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.snapshot import StateSnapshot
 from resilient_run.checkpoints.upload import MANIFEST, Storage
@@ -117,9 +117,9 @@ def save(directory: Path, step: int) -> None:
 def downloaded_step(url: str, directory: Path) -> int | None:
     """Download to an empty disk, and load the checkpoint."""
     Storage(url, KEEP).download(directory)
-    step = checkpoint_writer.newest_complete(directory)
+    step = checkpoint_reader.newest_complete(directory)
     if step is not None:
-        snapshot = checkpoint_writer.load(directory, step)
+        snapshot = checkpoint_reader.load(directory, step)
         assert torch.equal(snapshot.parameters["weight"], torch.full((100, 100), float(step)))
     return step
 

@@ -255,7 +255,7 @@ def test_a_stream_of_another_number_of_shards_is_refused_in_one_line(launch, tmp
     ).wait()
     assert run.code == 2, run.text()
     (line,) = [
-        line for line in run.stderr.splitlines() if "global_batch_size was 12 and is 6" in line
+        line for line in run.stderr.splitlines() if "global_batch_size is 6 and was 12" in line
     ]
     assert "data_script.py" in line
 

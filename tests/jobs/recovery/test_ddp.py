@@ -62,8 +62,10 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, unbroken, tmp
     assert "  decay.step()" not in run.stderr, run.text()  # this order is right
     assert_same_state(run, expected)
     export(str(checkpoints), str(tmp_path / "model.pt"))
-    exported, last = torch.load(tmp_path / "model.pt"), final_state(expected.out)["net"]
-    assert all(torch.equal(exported[name], last[name]) for name in last)  # the best weights
+    exported = torch.load(
+        tmp_path / "model.pt"
+    )  # not the best weights, which are loaded at the end
+    torch.testing.assert_close(exported, final_state(expected.out)["last"], rtol=0, atol=0)
     assert logged(run, "batch") == logged(expected, "batch")
     both = zip(logged(run, "after"), logged(expected, "after"), strict=True)
     missing = [set(right).difference(lines) for lines, right in both]
@@ -479,6 +481,12 @@ def test_a_rank_catches_up_in_a_later_generation(launch, shared_script, unbroken
 SECTION = """
 import os, torch, resilient
 
+def miss_the_end_of_the_vote(job):
+    def end_section(**options):
+        del job._call.context.protected.end_section
+        torch.distributed.barrier()  # rank 1 does not come
+    return end_section
+
 @resilient.train
 def main(job):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).to(job.device))
@@ -496,7 +504,7 @@ def main(job):
             with job.section("log"):
                 steps.append(job.step)
                 if (job.generation, job.rank, job.step) == (0, 0, 3):
-                    torch.distributed.barrier()  # rank 1 does not come
+                    job._call.context.protected.end_section = miss_the_end_of_the_vote(job)
     print(f"{steps}\\n", end="", flush=True)
 
 main()

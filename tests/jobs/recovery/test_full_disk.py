@@ -17,9 +17,12 @@ import pytest
 from resilient import stderr
 from resilient.control.model import Config
 from resilient.report.journal import read_journal
+from resilient.state.checkpoint_files import steps_in
+from resilient.state.checkpoint_reader import load_record
 from resilient_run.output.journal import JournalWriter
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import assert_same_samples, assert_same_state, at_gate, open_gate
+from tests.support.forms import slow
 from tests.support.waiting import wait_until
 
 SIZE = {"size": "4m", "nr_inodes": "200"}
@@ -81,12 +84,34 @@ def test_a_recovery_on_a_full_disk(
     (job.out / "logs").symlink_to(places["--log-dir"])
     fill(disk, except_bytes=except_bytes)
     os.kill(job.process.pids()[1], signal.SIGKILL)
-    run = open_gate(job)
-    assert run.code == 0, run.text()
+    (job.out / "go").touch()
+    if "--checkpoint-dir" in full:  # the job keeps its state until a person has freed space
+        job.wait_until(lambda: "tries again" in job.output(), "a write that fails")
+        for path in [disk / "fill", *disk.glob("name-*"), *disk.rglob("stdout.log")]:
+            os.truncate(path, 0)  # the agent keeps the logs open
+            path.unlink()
+    run = job.wait()
+    assert run.code == 0 and steps_in(places["--checkpoint-dir"])[0] == 20, run.text()
+    assert all(load_record(places["--checkpoint-dir"], 20, rank) for rank in range(2))
     assert "recovery 1: rank 1 died" in run.stderr, run.text()
     assert_same_state(run, unbroken(num_ranks=2))
     assert_same_samples(run, unbroken(num_ranks=2))
     job.assert_nothing_left()
+
+
+@pytest.mark.parametrize("is_stopped", [False, slow(True)], ids=["finished", "stopped"])
+def test_the_exit_code_says_that_the_last_step_is_not_on_disk(launch, disk, is_stopped) -> None:
+    options = (f"--checkpoint-dir={disk}/c", "--checkpoint-every=8", "--spares=0")
+    limit = "--shutdown-timeout=3" if is_stopped else "--last-write-timeout=1"
+    job = at_gate(launch, *options, limit, num_ranks=1)
+    job.wait_until(lambda: os.listdir(disk / "c") == ["step-00000008"], "the first checkpoint")
+    fill(disk)
+    if is_stopped:
+        job.signal(signal.SIGTERM)
+        job.wait_until(lambda: job.process.events("DrainRequested"), "the agent is asked to stop")
+    run = open_gate(job)
+    assert run.code == 74 and "The newest step on disk is 8" in run.stderr, run.text()
+    assert steps_in(disk / "c") == [8]
 
 
 @pytest.mark.slow

@@ -195,10 +195,10 @@ def main(job):
                     dist.all_reduce(torch.ones(1))
                     stats.num_validations += 1
                     if rank == 0 and stats.num_validations == 2 and job.generation == 0:
-                        dist.recv(torch.ones(1))  # rank 1 has ended its section
+                        dist.recv(torch.ones(1))  # rank 1 is at the end of its section
                         os.kill(os.getpid(), signal.SIGKILL)
-                if rank == 1 and stats.num_validations == 2 and job.generation == 0:
-                    dist.send(torch.ones(1), 0)
+                    if rank == 1 and stats.num_validations == 2 and job.generation == 0:
+                        dist.send(torch.ones(1), 0)
     return stats.num_validations
 
 print(f"rank {os.environ['RANK']}: {main()} validations\\n", end="", flush=True)

@@ -80,7 +80,7 @@ def test_a_node_whose_rendezvous_is_gone_waits_and_obeys(launcher, tmp_path, is_
                lambda: other.stderr)  # fmt: skip
     if is_asked_to_stop:
         other.signal(signal.SIGTERM)
-    assert other.wait() == (75 if is_asked_to_stop else 68), other.stderr
+    assert other.wait() == (74 if is_asked_to_stop else 68), other.stderr
     assert "the rendezvous cannot be reached" in other.stderr, other.stderr
     assert ("is not written to disk" in other.stderr) is is_asked_to_stop, other.stderr
     assert not list(tmp_path.glob("checkpoints/step-*"))

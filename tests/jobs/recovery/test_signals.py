@@ -64,7 +64,7 @@ def assert_same_end(job: SignalledJob, expected: Path) -> None:
             assert is_equal(got[name], value), f"rank {rank}: {name}{job.seen()}"
         shard = rank if job.variant.startswith("fsdp") else 0
         saved = checkpoint_reader.load(job.checkpoints, NUM_STEPS, shard)
-        assert checkpoint_reader.read_record(job.checkpoints, NUM_STEPS, rank), job.seen()
+        assert checkpoint_reader.load_record(job.checkpoints, NUM_STEPS, rank), job.seen()
         tensors = {
             "." + name.replace("model.module.", "net.").replace("model.", "net."): tensor
             for name, tensor in (saved.parameters | saved.states).items()

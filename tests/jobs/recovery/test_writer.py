@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from resilient.health.host import memory_cgroups
-from resilient.state.checkpoint_reader import complete_steps
+from resilient.state.checkpoint_files import steps_in
 from resilient.state.writer_process import TITLE
 from resilient_run.checkpoints.writer import DISK_SILENCE_S, MAX_ATTEMPTS
 from tests.components.state.writing import scan
@@ -57,9 +57,14 @@ def with_unwritten_checkpoint(launch, directory: Path, *options: str) -> tuple[L
 @pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGCONT])
 def test_a_checkpoint_is_completed_after_all_ranks_have_died(launch, unbroken, tmp_path, signum):
-    """No rank is replaced, so the job ends. With SIGKILL, the first writer process dies, too."""
+    """No rank is replaced, so the job ends. With SIGKILL, the first writer process dies, too.
+
+    The job has no time to start a worker that would write the checkpoint instead.
+    """
     directory = tmp_path / "checkpoints"
-    job, writer = with_unwritten_checkpoint(launch, directory, "--replace=no")
+    job, writer = with_unwritten_checkpoint(
+        launch, directory, "--replace=no", "--shutdown-timeout=0"
+    )
     os.kill(writer, signal.SIGTERM)  # as a scheduler does. The writer ignores it.
     kill_at_once(job, 0, 1)
     job.wait_until(lambda: job.process.effects("Finish"), "the decision to end the job")
@@ -81,7 +86,7 @@ def test_a_writer_process_that_is_spawned_writes_a_checkpoint(launch, tmp_path):
     directory = tmp_path / "checkpoints"
     options = (f"--checkpoint-dir={directory}", "--checkpoint-every=8", "--spares=0")
     job = at_gate(launch, *options, "--start-method=spawn", num_ranks=1)
-    job.wait_until(lambda: list(complete_steps(directory)) == [8], "the checkpoint")
+    job.wait_until(lambda: steps_in(directory) == [8], "the checkpoint")
 
 
 @pytest.mark.slow
@@ -104,7 +109,7 @@ def test_a_frozen_writer_is_replaced_and_its_checkpoint_is_written(launch, tmp_p
     directory = tmp_path / "checkpoints"
     job, writer = with_unwritten_checkpoint(launch, directory, "--hang-timeout=off")
     wait_until(lambda: not is_alive(writer), "its end", job.output, DISK_SILENCE_S + WAIT_S)
-    job.wait_until(lambda: list(complete_steps(directory)) == [12], "the checkpoint")
+    job.wait_until(lambda: steps_in(directory) == [12], "the checkpoint")
 
 
 @pytest.mark.slow
@@ -127,7 +132,7 @@ def test_kills_at_random_moments_damage_no_checkpoint(launch, unbroken, tmp_path
     job, newest, num_kills, num_unfinished = None, 0, 0, 0
 
     def has_newer_one() -> bool:
-        return next(complete_steps(directory), 0) > newest
+        return max(steps_in(directory), default=0) > newest
 
     while num_kills < NUM_KILLS or not num_unfinished:  # some kill must interrupt a checkpoint
         num_kills += 1
@@ -154,7 +159,7 @@ def test_kills_at_random_moments_damage_no_checkpoint(launch, unbroken, tmp_path
         assert len(job.process.effects("PublishPlan")) == 1, "the training has noticed nothing"
         job.signal(signal.SIGKILL)
         job.assert_nothing_left()
-    steps = f"--steps={next(complete_steps(directory)) + 3}"
+    steps = f"--steps={steps_in(directory)[0] + 3}"
     run = launch(*options, arguments=(steps,), num_ranks=1).wait()
     assert run.code == 0, run.text()
     assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] >= newest

@@ -16,6 +16,7 @@ from resilient.control import events as ev
 from resilient.control.cluster import leader, node
 from resilient.control.cluster import log as ch
 from resilient.control.model import ErrorInfo, Phase, Plan, ResumeKind, Slot, Worker
+from tests.simulation.checks.disk_checks import DiskChecks
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
 from tests.simulation.world.state_lineage import ROOT
@@ -60,6 +61,7 @@ class Checks:
         self.bases: dict[int, int] = {}
         self.outcome_checks = OutcomeChecks(cluster, self)
         self.node_checks = NodeChecks(cluster, self)
+        self.disk_checks = DiskChecks(cluster, self)
         self._excluded: frozenset[Slot] = frozenset()
         self._workers: set[Worker] = set()
         self._arrived_s: dict[str, float] = {}
@@ -77,6 +79,7 @@ class Checks:
 
     def on_change(self, change: ch.Change) -> None:
         self.outcome_checks.on_change(change)
+        self.disk_checks.on_change(change)
         match change:
             case ch.NodeArrived():
                 self._arrived_s[change.node] = self.cluster.timeline.now_s
@@ -161,8 +164,10 @@ class Checks:
         for member in plan.members:
             process = self.cluster.processes[member.worker]
             held = [steps[content] for content in self.valid_copies(process, base)]
-            held += [process.reported_persisted] if process.reported_persisted is not None else []
-            newest = max([newest, *held, self.cluster.newest_on_disk() or -1])
+            held += [
+                s for s in [process.reported_persisted] if s and self.cluster.disk.is_intact(s)
+            ]
+            newest = max([newest, *held, self.cluster.disk.newest() or -1])
             if process.stage != "gone":
                 surest = max([surest, *held])
         self.ensure(
@@ -180,7 +185,7 @@ class Checks:
             f"{name} resumes from {resume_point.step}, but {newest} is the newest",
         )
         if resume_point.kind is ResumeKind.DISK:
-            return self.cluster.read_disk(resume_point.step)
+            return self.cluster.disk.content(resume_point.step)
         if plan.mesh is not None:
             content = self.assemble(plan, self._readers(plan))
             text = f"{name} resumes from a state that the job has given up"
@@ -235,7 +240,7 @@ class Checks:
         processes = self._readers(plan)
         known = [copy for p in processes for copy in p.agent.reported_memory]
         known += [copy for p in processes if p.stage != "gone" for copy in p.copies()]
-        step = self._newest(known, base)
+        step = self.newest(known, base)
         self.ensure(
             step <= plan.resume_point.step,
             "memory checkpoints",
@@ -243,7 +248,7 @@ class Checks:
             f"reported step {step}",
         )
         self._check_others(plan, base, known)
-        return self._newest([c for p in processes for c in p.copies() + p.agent.memory], base)
+        return self.newest([c for p in processes for c in p.copies() + p.agent.memory], base)
 
     def _check_others(self, plan: Plan, base: int | None, known: list[SimulatedCopy]) -> None:
         """Check that the plan does not ignore a node with a newer copy, if the node has been there
@@ -267,7 +272,7 @@ class Checks:
             known = known + process.copies()
             if process.slot not in self.cluster.excluded and self.has_slots(process.agent):
                 known += process.agent.reported_memory
-            step = self._newest(known, base)
+            step = self.newest(known, base)
             self.ensure(
                 step <= plan.resume_point.step,
                 "no step is lost",
@@ -285,7 +290,7 @@ class Checks:
         """Return the whole states of a process that belong to the history of the job."""
         return self.continued(process.copies(), base)
 
-    def _newest(self, copies: list[SimulatedCopy], base: int | None) -> int:
+    def newest(self, copies: list[SimulatedCopy], base: int | None) -> int:
         return max(
             (self.cluster.lineage.steps[c] for c in self.continued(copies, base)), default=-1
         )
@@ -366,7 +371,7 @@ class Checks:
             for content in self.valid_copies(other, base)
         ]
         self.ensure(
-            own - 1 <= max([*others, self.cluster.newest_on_disk() or 0]),
+            own - 1 <= max([*others, self.cluster.disk.newest() or 0]),
             "no copy is killed",
             f"{process.worker} had the last copy of step {own}: {reason}",
         )
@@ -386,6 +391,7 @@ class Checks:
         )
         for cause, inner in decision.decisions:
             state = inner.state
+            self.disk_checks.on_decision(decision.state.term, cause, inner, now_s)
             if isinstance(cause, ev.WorkerSlow):
                 lags = self.cluster.processes[cause.worker].lags
                 self.ensure(lags, "slow ranks", f"{cause.worker} is not slow: {cause.note}")
@@ -396,7 +402,7 @@ class Checks:
             )
             if state.outcome is not None and not self.is_ending:
                 self.is_ending = True
-                self.disk_at_end = self.cluster.newest_on_disk()
+                self.disk_at_end = self.cluster.disk.newest()
             if state.finished:
                 continue
             if inner.wake_s is None and state.phase in (Phase.STOPPING, Phase.COLLECTING):
@@ -445,6 +451,7 @@ class Checks:
             f"generation {model.generation} makes a step, but the job has ended",
         )
         self.outcome_checks.on_step(model)
+        self.disk_checks.on_step(model)
 
     def _has_just_thawed(self, model: GenerationModel) -> bool:
         """Return whether the generation is on a single machine that has just continued after it was

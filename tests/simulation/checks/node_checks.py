@@ -55,6 +55,8 @@ class NodeChecks:
             elif isinstance(effect, node.End) and not isinstance(event, node.Changed):
                 text = f"{agent.name} ends as {effect.outcome}: {effect.reason}"
                 self.checks.ensure(self._may_end(agent, event, effect), "end of a node", text)
+                if effect.outcome is Outcome.DRAINED:
+                    self.checks.disk_checks.on_stopped_alone(agent)
 
     # ------------------------------------------------------------ other nodes
 
@@ -80,7 +82,10 @@ class NodeChecks:
         if twice:
             self._asked_twice.add(agent)
         config = self.cluster.settings.config
-        within_s = (0.0 if twice else config.grace_s + 2 * config.kill_timeout_s) + SLACK_S
+        # The time of a script that handles the signal comes before the grace period.
+        notice_s = config.grace_s / 2 if is_signal and agent.state.script_signums else 0.0
+        stop_s = notice_s + config.grace_s + 2 * config.kill_timeout_s
+        within_s = (0.0 if twice else stop_s) + SLACK_S
         text = f"{agent.name} still runs {within_s:g} s after it was asked to stop"
         agent.host.later(within_s, lambda: self._check_ended(agent, text))
 
@@ -98,7 +103,7 @@ class NodeChecks:
             return True
         if end.outcome is Outcome.UNFIT:
             return now_s - agent.booted_s >= config.min_nodes_timeout_s - SLACK_S
-        if end.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
+        if end.outcome in (Outcome.DRAINED, Outcome.NOT_SAVED, Outcome.SIGNALLED):
             # A node with workers first gives the leader time to save their state.
             has_workers = any(process.stage != "gone" for process in agent.processes.values())
             may_hurry = agent in self._asked_twice or not has_workers

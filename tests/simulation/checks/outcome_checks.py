@@ -7,6 +7,7 @@ If a job gives up although it could have continued, it has broken a promise.
 from __future__ import annotations
 
 from collections import Counter
+from math import inf
 from typing import TYPE_CHECKING
 
 from resilient.control import events as ev
@@ -27,6 +28,7 @@ class OutcomeChecks:
     Attributes:
         raised: (step, frame) of every error that a train function has raised by itself.
         crashes: (step, exit status) of each worker that has crashed.
+        told_term: the term of the first leader that has told the workers the outcome.
     """
 
     def __init__(self, cluster: Cluster, checks: Checks) -> None:
@@ -35,12 +37,14 @@ class OutcomeChecks:
         self.raised: list[tuple[int, str]] = []
         self.crashes: dict[Worker, tuple[int, str]] = {}
         self._lack_since_s: float | None = 0.0
+        self.told_term: int | None = None
         self._published_s = 0.0
+        self._published_term = 0
         self._gone_s: dict[str, float] = {}
         self._is_managed = False
         self._ended_as_script = False
         self._first_workers: list[Worker] = []  # those with which the script was last started
-        self._to_be_killed: set[Worker] = set()  # workers that were ordered to be killed
+        self.to_be_killed: set[Worker] = set()  # workers that were ordered to be killed
         # One entry for each generation; None if it has made no step.
         self._stepped: list[GenerationModel | None] = []
         # The newest step of any generation, and for each generation the value when it began.
@@ -54,6 +58,7 @@ class OutcomeChecks:
             self._gone_s[change.node] = self.cluster.timeline.now_s
         elif isinstance(change, ch.Published):
             self._published_s = self.cluster.timeline.now_s
+            self._published_term = self.cluster.store.term
             self._has_lacked_nodes = False
             self._stepped.append(None)
             self._newest_steps_before.append(self._newest_step)
@@ -63,9 +68,11 @@ class OutcomeChecks:
             for one in change.effects:
                 if isinstance(one, ev.AnnouncePlan):
                     self._first_workers = [member.worker for member in one.plan.members]
+                if isinstance(one, (ev.Close, ev.Stop)) and self.told_term is None:
+                    self.told_term = change.term
                 if isinstance(one, ev.KillWorker) and not self.checks.is_ending:
                     self.checks.on_kill(one.worker, one.reason)
-                    self._to_be_killed.add(one.worker)
+                    self.to_be_killed.add(one.worker)
             terminates = any(isinstance(one, ev.TerminateWorker) for one in change.effects)
             self._ended_as_script |= terminates and not self._is_managed
 
@@ -106,10 +113,14 @@ class OutcomeChecks:
             self._lack_since_s = cluster.timeline.now_s
 
     def on_closed(self, closed: ch.Closed) -> None:
-        outcome = closed.outcome
+        outcome, config = closed.outcome, self.cluster.settings.config
         why = {
             Outcome.DONE: lambda: self._is_done() or self._succeeded_as_script(),
             Outcome.DRAINED: self._is_drained,
+            # disk_checks.py judges the part of these three that concerns the disk.
+            Outcome.NOT_SAVED: lambda: self._is_done() or self._is_drained(),
+            Outcome.UNREADABLE: lambda: config.persists,
+            Outcome.MISCONFIGURED: lambda: config.persists and self._is_lost_in_memory(),
             Outcome.TRAIN_FUNCTION_FAILED: self._has_failed,
             Outcome.UNRECOVERABLE: self._is_unrecoverable,
             Outcome.NODE_LOST: lambda: self._has_lacked_nodes,
@@ -208,10 +219,24 @@ class OutcomeChecks:
         return bool(barred) and is_bound and is_few
 
     def _all_copies_are_lost(self) -> bool:
+        """Return whether the job has trained, has no copy left, and may not begin again."""
+        is_lost = self._is_lost_in_memory() and self.checks.disk_at_end is None
+        return any(self._stepped) and is_lost and not self._must_begin_again()
+
+    def _must_begin_again(self) -> bool:
+        """Return whether a job that makes copies has had none, and its leader can know this."""
+        cluster = self.cluster
+        has_changed = max(self._gone_s.values()) > self._published_s
+        is_sure = not has_changed and cluster.store.term == self._published_term
+        has_had_copy = cluster.has_copied or cluster.disk.first_written_s < inf
+        is_first = len(self.checks.plans) == 1
+        return cluster.settings.config.makes_copies and is_first and is_sure and not has_had_copy
+
+    def _is_lost_in_memory(self) -> bool:
         """Return whether no step has all of its shards. A node that was cut off after the last plan
         may return with its copy, so the job must have waited for it."""
         plans = self.checks.plans
-        if not plans or not any(self._stepped):
+        if not plans:
             return False
         base = self.checks.bases[max(plans)]
         now_s, patience_s = (
@@ -222,7 +247,7 @@ class OutcomeChecks:
         for worker, process in self.cluster.living():
             if process.stuck or process.doomed or not process.agent.runs:
                 continue
-            if worker in self._to_be_killed or process.slot in self.cluster.excluded:
+            if worker in self.to_be_killed or process.slot in self.cluster.excluded:
                 continue
             gone_s = self._gone_s.get(worker.node, -1.0)
             is_given_up = gone_s < self._published_s or now_s - gone_s >= patience_s - SLACK_S
@@ -233,7 +258,7 @@ class OutcomeChecks:
             host = self.cluster.host_of(name)
             if host and host.agent and host.agent.runs and self.checks.has_slots(host.agent):
                 copies += host.agent.reported_memory
-        return not self.checks.continued(copies, base) and self.checks.disk_at_end is None
+        return not self.checks.continued(copies, base)
 
     def _too_few_slots(self) -> bool:
         """Return whether too few slots are left. Excluded slots do not count, and neither do slots

@@ -3,7 +3,8 @@ begins.
 
 A fault names its target by an index. If there is no such target when the fault is due, nothing
 happens. Faults that last end at the latest when the cluster is healed, which means that everything
-is repaired.
+is repaired. Only a full disk and damaged checkpoints stay, because a job meets them at its end, or
+whenever it reads them.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class FaultInjector:
         cluster = self._cluster
         cluster.bad_starts.clear()
         cluster.slow_slots.clear()
-        cluster.num_writers_to_stop = 0
+        cluster.num_writers_to_stop = cluster.disk.num_errors = 0
         for host in cluster.hosts:
             host.frozen_until_s = min(host.frozen_until_s, cluster.timeline.now_s)
             host.thawed_s = min(host.thawed_s, cluster.timeline.now_s)
@@ -185,6 +186,17 @@ class FaultInjector:
 
     def _writer(self, fault: InjectedFault) -> None:
         self._cluster.num_writers_to_stop += 1
+
+    # ------------------------------------------------------------ the disk
+
+    def _full(self, fault: InjectedFault) -> None:
+        self._cluster.disk.fill(fault.duration_s)
+
+    def _damage(self, fault: InjectedFault) -> None:
+        self._cluster.disk.damage(fault.arg)
+
+    def _ioerror(self, fault: InjectedFault) -> None:
+        self._cluster.disk.num_errors += fault.arg
 
     # ------------------------------------------------------------ nodes
 

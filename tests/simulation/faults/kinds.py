@@ -9,8 +9,11 @@ repeated with fewer faults, and the remaining ones keep their meaning.
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import dataclass
 from random import Random
+
+from msgspec.structs import replace
 
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import Config
@@ -65,6 +68,9 @@ RARE_KINDS = ("isolate", "signal", "unfit", "zygote", "lag", "once", "writer")
 of its recoveries."""
 ENDING_KINDS = ("drain", "bug")
 """These faults end the job. A run rarely has one of them, and never more than one."""
+DISK_KINDS = ("full", "damage", "ioerror")
+"""These faults need a checkpoint directory."""
+FOR_EVER_S = 1e6
 
 _TRIGGERED = (
     "crash",
@@ -110,6 +116,37 @@ def draw_wipes(seed: int, num_nodes: int) -> tuple[InjectedFault, ...]:
     return tuple(_one(rng, "wipe", at_s, num_nodes, 0.3) for at_s in times_s)
 
 
+def draw_for_disk(seed: int, num_nodes: int, *, may_stop: bool) -> tuple[InjectedFault, ...]:
+    """Return the additional faults of a job with a checkpoint directory.
+
+    A job reads a checkpoint only at its start or after all ranks have died, and writes its last
+    step only at its end. So these faults come together with such events.
+    """
+    rng = Random(f"{seed}/disk")
+    faults = []
+    for kind in rng.choices(DISK_KINDS, k=rng.choice([0, 1, 2, 4])):
+        at_s = rng.choice([0.001, rng.uniform(10.0, HURT_S - 1), rng.uniform(10.0, HURT_S - 1)])
+        faults.append(_one(rng, kind, at_s, num_nodes, 0.0))
+        if kind != "full" and at_s > 1:
+            faults.append(_one(rng, "wipe", at_s + 0.01, num_nodes, 0.0))
+    if may_stop and rng.random() < 0.3:
+        at_s = rng.uniform(10.0, HURT_S - 10)
+        faults.append(_one(rng, "drain", at_s, num_nodes, 0.0))
+        kind = rng.choice(["wipe", "wipe", "hang", "orphans", "leader", "split"])
+        faults.append(_one(rng, kind, at_s + rng.choice([-9.0, 0.05, 0.3, 3.0]), num_nodes, 0.0))
+    return tuple(faults)
+
+
+def draw_all(seed: int, chosen: Settings, *, with_disk: bool = True) -> list[InjectedFault]:
+    """Return all faults of this seed for this job, sorted by time."""
+    num_nodes = len(chosen.slots)
+    faults = [*draw(seed, num_nodes), *(draw_wipes(seed, num_nodes) if chosen.memory_steps else ())]
+    if with_disk and chosen.config.persists:
+        may_stop = not any(fault.kind in ENDING_KINDS for fault in faults)
+        faults += draw_for_disk(seed, num_nodes, may_stop=may_stop)
+    return sorted(faults, key=lambda fault: fault.at_s)
+
+
 def _one(rng: Random, kind: str, at_s: float, num_nodes: int, triggered: float) -> InjectedFault:
     durations = {
         "slow": [5.0, 30.0],
@@ -135,12 +172,15 @@ def _one(rng: Random, kind: str, at_s: float, num_nodes: int, triggered: float) 
         "badstart": [10.0, 60.0],
         "slowstart": [20.0, 60.0],
         "stuckstart": [10.0, 30.0],
+        "full": [2.0, 10.0, 45.0, 100.0, FOR_EVER_S],
     }
     args = {
         "crash": [1, 0, -9, -11, -6, 70],
         "split": [rng.randrange(1, 2**num_nodes)],
         "burst": [rng.randrange(1, 2**num_nodes)],
         "datacut": [rng.randrange(num_nodes)],
+        "damage": [1, 1, 1, 2, 1000],
+        "ioerror": [1, 1, 1, 2, 5],
     }
     when = ""
     if kind in _TRIGGERED and rng.random() < triggered:
@@ -174,6 +214,9 @@ class Settings:
         memory_steps: number of steps between two memory checkpoints; 0: there are none.
         parallel: the meshes that the train function allows; None: each rank has the whole state.
         restart_s: the times that a worker may need to continue in a new process.
+        steps_on_disk: the checkpoints that an earlier start of the job has left.
+        reaction: what the script does at the notice of a stop. It "returns" on all ranks after the
+            next step, "raises" an error, or "ignores" the notice. "": it gets no notice.
     """
 
     config: Config
@@ -189,6 +232,8 @@ class Settings:
     memory_steps: int = 0
     parallel: Parallel | None = None
     restart_s: tuple[float, ...] = (1.0, 3.0, 3.0, 45.0)
+    steps_on_disk: tuple[int, ...] = ()
+    reaction: str = ""
     ttl_s: float = 10.0
     renew_s: float = 2.0
     request_timeout_s: float = 1.0
@@ -212,6 +257,28 @@ MESHES = (
 
 def settings(seed: int, num_nodes: int) -> Settings:
     """Return the cluster and the job of this seed."""
+    return with_stops(seed, plain_settings(seed, num_nodes))
+
+
+def with_stops(seed: int, chosen: Settings) -> Settings:
+    """Return the same job, with what this seed draws for its start from disk and for its stop."""
+    rng = Random(f"{seed}/stops")
+    config = replace(
+        chosen.config,
+        makes_copies=bool(chosen.memory_steps or chosen.checkpoint_steps),
+        last_write_timeout_s=rng.choice([60.0, 150.0]),
+    )
+    steps_on_disk = rng.choice([(), (), (), (20,), (7, 14, 21), (20, 40)])
+    return dataclasses.replace(
+        chosen,
+        config=config,
+        steps_on_disk=steps_on_disk if config.persists else (),
+        reaction=rng.choice(["", "", "", "returns", "returns", "raises", "ignores"]),
+    )
+
+
+def plain_settings(seed: int, num_nodes: int) -> Settings:
+    """Return the job of this seed with an empty directory, and a script that handles no signal."""
     rng = Random(f"{seed}/settings")
     slots = tuple([rng.choice([1, 2, 2, 3])] * num_nodes)
     max_nodes = rng.randint(max(1, num_nodes - 2), num_nodes)
@@ -228,6 +295,7 @@ def settings(seed: int, num_nodes: int) -> Settings:
         rendezvous_timeout_s=rng.choice([20.0, 60.0]),
         last_source_timeout_s=rng.choice([10.0, 30.0]),
         persists=checkpoints,
+        last_write_timeout_s=150.0,
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         last_call_s=rng.choice([0.5, 5.0]),

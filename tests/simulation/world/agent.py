@@ -188,6 +188,9 @@ class SimulatedAgent:
                 self._feed_next(node.WritersProbed(stopped))
             case node.LimitCheckpoints():
                 pass  # simulated checkpoints are not uploaded
+            case node.NotifyScript(workers):
+                for worker in workers:
+                    self._with(worker, lambda process: process.notify())
             case node.Say(text):
                 self.note(f"says: {text}")
             case node.End(reason, outcome):
@@ -283,11 +286,11 @@ class SimulatedAgent:
                 self._with(worker, lambda process: process.terminate(signum))
             case ev.AbortGeneration(generation, workers):
                 self._abort(generation, workers)
-            case ev.Persist(worker, step, attempt=attempt):
+            case ev.Persist(worker):
                 self.cluster.checks.on_persist(self)
-                self._with(worker, lambda process: process.persist(step, attempt))
-            case ev.ScanCheckpoints(worker):
-                self._with(worker, lambda process: process.scan_checkpoints())
+                self._with(worker, lambda process: process.persist(effect))
+            case ev.ScanCheckpoints(worker, damaged_steps):
+                self._with(worker, lambda process: process.scan_checkpoints(damaged_steps))
             case ev.Close(workers):
                 self._let_go(workers, 0)
             case ev.Stop(workers):

@@ -20,6 +20,7 @@ from tests.simulation.faults.injector import FaultInjector
 from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
 from tests.simulation.show import settings_lines, show
 from tests.simulation.world.agent import SimulatedAgent
+from tests.simulation.world.disk import SimulatedDisk
 from tests.simulation.world.generation_model import GenerationModel
 from tests.simulation.world.network import Network
 from tests.simulation.world.peers import PING_S
@@ -132,6 +133,7 @@ class Cluster:
         self.is_cancelled = False
         self.enters_once = False
         self.num_writers_to_stop = 0
+        self.has_copied = False  # a node has completed a memory checkpoint
         self.has_slow_ranks = False
         self.slow_slots: set[Slot] = set()
         self.bad_start_s = -1.0  # when a fault has last spoiled the start of a process
@@ -139,7 +141,7 @@ class Cluster:
         self.slowness = 1.0
         self.bad_starts: Counter[tuple[str, int]] = Counter()
         self._models: dict[int, GenerationModel] = {}
-        self._disk: dict[int, int] = {}
+        self.disk = SimulatedDisk(self)
         self.checks = Checks(self)
         self.store = SimulatedStore(settings.ttl_s, self._on_change)
         self.hosts = [
@@ -189,7 +191,8 @@ class Cluster:
             return self.store.closed.outcome
         # A node that cannot reach the rendezvous stops when it is asked to, and records no outcome.
         if self.is_cancelled and not any(host.is_up for host in self.hosts):
-            return Outcome.DRAINED
+            ends = {host.agent.outcome for host in self.hosts if host.agent is not None}
+            return Outcome.NOT_SAVED if Outcome.NOT_SAVED in ends else Outcome.DRAINED
         return None
 
     def boot(self, host: SimulatedHost) -> None:
@@ -267,20 +270,6 @@ class Cluster:
         if plan.generation not in self._models:
             self._models[plan.generation] = GenerationModel(self, plan)
         return self._models[plan.generation]
-
-    # ------------------------------------------------------------ the disk
-
-    def newest_on_disk(self) -> int | None:
-        return max(self._disk, default=None)
-
-    def write_disk(self, step: int, content: int) -> None:
-        self._disk[step] = content
-
-    def read_disk(self, step: int) -> int:
-        content = self._disk.get(step)
-        if content is None:
-            self.checks.fail("disk", f"there is no step {step} on disk")
-        return content
 
     # ------------------------------------------------------------ what happens
 

@@ -30,6 +30,8 @@ class GenerationModel:
     Attributes:
         ranks: the processes in the generation, by rank. A process that has left is not replaced.
         shards: the shard of each rank.
+        is_returning: a rank has got the notice of a stop, and tells all others in the next step.
+        last_step: the step after which all ranks then return from the train function.
     """
 
     def __init__(self, cluster: Cluster, plan: Plan) -> None:
@@ -38,6 +40,8 @@ class GenerationModel:
         self.ranks: dict[int, Process] = {}
         self.is_broken = False
         self.num_steps = 0
+        self.is_returning = False
+        self.last_step: int | None = None
         self._rank_of = {member.worker: member.rank for member in plan.members}
         self._nodes = sorted({member.slot.node for member in plan.members})
         self._joining = False
@@ -142,7 +146,8 @@ class GenerationModel:
         if resume_point.kind is ResumeKind.INITIAL:
             self._given[rank] = ROOT
         elif resume_point.kind is ResumeKind.DISK:
-            self._given[rank] = self.cluster.read_disk(resume_point.step)
+            if not self._read_checkpoint(process):
+                return
         elif self.plan.mesh:
             self._try_reshard()
             return
@@ -161,6 +166,19 @@ class GenerationModel:
         self._soon(process, 0.3, self._restored)
         for waiting in list(self._waiting):
             self._try_receive(waiting)
+
+    def _read_checkpoint(self, process: Process) -> bool:
+        """Let the rank read its part of the checkpoint, or fail. Return whether it has read it."""
+        disk, rank = self.cluster.disk, self.rank_of(process)
+        content = disk.content(self.plan.resume_point.step)
+        bad = disk.problem(self.plan, rank, self.shards[rank])
+        if bad is None:
+            self._given[rank] = content
+        else:
+            self.cluster.checks.disk_checks.on_unusable(bad.step, is_damaged=bad.is_damaged)
+            error = ErrorInfo("builtins.OSError", "train.py:5 in main", checkpoint=bad)
+            process.fail(error, in_collective=False)
+        return bad is None
 
     def _try_reshard(self) -> None:
         """Let the ranks of a mesh restore their shards together, as soon as all have joined."""
@@ -243,6 +261,10 @@ class GenerationModel:
             return
         self._stall += 1
         self.num_steps += 1
+        if self.num_steps == 1:
+            self.cluster.disk.move_aside(self.plan.resume_point.damaged_steps)
+        if self.is_returning:
+            self.last_step = self.plan.resume_point.step + self.num_steps
         self.cluster.checks.on_step(self)
         self.cluster.stepped(self)
         rng = self.cluster.rng
@@ -327,7 +349,9 @@ class GenerationModel:
         step, content = process.step, process.live[0]
 
         def written() -> None:
-            self.cluster.write_disk(step, content)
+            if self.cluster.disk.is_full:
+                return
+            self.cluster.disk.write(step, content)
             process.persisted = max(process.persisted or 0, step)
             self._persisted = max(self._persisted or 0, step)
 

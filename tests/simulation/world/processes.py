@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from resilient.control import events as ev
+from resilient.control.cluster import node
 from resilient.control.model import ErrorInfo, Plan, Slot, StateCopy, Worker
 
 if TYPE_CHECKING:
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
 COLLECTIVE_ERROR = ErrorInfo("builtins.RuntimeError", "train.py:9 in step")
 REENTRY_ERROR = ErrorInfo("builtins.RuntimeError", "train.py:4 in main", reentered=True)
+NOTICE_ERROR = ErrorInfo("builtins.KeyboardInterrupt", "train.py:2 in on_signal")
 _LEAVING = (ev.WorkerExited, ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
 
 
@@ -141,7 +143,7 @@ class Process:
     def _ready(self) -> None:
         if self.stage == "starting" and not self.doomed:
             self.stage = "ready"
-            self.persisted = self.cluster.newest_on_disk()
+            self.persisted = self.cluster.disk.newest()
             self.say(ev.WorkerReady(self.worker, self.persisted, self.cluster.settings.parallel))
 
     def exit(self, status: int) -> None:
@@ -230,6 +232,22 @@ class Process:
         self.stage, self._has_trained = "training", True
         self.progress()
         self.say(ev.WorkerRestored(self.worker, self.generation))
+        if self.cluster.settings.reaction and not self.agent.state.script_signums:
+            self.agent.feed(node.ScriptHandles((15,)))
+
+    def notify(self) -> None:
+        """Let the script react to the notice of a stop."""
+        reaction, model = self.cluster.settings.reaction, self.model
+
+        def react() -> None:
+            if model is not None and model is self.model and self.stage == "training":
+                if reaction == "returns":
+                    model.is_returning = True
+                elif reaction == "raises":
+                    self.cluster.checks.raised(self.step, NOTICE_ERROR)
+                    self.fail(NOTICE_ERROR, in_collective=False)
+
+        self.later(0.001, react)
 
     def begin_step(self) -> None:
         """Note that the optimizer begins to change the parameters."""
@@ -255,8 +273,9 @@ class Process:
             self.finish_if_done()
 
     def finish_if_done(self) -> None:
-        length = self.cluster.length
-        if self.stage == "training" and length is not None and self.step >= length:
+        assert self.model is not None
+        lengths = (self.cluster.length, self.model.last_step)
+        if self.stage == "training" and any(its and self.step >= its for its in lengths):
             self.stage = "finished"
             event = ev.WorkerFinished(
                 self.worker, self.generation, self.step, self.state_copies(), self.persisted
@@ -370,32 +389,60 @@ class Process:
         if copy is not None and copy == self._copying:
             self._copying = None
             self.agent.memory.insert(0, copy)
+            self.cluster.has_copied = True
             if self.model is not None and self.model.plan.mesh:
                 self.model.send_to_peer(self.agent, copy)
 
     # ------------------------------------------------------------ the disk
 
-    def scan_checkpoints(self) -> None:
+    def scan_checkpoints(self, damaged_steps: tuple[int, ...]) -> None:
         def done() -> None:
-            self.persisted = self.cluster.newest_on_disk()
+            if self.cluster.disk.fails_to_list():
+                self.say(ev.Persisted(self.worker, None, "input/output error"))
+                return
+            self.cluster.checks.disk_checks.on_scan()
+            self.persisted = self.cluster.disk.newest(damaged_steps)
             self.say(ev.Persisted(self.worker, self.persisted))
 
         self.later(self.cluster.rng.uniform(0.002, 0.05), done)
 
-    def persist(self, step: int, attempt: int) -> None:
-        rng = self.cluster.rng
+    def persist(self, order: ev.Persist) -> None:
+        """Write some shards of the last step. The writer of the first one waits for all others."""
+        rng, disk = self.cluster.rng, self.cluster.disk
         if self.cluster.num_writers_to_stop:
             self.cluster.num_writers_to_stop -= 1
             self.stuck = self.stopped = True
             self.cluster.checks.node_checks.on_frozen_writer(self)
-        content = self.copy_at(step, or_memory=self.cluster.settings.parallel is not None)
+        shards = self._shards_for(order)
+
+        def answer(step: int | None, note: str = "") -> None:
+            self.say(ev.Persisted(self.worker, step, note, order.attempt))
+
+        def publish(content: int) -> None:
+            disk.write(order.step, content)
+            self.persisted = order.step
+            answer(order.step)
 
         def done() -> None:
-            if content is None or rng.random() < 0.1:
-                self.say(ev.Persisted(self.worker, None, "disk full", attempt))
-                return
-            self.cluster.write_disk(step, content)
-            self.persisted = step
-            self.say(ev.Persisted(self.worker, step, "", attempt))
+            if len(shards) < len(order.shards):
+                answer(None, "no copy")
+            elif shards and (disk.refuses_last_write() or rng.random() < 0.1):
+                answer(None, "disk full")
+            else:
+                if 0 not in order.shards:
+                    answer(None)
+                if shards:
+                    disk.write_shards(
+                        order, shards, lambda its: self.later(0, lambda: publish(its))
+                    )
 
         self.later(rng.choice([0.3, 3.0]), done)
+
+    def _shards_for(self, order: ev.Persist) -> list[SimulatedCopy]:
+        """Return the copies that the process would write. It knows only their step and sharding."""
+        copies = self.agent.memory + self.copies() if order.from_memory else self.copies()
+        steps, wanted = self.cluster.lineage.steps, (order.step, order.sharding_id)
+        found = {
+            c.shard: c for c in reversed(copies) if (steps[c.content], c.sharding_id) == wanted
+        }
+        return [found[shard] for shard in order.shards if shard in found]

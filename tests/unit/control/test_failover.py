@@ -429,6 +429,11 @@ def test_nor_is_it_one_for_the_leader_that_saw_it_come_back() -> None:
     ("effect", "outcome", "line"),
     [
         (ev.Close((Worker("n0", 0),)), Outcome.DONE, "close w0 w1@n1"),
+        (  # the scripts may be saving the model by themselves, so they get no time limit
+            ev.Close((Worker("n0", 0),), Outcome.NOT_SAVED, "why"),
+            Outcome.NOT_SAVED,
+            "close w0 w1@n1 (not saved)",
+        ),
         (
             ev.Stop((Worker("n0", 0),), Outcome.DRAINED, "why"),
             Outcome.DRAINED,

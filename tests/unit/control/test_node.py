@@ -11,6 +11,7 @@ from resilient.control import events as ev
 from resilient.control.cluster import log as ch
 from resilient.control.cluster import node as n
 from resilient.control.model import (
+    BadCheckpoint,
     ErrorInfo,
     Member,
     Outcome,
@@ -25,6 +26,7 @@ from resilient.control.model import (
     WorkerReport,
     runs_of,
 )
+from resilient.control.state import Durable
 from resilient.errors import ConfigError
 
 CONFIG = n.NodeConfig("n0", 2, repeat_s=1.0, fence_margin_s=2.0)
@@ -625,9 +627,33 @@ def test_asked_to_stop_without_a_lease_it_waits_for_one_and_then_ends() -> None:
     assert n.Fence(0, "asked to stop by signal 15") in agent.at(35.0)
     effects = agent.tell(LEFT)
     (end,) = ends(effects)
-    assert (end.outcome, end.signum) == (Outcome.DRAINED, 15)
-    assert "step 5 is not written to disk" in end.reason
+    assert (end.outcome, end.signum) == (Outcome.NOT_SAVED, 15)
+    assert "is not written to disk" in end.reason
     assert not any(isinstance(e, n.CarryOut) for e in effects), "without a lease nothing is written"
+
+
+def outcome_after(*events: n.NodeEvent) -> Outcome | None:
+    """Return how a node with a checkpoint directory ends at a second signal after these events."""
+    agent = asked_to_stop()
+    for event in (*events, n.Signalled(15)):
+        agent.tell(event)
+    agent.now_s += 1.0
+    (end,) = ends(agent.tell(n.Signalled(15)))
+    return end.outcome
+
+
+def test_a_node_claims_only_a_step_that_it_knows_to_be_on_disk() -> None:
+    left = ev.WorkerInterrupted(W0, 0, 5, (StateCopy(5),), persisted_step=8)
+    assert outcome_after(n.Seen(left)) is Outcome.DRAINED
+    # A rank that trains may be far ahead of the only step that it has reported.
+    trains = (ev.WorkerRestored(W0, 0), STEPPED, ev.WorkerReady(W1, persisted_step=8))
+    assert outcome_after(*map(n.Seen, trains)) is Outcome.NOT_SAVED
+    # Workers still remember a checkpoint that has proved damaged, here or on another node.
+    error = replace(ERROR, checkpoint=BadCheckpoint(8, "damaged", is_damaged=True))
+    failed = ev.WorkerFailed(W0, 0, 5, error, False, (StateCopy(5),), 8)
+    assert outcome_after(n.Seen(failed)) is Outcome.NOT_SAVED
+    elsewhere = ch.Published(plan(1, "n1"), archive=Durable(doubted_step=8))
+    assert outcome_after(n.Seen(left), n.Changed(elsewhere)) is Outcome.NOT_SAVED
 
 
 def test_who_does_not_leave_its_generation_is_over_with_the_grace_period() -> None:

@@ -506,7 +506,10 @@ def test_a_worker_dies_while_the_last_step_is_written(has_replica: bool, has_wri
         world.tell(ev.Persisted(persist.worker, None, "", first[0].attempt))
     assert world.state.phase is Phase.COLLECTING
     world.tell(ev.Persisted(again[-1].worker, None, "the disk is full", again[-1].attempt))
-    assert world.state.phase is Phase.CLOSED and "the disk is full" in world.state.ending.reason
+    assert world.state.phase is Phase.COLLECTING  # the job tries again while it has time
+    world.later(world.config.grace_s)
+    assert world.state.outcome is Outcome.NOT_SAVED
+    assert "the disk is full" in world.state.ending.reason
 
 
 def test_the_id_of_a_write_attempt_depends_on_the_clock() -> None:

@@ -8,23 +8,18 @@ import random
 import pytest
 
 from resilient.control.job import resume_point
-from resilient.control.model import BEGINNING, Group, ResumeKind, ResumePoint, StateCopy
+from resilient.control.model import Group, ResumeKind, ResumePoint, StateCopy
 from resilient.control.ranks import bit
 
 
 def held(*told: str) -> list[Group]:
-    """By rank: "0/2:41,40" holds steps 41 and 40 of shard 0 of 2; "0/1:0?" can build step 0."""
+    """By rank: "0/2:41,40" holds steps 41 and 40 of shard 0 of 2."""
     groups = []
     for rank, text in enumerate(told):
         part, _, steps = text.partition(":")
         shard, _, num_shards = part.partition("/")
         state_copies = tuple(
-            StateCopy(
-                int(s.rstrip("?")),
-                BEGINNING if s.endswith("?") else "live",
-                shard=int(shard),
-                num_shards=int(num_shards),
-            )
+            StateCopy(int(s), shard=int(shard), num_shards=int(num_shards))
             for s in steps.split(",")
             if s
         )
@@ -44,7 +39,6 @@ def held(*told: str) -> list[Group]:
         (["0/2:41"], None, ()),
         (["0/1:41", "0/1:40"], 41, (0,)),
         (["0/2:41", "2/2:41"], None, ()),  # no such shard
-        (["0/1:0?", "0/1:40", "0/1:0?"], 40, (1,)),
     ],
 )
 def test_the_newest_step_that_is_whole(
@@ -75,14 +69,6 @@ def test_the_state_of_a_worker_is_never_mixed_with_a_memory_checkpoint() -> None
         groups = [(bit(0), (StateCopy(8, "memory"),)), (bit(1), (StateCopy(live_step),))]
         point = resume_point.newest_resume_point(groups, committed_step=8, persisted_step=None)
         assert point == ResumePoint.in_memory(*expected)
-
-
-def test_a_job_without_its_first_checkpoint_begins_again_as_the_last_resort() -> None:
-    young = held("0/1:0?", "0/1:")
-    point = resume_point.newest_resume_point(young, committed_step=3, persisted_step=None)
-    assert point == ResumePoint(ResumeKind.INITIAL, 0)
-    point = resume_point.newest_resume_point(young, committed_step=3, persisted_step=2)
-    assert point == ResumePoint(ResumeKind.DISK, 2)
 
 
 class Protocol:

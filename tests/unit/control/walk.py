@@ -160,7 +160,7 @@ class Walk:
         if state.phase in (Phase.STOPPING, Phase.COLLECTING):
             assert decision.wake_s is not None, "waits without a bound"
         if state.phase is Phase.CLOSED and not state.finished and state.outcome is not None:
-            assert decision.wake_s is not None or state.outcome.value == "done"
+            assert decision.wake_s is not None or state.scripts_go_on
         if state.phase is Phase.COLLECTING and old_plan is not None:
             for member in old_plan.members:
                 process, known = self.processes[member.worker], state.workers.get(member.worker)

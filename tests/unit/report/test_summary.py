@@ -8,7 +8,15 @@ import pytest
 
 from resilient.control import events as ev
 from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import FaultKind, Outcome, Phase, RankStack
+from resilient.control.model import (
+    BadCheckpoint,
+    ErrorInfo,
+    FaultKind,
+    Outcome,
+    Phase,
+    RankStack,
+    StateCopy,
+)
 from resilient.report.journal import Journal, read_journal
 from resilient.report.summary import Summary, summarize
 from resilient.report.text import summary_text
@@ -38,6 +46,28 @@ def test_unbroken(job: Job) -> None:
     text = summary_text(summary)
     assert text.startswith("done: 100 steps in 10.0 s, start-up 1.0 s, 4 ranks")
     assert text.endswith("ratio 1.000")
+
+
+def test_a_job_that_is_not_saved_names_the_usable_step_on_disk(tmp_path: Path) -> None:
+    job = Job(tmp_path / "journal.jsonl", num_ranks=1, persists=True, num_spares=0)
+    worker = job.worker(0)
+    job.feed(1.0, ev.WorkerReady(worker, persisted_step=40))
+    job.feed(1.0, ev.StoreOpened(1, "127.0.0.1", 1001))
+    error = ErrorInfo("OSError", "", checkpoint=BadCheckpoint(40, "step 40 is damaged", True))
+    job.feed(1.1, ev.WorkerFailed(worker, 0, 0, error, False, (), 40))
+    job.feed(1.2, ev.Persisted(worker, 20))
+    job.enter(1.2, joined_s=1.3, restored_s=1.4)
+    job.step_all(2.0, 21)
+    # The worker still remembers the damaged checkpoint.
+    (persist,) = job.feed(9.0, ev.WorkerFinished(worker, 1, 30, (StateCopy(30),), 40))
+    assert isinstance(persist, ev.Persist)
+    job.feed(9.1, ev.Persisted(worker, None, "the disk is full", persist.attempt))
+    job.feed(2000.0, ev.TimePassed())
+    job.end(2001.0)
+    summary = summary_of(job)
+    assert (summary.outcome, summary.persisted_step) == (Outcome.NOT_SAVED, 20)
+    head, reason, *_ = summary_text(summary).splitlines()
+    assert head.startswith("FAILED") and "disk is full. The newest step on disk is 20" in reason
 
 
 def test_killed_rank_phases_add_up(job: Job) -> None:

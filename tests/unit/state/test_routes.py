@@ -65,8 +65,13 @@ def in_memory(shard: int, generation: int = 1) -> Offer:
         ),
         pytest.param(
             [[own(0, num_sections=1), Offer(1, 2, 1)], [own(0), Offer(1, 2, 0)]],
-            {0: {1: own(0)}, 1: {0: Offer(1, 2, 1)}},
-            id="a section counts only if all replicas have ended it",
+            {0: {0: own(0, num_sections=1)}, 1: {0: Offer(1, 2, 1)}},
+            id="a section counts if any replica has ended it",
+        ),
+        pytest.param(
+            [[in_memory(0)._replace(num_sections=1), in_memory(0)]],
+            {0: {0: in_memory(0)._replace(num_sections=1)}},
+            id="of two checkpoints of a step, the one after the section is read",
         ),
     ],
 )

@@ -7,6 +7,7 @@ or `finished` (a test after the training). `--options` are further arguments of 
 from __future__ import annotations
 
 import argparse
+import copy
 import json
 import os
 import signal
@@ -35,6 +36,7 @@ parser.add_argument("--default-mesh", action="store_true", help="which is tensor
 parser.add_argument("--manual", action="store_true")
 parser.add_argument("--resume", type=Path)
 parser.add_argument("--no-stop", action="store_true", help="train all epochs")
+parser.add_argument("--test-best", action="store_true", help="load the best weights at the end")
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--die", action="append", default=[])
 parser.add_argument("--lose-node", action="store_true", help="a new process finds no small state")
@@ -186,8 +188,9 @@ def main(job: resilient.Job) -> None:
         "epochs": trainer.current_epoch,
         "best": checkpoint.best_model_score.item(),
     }
-    state = script_parts.whole(state)
-    (test,) = trainer.test(model, datamodule=Data(), verbose=False)
+    state = copy.deepcopy(script_parts.whole(state))
+    best = "best" if ARGS.test_best else None
+    (test,) = trainer.test(model, datamodule=Data(), ckpt_path=best, verbose=False)
     torch.save({**state, **test}, ARGS.out / f"final-{job.rank}.pt")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import types
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -12,6 +13,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, IterableDataset
 
 import resilient
+from tests.jobs.recovery import stops
 from tests.support.waiting import wait_at_gate
 
 
@@ -19,12 +21,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--fsdp", action="store_true")
     parser.add_argument("--stream", action="store_true", help="train on an IterableDataset")
     parser.add_argument("--in-order", action="store_true", help="do not shuffle")
-    parser.add_argument("--plain", action="store_true", help="run one process without resilient")
+    parser.add_argument("--plain", action="store_true", help="run without resilient")
     parser.add_argument("--gate-every", type=int, metavar="STEPS", help="see `pass_gate`")
 
 
 def pass_gate(args: argparse.Namespace, step: int) -> None:
     """Wait at a gate until the test creates the file `go-STEP`, or the file `go` for all gates."""
+    stops.pass_step(args.out, step)
     if args.gate_every and step and step % args.gate_every == 0:
         wait_at_gate(lambda: (args.out / f"go-{step}").exists() or (args.out / "go").exists())
 
@@ -52,8 +55,8 @@ def run(main: Callable[[Any], None], *, is_plain: bool) -> None:
         resilient.train(main)()
         return
     job = types.SimpleNamespace(
-        rank=0,
-        world_size=1,
+        rank=int(os.environ.get("RANK", "0")),
+        world_size=int(os.environ.get("WORLD_SIZE", "1")),
         step=None,
         device=torch.device("cuda" if torch.cuda.is_available() else "cpu"),
         adapt=lambda trainer: None,

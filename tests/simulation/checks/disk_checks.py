@@ -1,0 +1,221 @@
+"""The checks of what a job claims about its checkpoints, and of what it does with them.
+
+An outcome tells the truth about the disk, and a job never discards a training by itself.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from math import inf
+from typing import TYPE_CHECKING
+
+from resilient.control import events as ev
+from resilient.control.cluster import log as ch
+from resilient.control.job.ending import MAX_PAUSE_S
+from resilient.control.model import INSIDE, Outcome, Phase, ResumeKind, Worker
+from resilient.control.state import JobState
+
+if TYPE_CHECKING:
+    from tests.simulation.checks.checkers import Checks
+    from tests.simulation.world.agent import SimulatedAgent
+    from tests.simulation.world.cluster import Cluster
+    from tests.simulation.world.generation_model import GenerationModel
+    from tests.simulation.world.processes import SimulatedCopy
+
+SLACK_S = 5.0
+
+
+@dataclass
+class _Term:
+    """What one leader has ordered and heard. Times are on the timeline.
+
+    Attributes:
+        damaged: the checkpoints that ranks have reported to it as damaged.
+        began_s: when it first ordered the last write, since its last plan.
+        attempt: its newest attempt, until a writer has answered that it has failed.
+        failed_s: when it last heard that an attempt has failed.
+        scanner: the worker whose look at the disk it waits for.
+        is_closed: it has decided how the job ends.
+        complaint: the promise that this decision breaks, and how. The decision counts only when
+            the store takes it, because the leader may have been replaced.
+    """
+
+    damaged: set[int] = field(default_factory=set)
+    began_s: float = inf
+    attempt: int | None = None
+    failed_s: float = -inf
+    scanner: Worker | None = None
+    is_closed: bool = False
+    complaint: tuple[str, str] | None = None
+
+
+class DiskChecks:
+    """The checks of the checkpoints of one job.
+
+    Attributes:
+        has_had_copy: since the job began at step 0, all nodes of a generation have had a memory
+            checkpoint at the same time.
+    """
+
+    def __init__(self, cluster: Cluster, checks: Checks) -> None:
+        self.cluster = cluster
+        self.checks = checks
+        self.has_had_copy = False
+        self._terms: dict[int, _Term] = {}
+        self._found_damaged: set[int] = set()
+        self._unread: set[int] = set()  # checkpoints that the storage has failed to deliver
+        self._scanned_s = inf  # the last look at the disk since the last plan
+
+    # ------------------------------------------------------------ what happens
+
+    def on_step(self, model: GenerationModel) -> None:
+        if not self.has_had_copy and self.cluster.settings.memory_steps:
+            self.has_had_copy = all(process.agent.memory for process in model.ranks.values())
+
+    def on_scan(self) -> None:
+        self._scanned_s = self.cluster.timeline.now_s
+
+    def on_unusable(self, step: int, *, is_damaged: bool) -> None:
+        (self._found_damaged if is_damaged else self._unread).add(step)
+
+    def on_last_write(self, order: ev.Persist, shards: list[SimulatedCopy]) -> None:
+        is_one_state = len({copy.content for copy in shards}) == 1
+        self.checks.ensure(is_one_state, "shards", f"step {order.step} is written from two states")
+
+    def on_change(self, change: ch.Change) -> None:
+        if isinstance(change, ch.Published):
+            self._on_plan(change)
+        elif isinstance(change, ch.Closed):
+            self._on_announced(self.cluster.store.term)
+        elif isinstance(change, ch.Ordered) and any(
+            isinstance(effect, (ev.Close, ev.Stop)) for effect in change.effects
+        ):
+            self._on_announced(change.term)
+
+    def _on_announced(self, term: int) -> None:
+        if term in self._terms and (complaint := self._terms[term].complaint):
+            self.checks.fail(*complaint)
+
+    # ------------------------------------------------------------ no training is discarded
+
+    def _on_plan(self, record: ch.Published) -> None:
+        point, name = record.plan.resume_point, f"plan {record.plan.generation}"
+        disk, promise = self.cluster.disk, "no training is discarded"
+        wrong = sorted(set(point.damaged_steps) - self._found_damaged)
+        self.checks.ensure(not wrong, promise, f"{name} takes {wrong} for damaged")
+        skipped = [step for step in self._unread if step > point.step and disk.is_intact(step)]
+        self.checks.ensure(not skipped, promise, f"{name} skips {skipped}, which is intact")
+        if point.kind is ResumeKind.INITIAL:
+            # A write that was under way may be completed after the job has looked at the disk.
+            is_on_disk = disk.first_written_s < min(self._scanned_s, self.cluster.timeline.now_s)
+            self.checks.ensure(not is_on_disk, promise, f"{name} begins again after a checkpoint")
+            # If all reports of steps are lost with their nodes, no leader can know of the training.
+            is_known = record.archive is not None and record.archive.committed_step > 0
+            text = f"{name} begins again after a memory checkpoint"
+            self.checks.ensure(not (is_known and self.has_had_copy), promise, text)
+            self.has_had_copy = False
+        self._scanned_s = inf
+
+    # ------------------------------------------------------------ the outcome
+
+    def on_decision(
+        self, term: int, event: ev.Event, decision: ev.Decision, clock_s: float
+    ) -> None:
+        """Note what a leader hears and orders, and judge its outcome when it closes the job."""
+        if not self.cluster.settings.config.persists:
+            return
+        its, now_s = self._terms.setdefault(term, _Term()), self.cluster.timeline.now_s
+        its.damaged = set(decision.state.damaged_steps)
+        if isinstance(event, ev.Persisted) and event.note and event.attempt == its.attempt:
+            its.attempt, its.failed_s = None, now_s
+        if isinstance(event, ev.Persisted) and not event.attempt and event.worker == its.scanner:
+            its.scanner = None
+        for effect in decision.effects:
+            if isinstance(effect, ev.Persist):
+                its.attempt, its.began_s = effect.attempt, min(its.began_s, now_s)
+            elif isinstance(effect, ev.ScanCheckpoints):
+                its.scanner = effect.worker
+            elif isinstance(effect, ev.PublishPlan):
+                its.began_s, its.scanner = inf, None
+        if decision.state.phase is Phase.CLOSED and not its.is_closed:
+            its.is_closed = True
+            # A later leader only repeats the outcome that the workers have been told.
+            if self.checks.outcome_checks.told_term in (None, term):
+                its.complaint = self._complaint(its, decision.state, clock_s)
+
+    def _complaint(self, its: _Term, state: JobState, clock_s: float) -> tuple[str, str] | None:
+        disk, outcome = self.cluster.disk, state.outcome
+        if outcome in (Outcome.DONE, Outcome.DRAINED):
+            step, on_disk = self._newest_held(state), disk.newest(its.damaged) or 0
+            text = f"{outcome.value}, but memory has step {step}, and the disk has {on_disk}"
+            return ("saved", text) if step > on_disk else None
+        if outcome is Outcome.NOT_SAVED and not self._has_tried_enough(its, state, clock_s):
+            return "last write", "the job gives up, although it has time for another attempt"
+        if outcome is Outcome.UNREADABLE and its.scanner is None and disk.num_failures < 2:
+            return "legitimate end", f"unreadable after {disk.num_failures} errors of the storage"
+        if outcome is Outcome.MISCONFIGURED:
+            # A write that was under way may be completed after the job has looked at the disk.
+            intact = [step for step in disk.contents if step < max(its.damaged, default=inf)]
+            if any(map(disk.is_intact, intact)) or not self._found_damaged:
+                return "legitimate end", f"no checkpoint can be used, but the disk has {intact}"
+        return None
+
+    def _newest_held(self, state: JobState) -> int:
+        """Return the newest step that must be on disk.
+
+        A node that the leader does not reach may have committed one step more than any other rank
+        knows of, and may have completed a memory checkpoint that it could not report.
+        """
+        heard, every = [], []
+        for host in self.cluster.hosts:
+            agent = host.agent
+            if agent is None or not agent.runs:
+                continue
+            copies = self._copies_of(agent)
+            every += copies
+            if agent.name in state.nodes and self._is_heard(agent):
+                heard += copies + agent.reported_memory
+        return max(self._newest(heard), self._newest(every) - 1)
+
+    def _is_heard(self, agent: SimulatedAgent) -> bool:
+        """Return whether the store has all that this agent has reported."""
+        is_stored = all(report.stored for report in agent.state.outbox)
+        return is_stored and self.cluster.store.is_alive(agent.name, agent.incarnation)
+
+    def _copies_of(self, agent: SimulatedAgent) -> list[SimulatedCopy]:
+        """Return the copies of those workers of a node that could still write them."""
+        killed = self.checks.outcome_checks.to_be_killed
+        return [
+            copy
+            for worker, process in agent.processes.items()
+            if process.stage != "gone" and not (process.stuck or process.doomed or worker in killed)
+            for copy in process.copies()
+        ]
+
+    def _newest(self, copies: list[SimulatedCopy]) -> int:
+        return self.checks.newest(copies, self.checks.bases.get(max(self.checks.plans, default=-1)))
+
+    def _has_tried_enough(self, its: _Term, state: JobState, clock_s: float) -> bool:
+        """Return whether the job has written for as long as it may, or cannot reach its state."""
+        config, now_s = self.cluster.settings.config, self.cluster.timeline.now_s
+        is_trying = its.attempt is not None or now_s - its.failed_s <= MAX_PAUSE_S + SLACK_S
+        if state.drain is None:
+            return is_trying and now_s - its.began_s >= config.last_write_timeout_s - SLACK_S
+        is_away = state.unreachable_nodes or any(
+            k.status in INSIDE for k in state.unranked.values()
+        )
+        is_barred = any(  # no worker may start where the memory checkpoint is
+            all((host.name, i) in state.excluded for i in range(host.num_slots))
+            for host in self.cluster.hosts
+            if host.agent is not None and host.agent.reported_memory
+        )
+        return clock_s >= state.drain.by_s or bool(is_away) or is_barred
+
+    def on_stopped_alone(self, agent: SimulatedAgent) -> None:
+        """Check a node that ends as stopped, although no leader has said so."""
+        if self.cluster.settings.config.persists:
+            damaged = agent.state.plan.resume_point.damaged_steps if agent.state.plan else ()
+            on_disk = self.cluster.disk.newest(damaged) or 0
+            step = self._newest(self._copies_of(agent) + agent.reported_memory)
+            text = f"{agent.name} ends as drained with step {step}, but the disk has {on_disk}"
+            self.checks.ensure(step <= on_disk, "saved", text)
