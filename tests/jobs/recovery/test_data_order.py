@@ -245,7 +245,7 @@ def reached(out: Path) -> int:
 @pytest.mark.slow
 def test_a_stream_of_another_number_of_shards_is_refused_in_one_line(launch, tmp_path):
     option = f"--checkpoint-dir={tmp_path / 'c'}"
-    arguments = streamed("generator", "--steps", "7")
+    arguments = streamed("generator", "--steps", "3")  # between two epochs, it may change
     run = launch(
         option, "--checkpoint-every=2", script=SCRIPT, arguments=arguments, num_ranks=2
     ).wait()
