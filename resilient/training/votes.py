@@ -89,24 +89,31 @@ class Votes:
         """
         if self._world_size == 1 or not dist.is_initialized():
             return True
+        self._check()
+        vote = self._announce(place)
+        if self._needs_confirmation:  # the device may wait for a rank that is at another place
+            self._compare_places()
         self._wait_for_device()
-        self._cast(place)
+        self._enter(vote)
+        self._compare_places()
         votes, self._cast_votes = self._cast_votes, []
-        for mine, of_rank_0, _, works in votes:
-            for work in works[:2]:  # a rank at another place would not take part in the others
-                gloo.wait(work)
-            if (other := VotePlace(int(of_rank_0))) is not mine:
-                raise ConfigError(
-                    f"the ranks are at different places ({mine.name.lower()} here, and "
-                    f"{other.name.lower()} on rank 0): all ranks must make the same steps and "
-                    "enter the same sections, so put `if job.rank == 0:` inside the section"
-                )
-            for work in works[2:]:
-                gloo.wait(work)
+        for work in (work for its in votes for work in its.works):
+            gloo.wait(work)
         if self._needs_confirmation:
             self._num_confirmed = nccl.num_started()
             nccl.unconfirmed.clear()
-        return bool(votes[-1].is_complete)
+        return bool(vote.is_complete)
+
+    def _compare_places(self) -> None:
+        """Raise ConfigError if rank 0 has cast one of the open votes at another place."""
+        for vote in self._cast_votes:
+            gloo.wait(vote.works[0])
+            if (other := VotePlace(int(vote.place_of_rank_0))) is not vote.place:
+                raise ConfigError(
+                    f"the ranks are at different places ({vote.place.name.lower()} here, and "
+                    f"{other.name.lower()} on rank 0): all ranks must make the same steps and "
+                    "enter the same sections, so put `if job.rank == 0:` inside the section"
+                )
 
     def confirm(self) -> None:
         """Vote if the collectives of this rank can be wrong without an error."""
@@ -182,11 +189,19 @@ class Votes:
 
     def _cast(self, place: VotePlace, *, is_complete: bool = True) -> None:
         """Vote without waiting for other ranks. With N ranks, each sends about log2(N) messages."""
-        if self._world_size == 1 or not dist.is_initialized():
-            return
-        backend, of_rank_0 = backend_of(group_of(None), "cpu"), torch.tensor(place, device="cpu")
-        works = [backend.barrier(), backend.broadcast(of_rank_0, 0)]
-        on_all = torch.tensor(int(is_complete), device="cpu")
-        if place is VotePlace.SECTION_END:
-            works.append(backend.allreduce(on_all, dist.ReduceOp.MIN))
-        self._cast_votes.append(_Vote(place, of_rank_0, on_all, works))
+        if self._world_size > 1 and dist.is_initialized():
+            self._enter(self._announce(place, is_complete=is_complete))
+
+    def _announce(self, place: VotePlace, *, is_complete: bool = True) -> _Vote:
+        """Begin a vote with the broadcast of its place, which confirms nothing."""
+        of_rank_0, on_all = (torch.tensor(int(its), device="cpu") for its in (place, is_complete))
+        work = backend_of(group_of(None), "cpu").broadcast(of_rank_0, 0)
+        self._cast_votes.append(vote := _Vote(place, of_rank_0, on_all, [work]))
+        return vote
+
+    def _enter(self, vote: _Vote) -> None:
+        """Enter the barrier of a vote that this rank has announced."""
+        backend = backend_of(group_of(None), "cpu")
+        vote.works.append(backend.barrier())
+        if vote.place is VotePlace.SECTION_END:
+            vote.works.append(backend.allreduce(vote.is_complete, dist.ReduceOp.MIN))

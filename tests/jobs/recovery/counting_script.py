@@ -49,8 +49,8 @@ def on_abort_late(client: AgentClient, abort, on_abort=AgentClient._on_abort) ->
 
 AgentClient._on_abort = on_abort_late
 if ARGS.no_votes:
-    Votes.wait_for_all = lambda votes, *_: votes._wait_for_device()
-    Votes._cast = lambda *_: None
+    Votes.wait_for_all = lambda votes, *_: votes._wait_for_device() or True
+    Votes._cast = lambda *_, **__: None
     Votes._is_confirmed = lambda votes: True
 
 
