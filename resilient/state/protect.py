@@ -109,7 +109,7 @@ class _Result(NamedTuple):
 
 
 class DiskSurvey(NamedTuple):
-    """What the ranks know together before a checkpoint on disk.
+    """The conditions for a new checkpoint on disk, gathered from all ranks.
 
     Attributes:
         is_busy: an earlier checkpoint is still being written.
@@ -166,7 +166,7 @@ class Protected:
         self.verify_every = verify_every
         self.needs_first_weights: bool | None = None
         self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
-        self._persisted_step = -1  # the same for `persist`
+        self._persisted_step = -1  # the newest step that `persist` has begun to write
         self.checkpoint_directory = checkpoint_directory
         self._note = note or (lambda line: None)
         self.rank_state = RankState(page, self._note, has_derived_random=derived_random)
@@ -185,10 +185,8 @@ class Protected:
         self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
         # The current generation.
         self._resume_point = ResumePoint(ResumeKind.INITIAL, 0)
-        self._loaded = (
-            0,
-            0,
-        )  # the step and the sections of the checkpoint on disk that it has loaded
+        # The step and the number of sections of the checkpoint that was loaded from disk.
+        self._loaded = 0, 0
         self._options: list[RankOptions] = []  # of each rank
         self._num_commits = 0
         self._saved: tuple[int, Tensors] = NOTHING, {}  # see `expect_repetition`

@@ -79,7 +79,7 @@ class EpochNumbers:
 
 
 class CountedEpochNumbers(EpochNumbers):
-    """The same with a length, so a progress bar can show a total."""
+    """Epoch numbers that have a length, so a progress bar can show a total."""
 
     length = 0
 

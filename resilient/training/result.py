@@ -37,7 +37,7 @@ class Result:
         self._context, self._protected, self._steps = context, context.protected, steps
         self._has_peers = generation_context.has_peers
         self._loop_ended_at = -1  # the step after which the newest loop has ended
-        self._section_ended_at = -1  # the same for `job.section`
+        self._section_ended_at = -1  # the step after which the newest `job.section` has ended
         self._loads: dict[int, int] = {}  # the first step with a load, by its place in the script
         self._undo = ExitStack()
 
@@ -67,8 +67,11 @@ class Result:
         self._section_ended_at = self._steps.step
 
     def _before_load(self) -> None:
-        """Set the state aside at the first load after a step. A line that has loaded after an
-        earlier step is a part of the training, and must not cost a copy each time."""
+        """Set the state aside at the first call of `load_state_dict` after a step.
+
+        If the same line of the script has made this call after an earlier step, it belongs to the
+        training. It is ignored then, because each call would copy the parameters.
+        """
         if not self._may_be_over():
             return
         step = self._steps.step + self._steps.is_made

@@ -1,4 +1,4 @@
-"""What rank 0 does with the checkpoint directory when a generation begins, and at the end.
+"""Keeps a job from overwriting the checkpoints of an earlier start. Only rank 0 runs this code.
 
 A job never discards a training by itself. So it begins at step 0 only if the directory has no
 checkpoint. If it continues from an older checkpoint, it moves the newer ones aside. They would
