@@ -286,7 +286,7 @@ class TrainCall:
         steps.after_commit.append(self._name_changes)
         steps.begin(step)
         self.result.watch_loads()
-        self.monitors.record(objects)
+        self.monitors.record(objects, self._stop_now)
         if self.epochs.loaders:
             context.protected.watch_writes()
         steps.check()
@@ -456,8 +456,10 @@ class TrainCall:
             self._stop_if_due()
 
     def _stop_if_due(self) -> None:
-        if not self._must_stop:
-            return
+        if self._must_stop:
+            self._stop_now()
+
+    def _stop_now(self) -> None:
         self.context.client.send(ev.DrainRequested(0))
         self.context.client.wait_abort(self.generation_context.generation, threading.TIMEOUT_MAX)
         self.steps.check()

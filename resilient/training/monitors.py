@@ -5,13 +5,11 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from resilient.check.records import CUT
-from resilient.control import events as ev
 from resilient.devices.generation import GenerationContext
 from resilient.state.rank_state import is_comparison_due
 from resilient.stderr import say
@@ -52,8 +50,12 @@ class Monitors:
             steps.sections.after_section.append(self._write_again)
         steps.after_batches += [self.verify, self._run_tasks]
 
-    def record(self, objects: Mapping[str, Any]) -> None:
-        """Record each optimizer step, and stop or end the run, if `resilient check` asks for it."""
+    def record(self, objects: Mapping[str, Any], stop: Callable[[], None]) -> None:
+        """Record each optimizer step, and stop or end the run, if `resilient check` asks for it.
+
+        Args:
+            stop: stops the job at once, as after `job.stop()`.
+        """
         context, generation, steps = self._context, self._generation_context, self._steps
         if (trial := context.trial) is None:
             return
@@ -69,9 +71,7 @@ class Monitors:
             # rank could rightly lack a part of its small state, and the result would vary.
             steps.votes.wait_for_all()
             if trial.stop_step is not None and steps.step >= trial.stop_step:
-                context.client.send(ev.DrainRequested(0))  # as `job.stop()` does
-                context.client.wait_abort(generation.generation, threading.TIMEOUT_MAX)
-                steps.check()
+                stop()
             if recorder.last_step + 1 >= trial.num_steps:
                 Path(trial.directory, CUT).touch()
                 raise AlreadyReturned
