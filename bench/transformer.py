@@ -179,7 +179,6 @@ def run_plain() -> None:
         del state
     log("protected")
     train(model, optimizer, batches, device)
-    dist.destroy_process_group()
 
 
 # ---------------------------------------------------------------- the Trainer of Hugging Face
@@ -228,5 +227,7 @@ if args.plain:
     if not torch.cuda.is_available():
         keep_freed_memory()  # as resilient-run does
     (run_trainer if args.kind == "trainer" else run_plain)()
+    if args.kind != "trainer":
+        dist.destroy_process_group()  # after DDP is gone, which can hang if it outlives its group
 else:
     resilient.train(run_trainer if args.kind == "trainer" else run_managed)()

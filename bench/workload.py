@@ -187,7 +187,6 @@ def run_plain() -> None:
             if not args.checkpoint_every or rank == 0:
                 log.committed(step, generation)
     dist.barrier()
-    dist.destroy_process_group()
 
 
 def run_trainer() -> None:
@@ -236,3 +235,5 @@ def run_trainer() -> None:
 if __name__ == "__main__":
     loops = {"ddp": run_ddp, "plain": run_plain}
     loops.get(args.mode, run_trainer)()
+    if args.mode == "plain":
+        dist.destroy_process_group()  # after DDP is gone, which can hang if it outlives its group
