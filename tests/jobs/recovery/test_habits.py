@@ -216,6 +216,36 @@ def test_a_section_counts_on_all_ranks_or_on_none(launch, tmp_path):
         assert f"rank {rank}: 4 validations\n" in run.stdout, run.text()  # 5 without a fault
 
 
+ALONE = """
+import torch, resilient
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+@resilient.train
+def main(job):
+    model = DDP(torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    while job.step < 6:
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+        job.commit()
+        if job.step == 3 and job.rank == 0:
+            with job.section("save", timeout_s=1):
+                pass
+
+main()
+"""
+
+
+@pytest.mark.cpu_only
+def test_a_section_of_one_rank_is_named_and_costs_no_step(launch, tmp_path):
+    script = tmp_path / "alone.py"
+    script.write_text(ALONE)
+    run = launch(script=script, num_ranks=2).wait()
+    assert run.code == 0 and "continue from step 3" in run.stderr, run.text()
+    assert "at different places: rank 0 at alone.py:15," in run.stderr, run.text()
+
+
 REFUSED = {
     "forgets-everything": "comes before the loop",
     "forgets-loader": "the batches of the training loop are not protected",
