@@ -339,11 +339,13 @@ class DrainRequested(Message, frozen=True):
         force: the request came twice, so everything is killed at once.
         node: the node that was asked. If the other nodes are enough, it leaves alone. "": the whole
             job ends.
+        spent_s: the part of the grace period that the script has had to react to the signal.
     """
 
     signum: int
     force: bool = False
     node: str = ""
+    spent_s: float = 0.0
 
 
 class OrdersDelayed(Message, frozen=True):

@@ -275,10 +275,22 @@ class RecoveryState(Struct, frozen=True):
 
 
 class Drain(Struct, frozen=True):
-    """The request to stop the whole job: its signal, and when everything must have ended."""
+    """The request to stop the whole job.
+
+    Attributes:
+        began_s: when the leader has got the request.
+        by_s: the end of the grace period, when everything must have ended.
+    """
 
     signum: int
+    began_s: float
     by_s: float
+
+    @property
+    def write_from_s(self) -> float:
+        """The job waits for nothing after this time, because it keeps half of its time for the
+        checkpoint."""
+        return (self.began_s + self.by_s) / 2
 
     @property
     def reason(self) -> str:

@@ -359,6 +359,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
         int(line.words[0]) if line.words else 15,
         "force" in line.words,
         line.options.get("node", ""),
+        float(line.options.get("spent", 0)),
     ),
     "time": lambda line, _: ev.TimePassed(),
 }

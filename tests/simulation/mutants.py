@@ -766,6 +766,14 @@ def takes_a_notice_for_the_end(right: Callable[..., bool], *_: Any) -> bool:
     return False
 
 
+@mistake((node, "_after_notice"), seed=789, **_DISK)
+def a_notice_prolongs_the_grace_period(
+    right: Callable[..., Any], config: node.NodeConfig, notice: node.StopRequest, now_s: float
+) -> node.StopRequest:
+    """The grace period begins only when the script has had its time."""
+    return notice._replace(at_s=notice.at_s + right(config, notice, now_s).spent_s)
+
+
 # ---------------------------------------------------------------- checkpoints that cannot be used
 
 

@@ -515,11 +515,17 @@ class Attempts(Struct, frozen=True):
 
 
 class StopRequest(NamedTuple):
-    """The first request to stop that a node has got."""
+    """The first request to stop that a node has got.
+
+    Attributes:
+        at_s: when the grace period has begun.
+        spent_s: the part of it that the script has had, before the leader was told.
+    """
 
     at_s: float
     signum: int
     reason: str
+    spent_s: float = 0.0
 
 
 class Writing(NamedTuple):
@@ -1090,7 +1096,7 @@ def _seen(state: NodeState, event: Seen, now_s: float) -> _Result:
     state = _note_steps(replace(state, workers=_note(state.workers, seen)), seen)
     if state.notice is not None and _has_reacted(state, seen):
         # This request comes before the report, or else the job would end as done or as failed.
-        state = _request_stop(state, state.notice, node="")
+        state = _request_stop(state, _after_notice(state.config, state.notice, now_s), node="")
     effects: list[NodeEffect] = []
     match seen:
         case ev.WorkerReady():
@@ -1288,7 +1294,7 @@ def _request_stop(
 ) -> NodeState:
     """Ask the leader to let this node go. With node="", the whole job stops. It also stops with
     the node that serves its rendezvous, because it could write no checkpoint later on."""
-    request = ev.DrainRequested(asked.signum, at_once, "" if state.serves else node)
+    request = ev.DrainRequested(asked.signum, at_once, "" if state.serves else node, asked.spent_s)
     return _enqueue(replace(state, asked=state.asked or asked, notice=None), request)
 
 
@@ -1317,10 +1323,15 @@ def _has_reacted(state: NodeState, seen: ev.Event) -> bool:
 
 def _end_notice_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:
     """Pass the request to stop on to the leader, because the script has had its time."""
-    if state.notice is None or now_s < (due_s := state.notice.at_s + state.config.grace_s / 2):
+    if state.notice is None or now_s < state.notice.at_s + state.config.grace_s / 2:
         return None
-    # A machine that was suspended comes here late, which must not postpone its end.
-    return _leave(state, state.notice._replace(at_s=due_s), at_once=False)
+    return _leave(state, _after_notice(state.config, state.notice, now_s), at_once=False)
+
+
+def _after_notice(config: NodeConfig, notice: StopRequest, now_s: float) -> StopRequest:
+    """Return the request with the time that the script has taken. A node that was suspended comes
+    here late, but the other nodes still get half of the grace period."""
+    return notice._replace(spent_s=min(now_s - notice.at_s, config.grace_s / 2))
 
 
 def _unfit(state: NodeState, event: Unfit, now_s: float) -> _Result:
@@ -1558,10 +1569,10 @@ def _stop_if_asked(state: NodeState, event: NodeEvent, now_s: float) -> _Result 
 
 
 def _stop_times(config: NodeConfig, asked: StopRequest) -> tuple[float, float, float]:
-    """Return the middle and the end of the grace period, and the time by which a leader has killed
-    all workers that were left."""
+    """Return the middle of what the script has left of the grace period, the end of this period,
+    and the time by which a leader has killed all workers that were left."""
     end_s = asked.at_s + config.grace_s
-    return asked.at_s + config.grace_s / 2, end_s, end_s + 2 * config.kill_timeout_s
+    return (asked.at_s + asked.spent_s + end_s) / 2, end_s, end_s + 2 * config.kill_timeout_s
 
 
 def _has_lost_lease(state: NodeState, now_s: float) -> bool:

@@ -67,28 +67,27 @@ def cut_short(draft: DecisionDraft, reason: str) -> None:
 def leave_by_s(state: JobState) -> float:
     """Return the time by which the ranks of a stopping job must have left their generation.
 
-    If they do not leave, the job needs the other half of the grace period to write a memory
+    If they do not leave, the job needs the other half of its time to write a memory
     checkpoint to disk.
     """
     if state.drain is None or not state.config.persists:
         return inf
     held = (its for node in state.in_memory for its in state.memory_of(node))
     is_newer = any(its.step > _on_disk(state) for its in held)
-    return state.drain.by_s - state.config.grace_s / 2 if is_newer else inf
+    return state.drain.write_from_s if is_newer else inf
 
 
 def end_drain(draft: DecisionDraft, drain: Drain) -> None:
     """End a job that was asked to stop, after its ranks have left the generation.
 
     Nodes that are cut off or have just returned may have a newer step than all others, and it
-    should be written to disk. The job waits for them for half of the grace period, and keeps the
-    other half for writing.
+    should be written to disk. The job waits for them for half of its time, and keeps the other half
+    for writing.
     """
     state, wait = draft.state, None
     step = max(newest_held(state), _on_disk(state))
     if _may_be_newer_elsewhere(state, step):
-        until_s = drain.by_s - state.config.grace_s / 2
-        wait = waits.for_newer_step(state, draft.now_s, step, until_s)
+        wait = waits.for_newer_step(state, draft.now_s, step, drain.write_from_s)
     draft.set(wait=wait)
     if wait is None:
         end(draft, Outcome.DRAINED, drain.reason)

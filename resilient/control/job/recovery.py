@@ -211,7 +211,7 @@ def worker_timeout_s(state: JobState) -> float:
 
 def _stop(state: JobState, now_s: float) -> Drain:
     """Stop the whole job, because the nodes that stay cannot take over from those that leave."""
-    return Drain(SIGTERM, now_s + state.config.grace_s)
+    return Drain(SIGTERM, now_s, now_s + state.config.grace_s)
 
 
 def _for_workers(until_s: float) -> Wait:

@@ -31,8 +31,9 @@ def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
     """Decide whether one node leaves, or the whole job stops."""
     state, node = draft.state, event.node
     asked = state.drain_requested_nodes | {node}
+    drain = Drain(event.signum, draft.now_s, draft.now_s + state.config.grace_s - event.spent_s)
     if event.force:
-        _kill_everything(draft, event.signum)
+        _kill_everything(draft, drain)
     elif node in state.drain_requested_nodes or state.drain is not None:
         pass  # the node repeats its request, or the whole job is stopping already
     elif _can_do_without(state, node):
@@ -43,19 +44,18 @@ def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
         _release(draft, [node])
         draft.why(f"node {node} was asked to leave; every rank has finished")
     else:
-        _stop_job(draft, event.signum)
+        _stop_job(draft, drain)
 
 
-def _stop_job(draft: DecisionDraft, signum: int) -> None:
+def _stop_job(draft: DecisionDraft, drain: Drain) -> None:
     """Begin to stop the whole job. From RESTORING to COLLECTING, transitions.py does the rest."""
-    drain = Drain(signum, draft.now_s + draft.state.config.grace_s)
     draft.set(drain=drain)
     draft.limit_wait()
     state, reason = draft.state, drain.reason
     if state.phase is Phase.FORMING and state.managed:
         end(draft, Outcome.DRAINED, reason)
     elif state.phase is Phase.FORMING:
-        stop_script(draft, reason, signum)
+        stop_script(draft, reason, drain.signum)
     elif state.phase is Phase.COLLECTING and state.outcome is Outcome.DONE:
         # The job has finished, and the last step is being written to disk. From now on, this may
         # only take as long as the grace period.
@@ -63,13 +63,13 @@ def _stop_job(draft: DecisionDraft, signum: int) -> None:
     elif state.phase is Phase.CLOSED and state.deadline_s is None:
         # The training has finished, but not the script.
         draft.set_ending(outcome=Outcome.SIGNALLED, scripts_go_on=False)
-        terminate_all(draft, signum)
+        terminate_all(draft, drain.signum)
 
 
-def _kill_everything(draft: DecisionDraft, signum: int) -> None:
+def _kill_everything(draft: DecisionDraft, drain: Drain) -> None:
     state = draft.state
     draft.set(
-        drain=state.drain or Drain(signum, draft.now_s + state.config.grace_s),
+        drain=state.drain or drain,
         ending=state.ending or Ending(Outcome.DRAINED if state.managed else Outcome.SIGNALLED),
     )
     if state.phase is not Phase.CLOSED:

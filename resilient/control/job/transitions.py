@@ -286,7 +286,7 @@ def _advance_restoring(draft: DecisionDraft) -> None:
     if drain is not None:
         # Ranks free their old shards while they receive new ones, so an abort may lose the step.
         is_resharding = state.plan.mesh and state.plan.resume_point.kind is ResumeKind.MEMORY
-        until_s = drain.by_s - state.config.grace_s / 2
+        until_s = drain.write_from_s
         if not is_resharding or draft.now_s >= until_s:
             abort(draft, drain.reason)
             return

@@ -875,7 +875,7 @@ def test_a_script_that_ignores_the_notice_is_stopped_after_half_of_the_grace_per
     agent = notified()
     assert agent.wake_s == 115.0 and agent.at(114.9) == []
     agent.at(115.0)
-    assert outbox(agent) == [ev.DrainRequested(15, node="n0")]
+    assert outbox(agent) == [ev.DrainRequested(15, node="n0", spent_s=15.0)]
 
 
 def test_a_second_signal_does_not_wait_for_the_script() -> None:
