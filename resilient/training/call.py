@@ -367,6 +367,7 @@ class TrainCall:
         """Call `_restore`, and say if the optimizers were built otherwise in the first call."""
         first = self.context.first_call
         built = first_call.hyperparameters_of(objects, has_stages=self._has_stages)
+        first.built = built
         if not first.world_size and not self.step:  # a later step comes with the first values
             first.world_size, first.hyperparameters = self.context.first_world_size, built
         point = self.generation_context.resume_point
@@ -381,7 +382,7 @@ class TrainCall:
                 "new name"
             ).with_traceback(error.__traceback__) from None
         is_new_setting = point.is_start and first.world_size == self.context.first_world_size
-        line = first.describe_changes(built, is_new_setting=is_new_setting)
+        line = first.describe_changes(is_new_setting=is_new_setting)
         if self.generation_context.rank == 0 and line:
             say(line)
         return step

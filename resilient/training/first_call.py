@@ -13,10 +13,13 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from resilient.errors import ConfigError
 from resilient.state.objects import Replicated
 
 NAME = "job.first_call"
 """Name of the `FirstCall` object among the protected objects."""
+
+_CLASS = "class"
 
 
 class FirstCall(Replicated):
@@ -25,13 +28,15 @@ class FirstCall(Replicated):
     Attributes:
         world_size: see `Job.first_world_size`. It is 0 until this process knows the value.
         hyperparameters: a result of `hyperparameters_of`.
+        built: the same for the current call.
     """
 
     def __init__(self) -> None:
         self.world_size = 0
         self.hyperparameters: dict[str, str] = {}
+        self.built: dict[str, str] = {}
 
-    def describe_changes(self, hyperparameters: Mapping[str, str], *, is_new_setting: bool) -> str:
+    def describe_changes(self, *, is_new_setting: bool) -> str:
         """Return a line about the hyperparameters that differ from the first ones, or "".
 
         Args:
@@ -40,7 +45,7 @@ class FirstCall(Replicated):
         """
         changes = [
             f"{name} is {value} and was {self.hyperparameters[name]}"
-            for name, value in hyperparameters.items()
+            for name, value in self.built.items()
             if self.hyperparameters.get(name, value) != value
         ]
         if not changes:
@@ -65,12 +70,26 @@ class FirstCall(Replicated):
         return {"world_size": self.world_size, **self.hyperparameters}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        _check_classes(state, self.built)
         self.world_size = state["world_size"]
         self.hyperparameters = {name: its for name, its in state.items() if name != "world_size"}
 
 
+def _check_classes(first: Mapping[str, str], built: Mapping[str, str]) -> None:
+    """Raise ConfigError if an optimizer has another class than the first one, and also an argument
+    that the first one lacks. With torch, its first step would fail."""
+    for name in sorted(built.keys() - first.keys()):
+        optimizer = name.rpartition(".")[0]
+        key = f"{optimizer}.{_CLASS}"
+        if key in first and first[key] != built[key]:
+            raise ConfigError(
+                f"{optimizer} is {built[key]}, but the state to be restored is that of {first[key]}"
+            )
+
+
 def hyperparameters_of(objects: Mapping[str, Any], *, has_stages: bool) -> dict[str, str]:
     """Return the values of each numeric hyperparameter as text, by names such as "optimizer.lr".
+    The class of each optimizer counts as one, too.
 
     Args:
         has_stages: each pipeline stage has its own parameter groups, so only the defaults count.
@@ -79,6 +98,7 @@ def hyperparameters_of(objects: Mapping[str, Any], *, has_stages: bool) -> dict[
     for name, optimizer in objects.items():
         if not isinstance(optimizer, Optimizer):
             continue
+        found[f"{name}.{_CLASS}"] = {type(optimizer).__name__}
         for group in [optimizer.defaults] if has_stages else optimizer.param_groups:
             for key in optimizer.defaults:
                 # A scheduler has changed the learning rate already, often to zero.

@@ -33,7 +33,7 @@ class Settings:
 
     Attributes:
         stop_at: the step after which the job stops.
-        rate: the argument of the optimizer.
+        kind, rate: the class of the optimizer, and its argument.
         new_rate: is set after the checkpoint is loaded.
         epoch_rate: each epoch begins with this rate, divided by its number.
         counts: protect one more value.
@@ -42,6 +42,7 @@ class Settings:
 
     epochs: int = 2
     stop_at: int = -1
+    kind: str = "AdamW"
     rate: float = 0.01
     new_rate: float = 0.0
     epoch_rate: float = 0.0
@@ -62,7 +63,7 @@ class Training:
         self.net = nn.Sequential(nn.Linear(4, width), dropout, nn.Linear(width, width)).to(device)
         self.model = fully_shard(self.net) if ARGS.fsdp else DDP(self.net)
         self.best = copy.deepcopy(self.net.state_dict())  # as if the first weights were the best
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), settings.rate)
+        self.optimizer = getattr(torch.optim, settings.kind)(self.model.parameters(), settings.rate)
         torch.manual_seed(dist.get_rank())
 
     def set_rate(self, rate: float) -> None:

@@ -89,6 +89,8 @@ def test_a_job_continues_with_other_settings_as_torch_does(start):
     before = start.files()
     (line,) = lines_with("num_samples is 80", start({"num_samples": 80}, code=2))
     assert "between two epochs" in line and "under a new name" in line and start.files() == before
+    (line,) = lines_with("optimizer is SGD, but", start({"kind": "SGD"}, code=2))
+    assert "that of AdamW" in line and "new name" in line and start.files() == before
     # The fault comes before the new settings are in a committed step.
     second = {"epochs": 1, "batch_size": 2, "accumulate": 2, "counts": True}
     second |= {"rate": 0.5, "new_rate": 0.003}
