@@ -47,6 +47,7 @@ class _LightningState(Replicated):
         trainer = self._trainer
         return {
             "loops": self.open_loops or trainer.fit_loop.state_dict(),
+            "accumulate": trainer.accumulate_grad_batches,
             "limits": self._limits(),
             "callbacks": {name: its.state_dict() for name, its in self._callbacks().items()},
             "metrics": dict(trainer.callback_metrics),
@@ -58,6 +59,7 @@ class _LightningState(Replicated):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         trainer = self._trainer
         trainer.fit_loop.load_state_dict(state["loops"])
+        self._convert_batches(state["accumulate"])
         for name, callback in self._callbacks().items():
             if name in state["callbacks"]:
                 callback.load_state_dict(state["callbacks"][name])
@@ -66,6 +68,19 @@ class _LightningState(Replicated):
         self._job.note_changes(state["limits"], limits)
         trainer.should_stop = state["should_stop"] and limits == state["limits"]
         self.is_step_open, self.is_epoch_open = state["is_step_open"], state["is_epoch_open"]
+
+    def _convert_batches(self, accumulate: int) -> None:
+        """Count the batches of the epoch as if each step had had as many as it has now. The trainer
+        decides by this number when the optimizer steps.
+
+        Args:
+            accumulate: the number of batches in a step of the restored state.
+        """
+        trainer = self._trainer
+        if accumulate != trainer.accumulate_grad_batches:
+            counts = trainer.fit_loop.epoch_loop.batch_progress.current
+            for name, number in counts.state_dict().items():
+                setattr(counts, name, -(-number // accumulate) * trainer.accumulate_grad_batches)
 
     def _limits(self) -> dict[str, int | None]:
         return {"max_epochs": self._trainer.max_epochs, "max_steps": self._trainer.max_steps}

@@ -11,7 +11,15 @@ import pytest
 import torch
 
 from tests.jobs.recovery import stops
-from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS, finish, options, script_of
+from tests.jobs.recovery.frameworks.runs import (
+    NEEDS_FRAMEWORKS,
+    arguments_for,
+    assert_close,
+    finish,
+    options,
+    reference,
+    script_of,
+)
 from tests.jobs.recovery.frameworks.test_random_kills import arguments_of
 from tests.jobs.recovery.harness import final_state
 from tests.support.forms import nightly
@@ -80,3 +88,12 @@ def test_lightning_goes_on_with_more_epochs_as_if_it_had_not_ended(launch, tmp_p
     run = finish(launch, "lightning", options(max_epochs=2), *arguments, faults=given)
     assert "max_epochs is 2 and was" in run.stderr, run.text()
     assert_same_as_torchrun(out, "lightning", options(max_epochs=2), "--no-stop")
+
+
+def test_lightning_goes_on_with_another_split_of_its_batch(launch, unbroken, tmp_path):
+    """After an odd number of batches, the trainer would step in the middle of the global batch."""
+    given = [f"--checkpoint-dir={tmp_path}/c"]
+    finish(launch, "lightning", *arguments_for("lightning", 8, 1, max_steps=17), faults=given)
+    run = finish(launch, "lightning", *arguments_for("lightning", 4, 2, max_steps=21), faults=given)
+    whole = reference(unbroken, "lightning", *arguments_for("lightning", 8, 1, max_steps=21))
+    assert_close(run, whole)
