@@ -1198,7 +1198,7 @@ class Protected:
         there then repeats only this step.
         """
         checkpoints, live = self._memory_checkpoints, self._live
-        if checkpoints is None or live is None or self.verify_every:
+        if checkpoints is None or live is None:
             return
         for _ in range(2):  # the first agreement in a generation only finds the memory
             if checkpoints.is_on and self._pinned_step != live.step:
@@ -1282,7 +1282,9 @@ class Protected:
         checkpoints = self._memory_checkpoints
         return self._writes and checkpoints is not None and checkpoints.is_writing_to_disk()
 
-    def persist(self, step: int, directory: str, *, keep: int = 2, keep_every: int = 0) -> None:
+    def persist(
+        self, step: int, directory: str, *, keep: int = 2, keep_every: int = 0, waits: bool = False
+    ) -> None:
         """Begin to write the committed step to disk. All ranks call this between the same steps.
 
         The first rank of each shard copies its state to the memory of the node, and the writer
@@ -1292,6 +1294,7 @@ class Protected:
 
         Args:
             keep, keep_every: see `DiskRequest`.
+            waits: make no copy, even if there is memory for one.
         """
         disk, checkpoints = disk_module(), self._memory_checkpoints
         self.checkpoint_directory = directory
@@ -1307,7 +1310,10 @@ class Protected:
         )
         self.rank_state.leave_in_background(disk, directory, step)
         is_again, self._persisted_step = self._persisted_step == step, step
-        if is_again and self.placement.num_shards > 1:
+        if waits:
+            if self._writes:
+                self._write_without_copy(request, step)
+        elif is_again and self.placement.num_shards > 1:
             self._persist_shard_again(request, step)
         elif self._writes:
             if not self._copy_to_memory(step, request) and self.has_step(step):

@@ -47,6 +47,7 @@ class Monitors:
             steps.between_steps.append(self._verify_if_due)
         else:
             steps.between_steps += [self._checkpoint_on_disk, self._protected.checkpoint_in_memory]
+            steps.before_last_step.append(self._copy_before_last_step)
             steps.sections.after_section.append(self._write_again)
         steps.after_batches += [self.verify, self._run_tasks]
 
@@ -100,6 +101,21 @@ class Monitors:
         if is_due or survey.newest_step < newest_due:
             self._persist(step)
 
+    def _copy_before_last_step(self) -> None:
+        """Copy the committed step to the memory of the node, or else to disk. Collective.
+
+        The next step is committed only after the code that follows the batches. Without a copy, a
+        stop during an evaluation would lose all steps since the newest checkpoint.
+        """
+        protected, step = self._protected, self._context.step
+        protected.checkpoint_before_last_step()
+        has_copy = protected.has_memory_checkpoints or protected.keeps_copy
+        if has_copy or self._context.checkpoints is None or step in (0, self._written_step):
+            return
+        survey = protected.survey_disk(step, lists=True)
+        if not (survey.is_busy or survey.is_lost) and survey.newest_step < step:
+            self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
+
     def _write_again(self) -> None:
         """Replace the checkpoint of this step, because it lacks a section that runs only once. If
         it is still being written, the training does not wait, and a later step is written."""
@@ -110,7 +126,7 @@ class Monitors:
             else:
                 self._persist(step)
 
-    def _persist(self, step: int) -> None:
+    def _persist(self, step: int, *, waits: bool = False) -> None:
         checkpoints, self._written_step = self._context.checkpoints, step
         if checkpoints is not None and self._context.client.may_persist:
             self._protected.persist(
@@ -118,6 +134,7 @@ class Monitors:
                 checkpoints.directory,
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,
+                waits=waits,
             )
 
     def _run_tasks(self) -> None:

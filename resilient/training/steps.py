@@ -20,8 +20,8 @@ steps, the ranks can be further apart. Their states are shards then; see state/r
 committed when every rank has come to the end of the epoch. So a fault in an evaluation returns to
 the step before. The last batch is repeated, which sets variables such as `loss` again, and changes
 to protected objects take effect exactly once. The loader announces the last batch, and the ranks
-make a memory checkpoint then. A `break` comes without notice. So after a `break`, a fault returns
-to an older memory checkpoint.
+make a checkpoint then: in memory, or else on disk. A `break` comes without notice. So after a
+`break`, a fault returns to an older checkpoint.
 
 An epoch can also end when its last step is committed already: the script leaves the loop before
 `optimizer.step()`, or a framework runs the loop. The code after the batches is a *section* then,
@@ -147,6 +147,8 @@ class Steps:
         rounds: is set if the script uses DiLoCo.
         after_commit: functions without collectives, which are called after each commit.
         between_steps: functions that all ranks call in this order between two steps.
+        before_last_step: functions that all ranks call in this order before the last step of an
+            epoch.
         after_batches: functions that all ranks call in this order when the last step of an epoch is
             held, because the code after it may save the model.
     """
@@ -164,6 +166,7 @@ class Steps:
         self.rounds: Rounds | None = None
         self.after_commit: list[Callable[[], None]] = []
         self.between_steps: list[Callable[[], None]] = []
+        self.before_last_step: list[Callable[[], None]] = []
         self.after_batches: list[Callable[[], None]] = []
         self.clock = StepClock(context.page, device, generation_context.world_size)
         self.gradients = Gradients(
@@ -341,6 +344,7 @@ class Steps:
             hook.remove()
         self.is_protected, self.optimizers, self.rounds, self._hooks = False, (), None, []
         self.after_commit, self.between_steps, self.after_batches = [], [], []
+        self.before_last_step = []
         self.sections.recurring.tasks.clear()
         self.sections.after_section.clear()
         self.pending.clear()
@@ -354,7 +358,8 @@ class Steps:
             self.rounds.begin_batch()
         if ends_epoch and self.phase is StepPhase.STEPPING:
             self._move(StepPhase.LAST_STEP)
-            self._protected.checkpoint_before_last_step()
+            for call in self.before_last_step:
+                call()
 
     def take_back(self, source: object) -> None:
         """Note that the script has only looked at its batch, and does not train on it."""

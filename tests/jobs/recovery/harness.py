@@ -147,15 +147,16 @@ def at_gate(
     *options: str,
     arguments: tuple[str, ...] = (),
     num_ranks: int = 4,
+    step: int = GATE,
 ) -> Launch:
-    """Start a job, and wait until every rank is in the step GATE and waits for `open_gate`."""
-    job = launch(*options, arguments=("--gate", str(GATE), *arguments), num_ranks=num_ranks)
+    """Start a job, and wait until every rank is in this step and waits for `open_gate`."""
+    job = launch(*options, arguments=("--gate", str(step), *arguments), num_ranks=num_ranks)
 
     def ranks_there() -> int:
         lines = [path.read_text() for path in job.out.glob("samples-*.txt")]
-        return sum(text.startswith(f"{GATE} ") or f"\n{GATE} " in text for text in lines)
+        return sum(text.startswith(f"{step} ") or f"\n{step} " in text for text in lines)
 
-    job.wait_until(lambda: ranks_there() == num_ranks, f"{num_ranks} ranks in step {GATE}")
+    job.wait_until(lambda: ranks_there() == num_ranks, f"{num_ranks} ranks in step {step}")
     return job
 
 

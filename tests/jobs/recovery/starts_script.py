@@ -10,6 +10,8 @@ import argparse
 import copy
 import itertools
 import json
+import os
+import signal
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,6 +25,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import resilient
 from resilient.torch_private.tensors import local_tensor
 from tests.jobs.recovery import stops
+from tests.support.waiting import wait_at_gate
 
 TASK_EVERY = 5
 
@@ -33,6 +36,7 @@ class Settings:
 
     Attributes:
         stop_at: the step after which the job stops.
+        stop_in_evaluation: the job gets SIGTERM in the code after the batches.
         kind, rate: the class of the optimizer, and its argument.
         new_rate: is set after the checkpoint is loaded.
         epoch_rate: each epoch begins with this rate, divided by its number.
@@ -42,6 +46,7 @@ class Settings:
 
     epochs: int = 2
     stop_at: int = -1
+    stop_in_evaluation: bool = False
     kind: str = "AdamW"
     rate: float = 0.01
     new_rate: float = 0.0
@@ -118,6 +123,9 @@ def main(job: resilient.Job, bytes_before: int) -> None:
                 if job.step + 1 == settings.stop_at:
                     job.stop()
                 its.step()
+        if settings.stop_in_evaluation:
+            os.kill(os.getpid(), signal.SIGTERM)
+            wait_at_gate(lambda: False)
         its.evaluate()
     torch.save(its.state(), ARGS.out / f"final-{job.rank}.pt")
     its.net.load_state_dict(its.best)

@@ -194,8 +194,8 @@ def test_a_checkpoint_that_proves_damaged_later_gives_way_to_the_one_before(
     directory = tmp_path / "checkpoints"
     options = (f"--checkpoint-dir={directory}", "--memory-checkpoint-every=0")
     for steps in (3, 6):
-        assert launch(*options, arguments=(f"--steps={steps}",), num_ranks=2).wait().code == 0
-    job = at_gate(launch, *options, num_ranks=2)
+        assert launch(options[0], arguments=(f"--steps={steps}",), num_ranks=2).wait().code == 0
+    job = at_gate(launch, *options, num_ranks=2, step=8)  # before the last step of the epoch
     flip_weight(step_dir(directory, 6))
     kill_at_once(job, 0, 1)
     run = open_gate(job)
@@ -240,6 +240,14 @@ def test_stops_at_random_moments_change_no_bit(start, tmp_path, num_stops):
     start.assert_same_as_torch(out, settings)
 
 
+@pytest.mark.parametrize("start", ["ddp", slow("fsdp")], indirect=True)
+def test_a_stop_in_an_evaluation_repeats_one_step_without_memory_checkpoints(start):
+    start({"stop_in_evaluation": True}, "--memory-checkpoint-every=0", code=75)
+    run = start({})
+    assert "continuing from step 11, from disk" in run.stderr, run.text()
+    start.assert_same_as_torch(run.out, {})
+
+
 @pytest.mark.slow
 def test_a_stop_writes_the_memory_checkpoint_if_the_ranks_die(launch, unbroken, tmp_path):
     directory = tmp_path / "checkpoints"
@@ -258,7 +266,7 @@ def test_a_stop_writes_the_memory_checkpoint_if_the_ranks_die(launch, unbroken, 
 @pytest.mark.slow
 def test_a_job_begins_again_if_all_ranks_die_before_the_first_copy(launch, unbroken, tmp_path):
     options = (f"--checkpoint-dir={tmp_path}/c", "--checkpoint-every=1000")
-    job = at_gate(launch, *options, "--memory-checkpoint-every=0", num_ranks=2)
+    job = at_gate(launch, *options, "--memory-checkpoint-every=0", num_ranks=2, step=8)
     kill_at_once(job, 0, 1)
     run = open_gate(job)
     assert run.code == 0 and [its.resume_point.step for its in run.plans()] == [0, 0], run.text()
