@@ -9,8 +9,9 @@ end of a worker, and the end of the agent.
 The zygote is the parent of every worker. When a worker ends, the zygote kills the processes that
 are left in the worker's process group, and reports the exit status to the agent. It kills the group
 before it reaps the worker, because the kernel can give the group's number to other processes
-afterwards. When the agent ends, for whatever reason, the zygote kills all process groups of the
-workers, and then ends too. If the zygote is killed, the kernel kills these groups (lifeline.py).
+afterwards. When the agent ends, for whatever reason, the zygote kills the workers with their
+descendants and their process groups, and then ends too. If the zygote is killed, the kernel kills
+these groups (lifeline.py).
 
 The zygote is also the parent of the writer process, which writes checkpoints to disk.
 
@@ -46,6 +47,7 @@ from pathlib import Path
 from typing import NoReturn, Union
 
 import msgspec
+import psutil
 
 from resilient.errors import ConfigError
 from resilient.imports import import_all
@@ -530,6 +532,7 @@ class _Zygote:
 
     def _shut_down(self) -> None:
         for pid in self.pids.values():
+            _kill_descendants(pid)
             _kill_group(pid, signal.SIGKILL)
         if self.successor is not None:
             self._end_successor(self.successor)
@@ -754,6 +757,14 @@ def _kill_group(pid: int, signum: int) -> None:
             os.kill(pid, signum)
         except (ProcessLookupError, PermissionError):
             pass
+
+
+def _kill_descendants(pid: int) -> None:
+    """Kill what a living worker has started, because some of it may have left its process group."""
+    with contextlib.suppress(psutil.Error):
+        for process in psutil.Process(pid).children(recursive=True):
+            with contextlib.suppress(psutil.Error):
+                process.kill()
 
 
 def _flush() -> None:

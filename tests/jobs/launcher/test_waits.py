@@ -13,7 +13,7 @@ from typing import TextIO
 import pytest
 
 from resilient_run.workers.diagnostics import is_stopped
-from tests.jobs.launcher.harness import Launcher, Run, children_of
+from tests.jobs.launcher.harness import Launcher, Run, children_of, is_alive
 from tests.support.forms import slow
 from tests.support.waiting import ENDLESS_S, wait_until
 from tests.support.warm import WarmServer
@@ -115,6 +115,19 @@ def test_a_stopped_transfer_ends_with_a_killed_agent(launch: Launcher, download_
     wait_until(lambda: is_stopped(transfer), "the transfer is stopped")
     run.signal(signal.SIGKILL)
     wait_until(lambda: not launch.left(), "all gone", launch.left)
+
+
+def test_a_child_in_its_own_session_ends_with_a_killed_agent(launch: Launcher) -> None:
+    launch.script(
+        "import subprocess\n"
+        "child = subprocess.Popen(['sleep', 'inf'], start_new_session=True)\n"
+        "print(child.pid, flush=True)\n"
+        "child.wait()"
+    )
+    run = launch("script.py")
+    child = int(wait_until(lambda: run.stdout, "the child has started"))
+    run.signal(signal.SIGKILL)
+    wait_until(lambda: not is_alive(child), "its end", launch.left)
 
 
 @pytest.mark.slow
