@@ -168,6 +168,8 @@ def save_with_a_buffer_of_each_rank(rank: int, disk: str) -> None:
     model.register_buffer("owner", torch.tensor([float(rank)]))
     entries.enter((1, 2, 1), model=model)
     entries.state.commit(1)
+    # Without this collective, rank 0 could still be removing unfinished checkpoints in `enter`.
+    entries.state.survey_disk(1, lists=False)
     entries.state.persist(1, disk)
     dist.barrier()
 
