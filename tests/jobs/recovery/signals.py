@@ -72,6 +72,16 @@ def may_follow(first: Fault, second: Fault) -> bool:
     return "STOP" not in (first.signal, second.signal)
 
 
+def ends_node(fault: Fault) -> bool:
+    return fault.target in ("zygote", "agent", "node") and fault.signal != "PAUSE"
+
+
+def stops_the_job(faults: tuple[Fault, ...]) -> bool:
+    """Return whether one node is asked to leave while another one is away. A job with one standby
+    node then has too few nodes, unless the scheduler is quicker."""
+    return sum(map(ends_node, faults)) > 1 and any(fault.signal == "TERM" for fault in faults)
+
+
 def draw_rounds(draw: random.Random, *, with_etcd: bool) -> list[Round]:
     """Return rounds that have every fault and every moment, and some second faults."""
     targets = [target for target in SIGNALS if with_etcd or target != "etcd"]
@@ -179,6 +189,8 @@ class SignalledJob:
             for _ in range(1 if self.etcd is None else NUM_RANKS + 1):
                 self._start_agent()
             for moment, faults in rounds[:-1]:
+                if self.etcd is not None and stops_the_job(faults):
+                    self._other_codes.add(75)
                 self._strike(moment, faults[0])
                 for fault in faults[1:]:
                     self._pass(self.draw.uniform(0, 0.3))
@@ -310,8 +322,7 @@ class SignalledJob:
             what = f"the target of {fault}"
             return self._wait_until(lambda: self._choose(fault.target, luck), what, trains=trains)
 
-        ends_node = fault.target in ("zygote", "agent", "node") and fault.signal != "PAUSE"
-        if moment == "start" and ends_node and self.etcd is not None:
+        if moment == "start" and ends_node(fault) and self.etcd is not None:
             # A limit of the product: a job depends on the node that leads it until a rank calls the
             # train function. A data worker shows that a rank has done so.
             self._wait_until(lambda: self._choose("data", 0), "the train function", trains=False)
