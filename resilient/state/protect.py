@@ -1294,7 +1294,7 @@ class Protected:
 
         Args:
             keep, keep_every: see `DiskRequest`.
-            waits: make no copy, even if there is memory for one.
+            waits: the rank writes the state itself, even if there is memory for a copy.
         """
         disk, checkpoints = disk_module(), self._memory_checkpoints
         self.checkpoint_directory = directory

@@ -1569,8 +1569,8 @@ def _stop_if_asked(state: NodeState, event: NodeEvent, now_s: float) -> _Result 
 
 
 def _stop_times(config: NodeConfig, asked: StopRequest) -> tuple[float, float, float]:
-    """Return the middle of what the script has left of the grace period, the end of this period,
-    and the time by which a leader has killed all workers that were left."""
+    """Return three times: when half of the remaining grace period is over, when this period ends,
+    and by when a leader has killed all workers that were left."""
     end_s = asked.at_s + config.grace_s
     return (asked.at_s + asked.spent_s + end_s) / 2, end_s, end_s + 2 * config.kill_timeout_s
 
