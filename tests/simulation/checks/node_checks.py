@@ -82,8 +82,7 @@ class NodeChecks:
         if twice:
             self._asked_twice.add(agent)
         config = self.cluster.settings.config
-        stop_s = config.grace_s + 2 * config.kill_timeout_s
-        within_s = (0.0 if twice else stop_s) + SLACK_S
+        within_s = (0.0 if twice else config.grace_s + 2 * config.kill_timeout_s) + SLACK_S
         text = f"{agent.name} still runs {within_s:g} s after it was asked to stop"
         agent.host.later(within_s, lambda: self._check_ended(agent, text))
 
