@@ -53,6 +53,7 @@ POLL_S = 0.25
 END_S = 5.0
 """The time for a killed tester to end. A driver may block it for ever."""
 MAX_TEXT_CHARS = 200
+CRASHED = "a process of the test has crashed"
 
 
 class _Offer(msgspec.Struct, frozen=True):
@@ -271,8 +272,19 @@ def _wait_for_stage(
             others.append(finding)
         elif (num_polls := num_polls + 1) * POLL_S >= limit_s:
             others.append(_Finding(f"{silence} within {limit_s:.2g} s"))
+    if any(its.problem for its in found.values()) and _has_crashed(pipes):
+        others.append(_Finding(obstacle=CRASHED))
     findings = [*found.values(), *others]
     return max(findings, key=lambda its: (bool(its.obstacle), bool(its.problem), its.time_s))
+
+
+def _has_crashed(pipes: list[Connection]) -> bool:
+    """Return whether a tester ends within `POLL_S`. It may have passed the stage before its crash,
+    which then breaks the connections of slower testers."""
+    poll = select.poll()
+    for pipe in pipes:
+        poll.register(pipe, select.POLLHUP)
+    return bool(poll.poll(1000 * POLL_S))
 
 
 def _receive(pipes: list[Connection]) -> dict[Connection, _Finding]:
@@ -283,7 +295,7 @@ def _receive(pipes: list[Connection]) -> dict[Connection, _Finding]:
         try:
             found[pipe] = pipe.recv()
         except (EOFError, OSError):
-            found[pipe] = _Finding(obstacle="a process of the test has crashed")
+            found[pipe] = _Finding(obstacle=CRASHED)
     return found
 
 

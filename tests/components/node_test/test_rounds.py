@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -11,6 +12,7 @@ import torch.distributed as dist
 
 from resilient.control.job.node_test import NodeFindings, judge
 from resilient.control.model import NodeResult
+from resilient.devices.node_test import CRASHED, _Finding, _wait_for_stage
 from tests.components.node_test.nodes import open_store, run_test
 from tests.support.warm import WarmServer
 
@@ -81,6 +83,15 @@ def test_a_failure_of_the_test_accuses_nobody(run: Run, fault: str) -> None:
 def test_the_crash_of_one_tester_explains_the_errors_of_the_others(run: Run) -> None:
     results = run({"a": {0: {}}, "b": {0: {}, 1: FAULTY}}, {"b": "crashes"})
     assert not results["b"].links and judge(results) == NodeFindings(frozenset(), {})
+
+
+def test_a_crash_in_the_next_stage_explains_an_error_in_this_one() -> None:
+    (fast, of_fast), (slow, of_slow) = multiprocessing.Pipe(), multiprocessing.Pipe()
+    with fast, slow, of_slow:
+        with of_fast:
+            of_fast.send(_Finding())
+        of_slow.send(_Finding("the connection was closed"))
+        assert _wait_for_stage([fast, slow], "silence", 1.0, lambda: None).obstacle == CRASHED
 
 
 def test_nobody_waits_for_a_node_that_has_left(run: Run) -> None:
