@@ -289,6 +289,8 @@ class TrainCall:
         self.monitors.record(objects, self._stop_now)
         if self.epochs.loaders:
             context.protected.watch_writes()
+        else:
+            context.injector.reached_loop(step)
         steps.check()
 
     def _check_protectable(self, objects: dict[str, Any], has_unnamed: bool) -> None:

@@ -82,7 +82,25 @@ class Injector:
         """
         if point not in self.points:
             return
-        for index, injection in self._armed:
+        self._cause_due(self._armed, point, step, protected)
+        for injection in self._slow:
+            if injection.at == point:
+                time.sleep(_SLOW_S if injection.seconds is None else injection.seconds)
+
+    def reached_loop(self, step: int) -> None:
+        """Cause the faults of the machine before the first step of a loop without a loader. Such a
+        loop reaches the point "batch" only after each step, but a broken machine makes none."""
+        armed = [pair for pair in self._armed if pair[1].kind in injections.OF_MACHINES]
+        self._cause_due(armed, "batch", step, None)
+
+    def _cause_due(
+        self,
+        armed: list[tuple[int, injections.Injection]],
+        point: str,
+        step: int,
+        protected: Protected | None,
+    ) -> None:
+        for index, injection in armed:
             if not injection.matches(
                 point, rank=self._rank, step=step, generation=self._generation
             ):
@@ -101,9 +119,6 @@ class Injector:
                 self._wait_for_link(injection.seconds)
             else:
                 _cause(injection, step)
-        for injection in self._slow:
-            if injection.at == point:
-                time.sleep(_SLOW_S if injection.seconds is None else injection.seconds)
 
     def _wait_for_link(self, seconds: float | None) -> None:
         """Wait as a rank does whose packets are lost: until the link returns, or the generation

@@ -96,3 +96,11 @@ def test_the_node_that_takes_the_rank_over_is_sound(pages, kind):
     assert node.failing_slots(20) == []
     node.enter(1, (2, 3))
     assert node.failing_slots(20) == [] and node.test() == PASSED
+
+
+def test_a_loop_without_a_loader_makes_no_step_on_the_machine(pages):
+    injector = Injector(pages[0])
+    injector.arm(("raise:step=20", "bad-mount:step=20"), rank=0, generation=1)
+    injector.reached_loop(19)
+    with pytest.raises(OSError, match="Stale"):
+        injector.reached_loop(20)
