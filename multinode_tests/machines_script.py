@@ -5,13 +5,15 @@ of train_script.py, but the loss of a line is followed by a checksum of the rank
 
 Each step reads two files of its host. The file `mount` stands for the data, and the file `device`
 says what is wrong with the device. If the job has the file `bug`, rank 1 fails at that step on any
-host, with the error of a bad mount.
+host, with the error of a bad mount. At the step in the file `log`, the ranks have a collective
+between the optimizer and the commit.
 """
 
 from __future__ import annotations
 
 import argparse
 import ctypes
+import io
 import itertools
 import os
 import signal
@@ -31,6 +33,7 @@ import resilient
 from multinode_tests.history import Diary
 from multinode_tests.hosts import SCRATCH
 from tests.support.step_gate import wait_for_step
+from tests.support.waiting import wait_at_gate
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
@@ -45,6 +48,7 @@ if ARGS.layout == "ddp":  # many scripts do this, and the worker of a standby no
 BATCH_SIZE, WIDTH = 4, 128
 INPUTS = torch.randn(2 * BATCH_SIZE * ARGS.steps, WIDTH, generator=torch.Generator().manual_seed(0))
 SAMPLES = TensorDataset(INPUTS, torch.arange(len(INPUTS)))
+OPEN_FILE = io.BytesIO()  # only a new process opens it again
 
 
 def build() -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -81,6 +85,26 @@ def use_device() -> None:
         case "kill-once":
             device.write_text("")
             os.kill(os.getpid(), signal.SIGKILL)
+        case "kill-local-rank-1" if os.environ["LOCAL_RANK"] == "1":
+            os.kill(os.getpid(), signal.SIGKILL)
+        case "close-file":
+            device.write_text("")
+            OPEN_FILE.close()
+    OPEN_FILE.read()
+
+
+def log(step: int, job: resilient.Job) -> None:
+    """Wait with an uncommitted step until the generation is to end, and then use a collective."""
+    order, client = ARGS.out / "log", job._call.context.client
+
+    def is_ending() -> bool:
+        client.page.progress()
+        return client.paused_generation == job.generation or client.is_aborted(job.generation)
+
+    if order.exists() and step == int(order.read_text()):
+        (ARGS.out / f"logs-{job.rank}").touch()
+        wait_at_gate(is_ending)
+        dist.barrier()
 
 
 def train(
@@ -105,6 +129,8 @@ def train(
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
+        if job:
+            log(step, job)
 
 
 def main(job: resilient.Job) -> None:

@@ -31,7 +31,7 @@ from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
 
 SCRIPT = Path(__file__).with_name("machines_script.py")
-STEPS, PAGE_PORT = 160, 8080
+STEPS, PAGE_PORT = 200, 8080
 MACHINE_FILE = "machines.txt"  # in the working directory of all agents
 OPTIONS = (
     "--memory-checkpoint-every=4",
@@ -74,7 +74,7 @@ class Cluster:
         first = job.start(self.new_host())
         job.wait_until(lambda: first.said("this node leads"), "the first node leads")
         job.start(self.new_host())
-        job.wait_world(2)
+        job.wait_world(2 * job.num_ranks)
 
     def new_host(self) -> Host:
         host = self.net.add(f"n{len(self.job.agents)}")
@@ -97,6 +97,11 @@ class Cluster:
         history = self.job.history
         newest = max(line.generation for line in history.of("commit"))
         return [its.host for its in self.living if newest in history.ranks_of(its.host.name)]
+
+    @property
+    def first_step(self) -> int:
+        """The step from which the newest generation has continued."""
+        return max(self.job.history.of("enter"), key=lambda its: its.generation).step
 
     def leader(self) -> Agent:
         def find() -> Agent | None:
@@ -237,11 +242,35 @@ def bad_mount_without_a_standby_node(cluster: Cluster) -> None:
     host = cluster.settle(with_standby=False)
     job, leader = cluster.job, cluster.leader()
     (host.directory / "tmp" / "mount").unlink()
-    job.wait_until(lambda: leader.said("waiting for more nodes"), "the job waits for a node")
+    job.wait_until(lambda: leader.said("can continue, but the minimum is 2"), "the job waits")
     num_committed = job.history.num_committed
     job.start(cluster.new_host())
     cluster.expect_exclusion(host, "It stayed with this node when the job moved rank")
-    assert max(job.history.of("enter"), key=lambda its: its.generation).step >= num_committed
+    assert cluster.first_step >= num_committed
+
+
+def error_of_an_old_process(cluster: Cluster) -> None:
+    """It would pass on the standby node, too. But the rank stays, and no step is lost."""
+    host, job = cluster.settle(), cluster.job
+    num_committed = cluster.wait_at_gate()
+    cluster.set_device(host, "close-file")
+    job.wait_progress(3)
+    assert cluster.leader().said("whether an old process is to blame"), job.seen()
+    assert host in cluster.training and cluster.first_step == num_committed, job.seen()
+
+
+def drain_before_a_commit(cluster: Cluster) -> None:
+    """An abort would return to a memory checkpoint, because no rank could commit its step."""
+    host, job = cluster.settle(), cluster.job
+    step = cluster.wait_at_gate()
+    (job.out / "log").write_text(str(step))
+    job.wait_until(lambda: len(list(job.out.glob("logs-*"))) == 2, "the ranks have made the step")
+    assert job.drain(host.name, host)[0] == 0, job.seen()
+    job.wait(job.agent_on(host), code=75)
+    host.kill()
+    (job.out / "log").unlink()
+    job.wait_until(lambda: len(cluster.training) == 2, "the standby node trains")
+    assert cluster.first_step == step + 1, job.seen()
 
 
 def device_that_crashes(cluster: Cluster) -> None:
@@ -347,7 +376,9 @@ def test_errors_and_deaths(make_cluster, layout, victim):
     cluster = make_cluster(layout, victim)
     bad_mount_without_a_standby_node(cluster)
     link_that_comes_back_soon(cluster)
+    error_of_an_old_process(cluster)
     bad_mount(cluster)
+    drain_before_a_commit(cluster)
     device_that_crashes(cluster)
     rank_that_is_killed_again_and_again(cluster)
     lost_node(cluster)
@@ -364,6 +395,25 @@ def test_hangs_and_links(make_cluster, layout, victim):
     network_that_is_down_and_comes_back(cluster)
     device_that_hangs(cluster)
     cluster.finish()
+
+
+@pytest.mark.slow
+def test_one_of_two_devices_of_a_node_is_bad(make_job, etcd, net, references):
+    """The sound device has a shard, too. Its node hands it over to the standby node."""
+    arguments = ("--steps", "60", "--layout", "fsdp")  # four ranks make half as many
+    plain = references(
+        (SCRIPT, arguments),
+        lambda out: torchrun(SCRIPT, "--plain", "--out", out, *arguments, num_ranks=4),
+    )
+    job = make_job(etcd, script=SCRIPT, num_ranks=2, arguments=arguments, options=OPTIONS)
+    cluster = Cluster(job, is_sharded=True, hits_leader=False, plain=History.read(plain))
+    host = cluster.settle()
+    cluster.set_device(host, "kill-local-rank-1")
+    job.wait()
+    assert job.history.microbatches() == History.read(plain).microbatches(), job.seen()
+    assert job.history.num_started == 30 and host not in cluster.training
+    assert cluster.leader().said(f"on node {host.name}, local rank 1 is left out"), job.seen()
+    assert f"\n{host.name} " in cluster.machine_file()
 
 
 def test_a_link_that_is_down(make_cluster):

@@ -344,7 +344,8 @@ TABLE = {
     Option("--min-world-size N", JOB, "Allow the job to continue on as few as N ranks. By default "
            "it needs all ranks, unless --nnodes MIN:MAX or --replace no allows fewer."),
     Option("--max-restarts N", JOB, "How often a script without @resilient.train is restarted "
-           "after a failure. By default it is not restarted."),
+           "after a failure. By default it is not restarted. With a standby node, a failure before "
+           "the training gets one further start."),
     Option("--slow-ranks {report,replace,off}", JOB, "Whether to report a rank that is "
            "slower than the others. With replace, it also gets a new process, or a standby node "
            "takes over from its node. Without one, a very slow device is excluded.",

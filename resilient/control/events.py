@@ -516,6 +516,13 @@ class AbortGeneration(Message, frozen=True):
     reason: str
 
 
+class PauseGeneration(Message, frozen=True):
+    """Let these workers leave the generation at the next point at which an abort loses no step."""
+
+    generation: int
+    workers: tuple[Worker, ...]
+
+
 class DumpStacks(Message, frozen=True):
     """Write the stacks of these workers to the log directory, and answer with StacksRead. The
     effects that follow have to wait for it, because an abort changes the stacks."""
@@ -553,6 +560,12 @@ class ExcludeSlot(Message, frozen=True):
     reason: str
     is_proven: bool = False
 
+    @property
+    def text(self) -> str:
+        """A line for people."""
+        node, local_rank = self.slot
+        return f"on node {node}, local rank {local_rank} is left out: {self.reason}"
+
 
 class RunNodeTest(Message, frozen=True):
     """Let these nodes test their devices and their links, and answer with NodeTested.
@@ -586,7 +599,7 @@ class RunNodeTest(Message, frozen=True):
 
 
 class MoveRanks(Message, frozen=True):
-    """Report that ranks exchange their places in the next plan. text: a line for people."""
+    """Report that ranks get new processes, or exchange their places. text: a line for people."""
 
     text: str
 
@@ -614,10 +627,11 @@ class JudgeNode(Message, frozen=True):
 
 
 class ListMachine(Message, frozen=True):
-    """List a machine as excluded in the machine file."""
+    """List a machine as excluded in the machine file. For the attributes, see `Machine`."""
 
     name: str
     evidence: str
+    needs_repair: bool = False
 
 
 class ClearMachine(Message, frozen=True):
@@ -628,10 +642,14 @@ class ClearMachine(Message, frozen=True):
 
 
 class CountFault(Message, frozen=True):
-    """Add a fault to the record of a machine. others: the machines that have trained with it."""
+    """Add a fault to the record of a machine. others: the machines that have trained with it.
+
+    number: -1 takes the fault back, because it has turned out to be one of the script.
+    """
 
     name: str
     others: tuple[str, ...]
+    number: int = 1
 
 
 MachineChange = ListMachine | ClearMachine | CountFault
@@ -723,6 +741,7 @@ Effect = (
     | StartWorker
     | PublishPlan
     | AbortGeneration
+    | PauseGeneration
     | DumpStacks
     | TerminateWorker
     | KillWorker

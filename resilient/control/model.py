@@ -226,7 +226,7 @@ class Finding(Struct, frozen=True):
         symptom: what has come twice on this node, if this is the reason.
         rank: the rank of the last fault, if the reason is the number of its faults; or the slowest
             rank, if `is_slow`.
-        slots: the slots that are excluded only for this reason.
+        slots: the slots that are excluded only for this reason, or that have got new processes.
         is_proven: the symptom has stayed with the node in an exchange, and the job has too few
             other nodes. The node counts as excluded, but keeps its state until another one comes.
         is_listed: the reason is that the machine file lists the machine of the node.
@@ -244,6 +244,11 @@ class Finding(Struct, frozen=True):
     is_slow: bool = False
     is_of_standby: bool = False
 
+    @property
+    def is_of_training(self) -> bool:
+        """Whether only the training has shown the fault, so that the node would pass a test."""
+        return self.symptom is not None or self.rank is not None
+
 
 class Machine(Struct, frozen=True):
     """The machine on which a node runs, with its record from earlier jobs; see job/records.py.
@@ -253,12 +258,14 @@ class Machine(Struct, frozen=True):
         evidence: why it is listed as excluded, for people; "" if it is not.
         num_faults: how many root causes were on it.
         usual_faults: how many the other machines have had on average while it trained with them.
+        needs_repair: it is listed for a reason that the node test cannot refute, such as a mount.
     """
 
     name: str = ""
     evidence: str = ""
     num_faults: int = 0
     usual_faults: float = 0.0
+    needs_repair: bool = False
 
 
 class Move(NamedTuple):
@@ -470,6 +477,7 @@ class Plan(Struct, frozen=True, dict=True):
             with the rank that receives this part.
         in_new_processes: workers that have trained before continue in new processes, because one of
             them had too little memory for the recovery.
+        renewed: workers that do so because a symptom has come twice; see job/machines.py.
     """
 
     generation: int
@@ -482,6 +490,7 @@ class Plan(Struct, frozen=True, dict=True):
     parallel: Parallel | None = None
     donors: tuple[tuple[Worker, int], ...] = ()
     in_new_processes: bool = False
+    renewed: tuple[Worker, ...] = ()
 
     def __post_init__(self) -> None:
         if min((run.length for run in self.runs), default=1) < 1 or self.world_size > MAX_RANKS:

@@ -184,9 +184,13 @@ class Durable(Struct, frozen=True, kw_only=True):
         unhealthy: excluded slots that a health check has excluded.
         suspects: nodes whose ranks have moved to other nodes, to find out whether they are broken.
         broken: the excluded nodes. All their slots are in `excluded`.
+        renewal: the symptom for which ranks have got new processes, until the job has passed its
+            step.
         exchange: the ranks that have changed their places, until the job has passed the step of
             their fault.
         num_faults: how many root causes were on each node, in the whole job.
+        last_counted: the node whose fault has ended the last generation with a new step, and then
+            the nodes that have trained with it. It is empty if this fault does not count.
         faulty_ranks: ranks whose faults have followed them to another node. They count for no node.
         machines: the machine of each node, with the record that it had when it first joined.
         unproven: nodes with an excluded slot, or that have failed a health check. Their machines
@@ -213,7 +217,7 @@ class Durable(Struct, frozen=True, kw_only=True):
         mismatch: why the state of all ranks was discarded. The next committed step resets it.
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
             reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
-            the exit status, the line of the script).
+            the exit status, the line of the script). Each also adds (step, "any fault", its node).
         deaths: number of deaths of each slot since the last committed step.
         num_without_progress: number of generations in a row that ended without a committed step.
     """
@@ -231,8 +235,10 @@ class Durable(Struct, frozen=True, kw_only=True):
     unhealthy: frozenset[Slot] = frozenset()
     suspects: Mapping[str, Finding] = {}
     broken: Mapping[str, Finding] = {}
+    renewal: Finding | None = None
     exchange: Exchange | None = None
     num_faults: Mapping[str, int] = {}
+    last_counted: tuple[str, ...] = ()
     faulty_ranks: frozenset[int] = frozenset()
     machines: Mapping[str, Machine] = {}
     unproven: Mapping[str, Finding] = {}
@@ -262,12 +268,14 @@ class NodeTest(Struct, frozen=True):
         number: see `events.RunNodeTest`.
         nodes: all that take part.
         began_s: when it was ordered.
+        is_of_standby: the job trains meanwhile, so the links are tested without the devices.
         results: the answers so far, by node; None when the conclusions are drawn.
     """
 
     number: int
     nodes: frozenset[str]
     began_s: float
+    is_of_standby: bool
     results: Mapping[str, NodeResult] | None = {}
 
 
@@ -286,6 +294,7 @@ class GenerationState(Struct, frozen=True):
         killed_by_s: when the ranks that were killed last must be gone.
         num_spare_deaths: the number of spares that have ended by themselves.
         has_devices: its ranks train on devices of their own, such as GPUs.
+        pause_reason: why its ranks were told to pause; "" if they were not.
         test: the newest node test.
         tested: for the nodes without a rank that were tested, whether they have passed. A test
             may also show nothing about a node.
@@ -302,6 +311,7 @@ class GenerationState(Struct, frozen=True):
     killed_by_s: float = -inf
     num_spare_deaths: int = 0
     has_devices: bool = False
+    pause_reason: str = ""
     test: NodeTest | None = None
     tested: Mapping[str, bool] = {}
 
@@ -321,6 +331,7 @@ class RecoveryState(Struct, frozen=True):
             been no such test.
         remedy: for the slow rank because of which the generation ends.
         doubted: the nodes that the last test of all nodes has found bad, but with a doubt.
+        renewed: the workers that get new processes, because a symptom has come twice.
     """
 
     faults: tuple[Fault, ...] = ()
@@ -333,6 +344,7 @@ class RecoveryState(Struct, frozen=True):
     tests_until_s: float | None = None
     remedy: Remedy | None = None
     doubted: frozenset[str] = frozenset()
+    renewed: tuple[Worker, ...] = ()
 
 
 class Drain(Struct, frozen=True):
@@ -408,6 +420,8 @@ class JobState(Durable, frozen=True):
         last_call_over: the wait for nodes beyond the minimum is over. Only used at the start.
         num_scale_ups: restarts of an unmodified script whose only reason was a new node.
             `--max-restarts` does not count them.
+        avoided_node: the script has failed there before any training, and has got one more start
+            with a standby node in its place. `--max-restarts` does not count this one either.
     """
 
     config: Config
@@ -422,6 +436,7 @@ class JobState(Durable, frozen=True):
     root_cause: Fault | None = None
     last_call_over: bool = False
     num_scale_ups: int = 0
+    avoided_node: str = ""
     generation: GenerationState = GenerationState()
     recovery: RecoveryState = RecoveryState()
     drain: Drain | None = None
@@ -441,6 +456,11 @@ class JobState(Durable, frozen=True):
     def scripts_go_on(self) -> bool:
         """Whether the training is over, and the scripts run the code after `main()`."""
         return self.ending is not None and self.ending.scripts_go_on
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether this start of the job has committed a step."""
+        return bool(self.resume_steps) and self.committed_step > self.resume_steps[0][1]
 
     @property
     def doubts_disk(self) -> bool:

@@ -1,6 +1,7 @@
 """The machine file, which has a line with the record of each machine. Several jobs may share it.
 
     n2  # 2026-03-14 faults=0 usual=0.33 it has failed the node test with n1 and n3: timed out
+    n4  # 2026-03-14 faults=1 usual=0.00 needs=repair the same error came again at step 20
     # n1  # 2026-03-14 faults=1 usual=0.00
 
 Slurm reads this as a list of hosts with comments. So only the line of a listed machine begins with
@@ -39,7 +40,8 @@ HEADER = "# The machines that resilient-run has excluded. Delete the line of a r
 NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,252}"
 _RECORD = re.compile(
     rf"(?P<unlisted># )?(?P<name>{NAME})  # (?P<day>\d{{4}}-\d\d-\d\d) "
-    r"faults=(?P<faults>\d{1,9}) usual=(?P<usual>\d{1,9}\.\d+) ?(?P<evidence>.*)"
+    r"faults=(?P<faults>\d{1,9}) usual=(?P<usual>\d{1,9}\.\d+)"
+    r"(?P<repair> needs=repair)? ?(?P<evidence>.*)"
 )
 _BY_HAND = re.compile(rf"(?P<name>{NAME})\s*(#\s*(?P<evidence>.*))?")
 
@@ -61,7 +63,7 @@ def read(path: str) -> dict[str, Machine]:
     found = {name: machine for name, (machine, _) in records.items()}
     for line in filter(None, map(_BY_HAND.fullmatch, other_lines)):
         evidence = _shortened(line["evidence"] or "a person has added it")
-        found[line["name"]] = Machine(line["name"], evidence)
+        found[line["name"]] = Machine(line["name"], evidence, needs_repair=True)
     return found
 
 
@@ -117,29 +119,29 @@ def _locked(path: str) -> Iterator[tuple[str, int]]:
 
 
 def _apply(records: Records, change: ev.MachineChange) -> None:
-    def add(name: str, num_faults: int = 0, usual_faults: float = 0.0, evidence: str = "") -> None:
+    def add(name: str, num_faults: int = 0, usual_faults: float = 0.0, **listing: object) -> None:
         old, day = records.get(name, (Machine(name), date.today()))
         new = replace(
             old,
-            num_faults=old.num_faults + num_faults,
-            usual_faults=old.usual_faults + usual_faults,
-            evidence=evidence or old.evidence,
+            num_faults=max(old.num_faults + num_faults, 0),
+            usual_faults=max(old.usual_faults + usual_faults, 0.0),
+            **listing,
         )
         if re.fullmatch(NAME, name):  # the name comes from another node, and reaches a shell
             # The faults of other machines must not keep a machine listed.
             records[name] = new, day if old.evidence and usual_faults else date.today()
 
     match change:
-        case ev.ListMachine(name, evidence):
-            add(name, evidence=_shortened(evidence))
+        case ev.ListMachine(name, evidence, needs_repair):
+            add(name, evidence=_shortened(evidence), needs_repair=needs_repair)
         case ev.ClearMachine(name, with_faults):
             machine, day = records.pop(name, (Machine(name), date.today()))
             if (machine.num_faults or machine.usual_faults) and not with_faults:
-                records[name] = replace(machine, evidence=""), day
-        case ev.CountFault(name, others):
-            add(name, num_faults=1)
+                records[name] = replace(machine, evidence="", needs_repair=False), day
+        case ev.CountFault(name, others, number):
+            add(name, num_faults=number)
             for other in others:
-                add(other, usual_faults=1 / len(others))
+                add(other, usual_faults=number / len(others))
 
 
 def _parse(text: str) -> tuple[Records, list[str]]:
@@ -155,14 +157,15 @@ def _parse(text: str) -> tuple[Records, list[str]]:
             continue
         if found and (date.today() - day).days <= KEEP_DAYS:
             evidence = "" if found["unlisted"] else _shortened(found["evidence"] or "no evidence")
-            machine = Machine(found["name"], evidence, int(found["faults"]), float(found["usual"]))
+            counts = int(found["faults"]), float(found["usual"])
+            machine = Machine(found["name"], evidence, *counts, bool(found["repair"]))
             records[machine.name] = machine, day
     return records, other_lines
 
 
 def _line(machine: Machine, day: date) -> str:
     counts = f"faults={machine.num_faults} usual={machine.usual_faults:.5f}"
-    line = f"{machine.name}  # {day} {counts}"
+    line = f"{machine.name}  # {day} {counts}" + " needs=repair" * machine.needs_repair
     return f"{line} {machine.evidence}" if machine.evidence else f"# {line}"
 
 

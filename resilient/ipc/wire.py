@@ -152,6 +152,12 @@ class Abort(Message, frozen=True):
     reason: str
 
 
+class Pause(Message, frozen=True):
+    """Abort this generation at the next point at which this loses no step."""
+
+    generation: int
+
+
 class LeaveRandom(Message, frozen=True):
     """Write the small state of a rank, which may not have done so itself.
 
@@ -231,6 +237,7 @@ FromAgent = Union[
     LendRecords,
     Donate,
     Abort,
+    Pause,
     LeaveRandom,
     events.Persist,
     events.ScanCheckpoints,

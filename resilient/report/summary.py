@@ -398,7 +398,10 @@ class Summarizer:
                 self.killed.add(effect.worker)
             case ev.ExcludeSlot():
                 self.excluded.add(effect.slot)
+                if not isinstance(record.event, ev.HealthCheckFailed):  # this has its own line
+                    self.health[effect.text] = None
             case ev.JudgeNode() if effect.standing is not NodeStanding.SUSPECT:
+                self.health.pop(effect.text, None)  # the newest verdict comes last
                 self.health[effect.text] = None
             case ev.Close() | ev.Stop():
                 self._end(record.now_s)

@@ -123,7 +123,14 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
         when = f" after {_optimizer_steps(summary)}"
     lines.append(f"FAILED{when}: {fault_text(cause, with_message=True)}")
     lines += [f"  {place_text(cause)}", f"  {summary.reason}"]
-    return [*lines, f"  what to do: {_remedy(cause)}{_next_start(summary)}"]
+    remedy = _remedy(cause)
+    if summary.outcome is Outcome.NODE_LOST and cause.kind in (
+        FaultKind.RAISED,
+        FaultKind.DEVICE,
+        FaultKind.HUNG,
+    ):
+        remedy = "start the job on enough nodes, without those that it has excluded"
+    return [*lines, f"  what to do: {remedy}{_next_start(summary)}"]
 
 
 def _remedy(cause: Fault) -> str:

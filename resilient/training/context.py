@@ -33,16 +33,18 @@ class AgentConnection(Protocol):
 
     Attributes:
         may_persist: whether checkpoints may be written now.
-        has_stop_notice, is_interruptible: see `AgentClient`.
+        has_stop_notice, paused_generation, is_interruptible: see `AgentClient`.
     """
 
     page: Page
     may_persist: bool
     has_stop_notice: bool
+    paused_generation: int
     is_interruptible: bool
 
     def send(self, message: wire.Message) -> None: ...
     def ask_for_stop_notice(self, *, always: bool) -> None: ...
+    def abort(self, generation: int) -> None: ...
     def is_aborted(self, generation: int) -> bool: ...
     def wait_abort(self, generation: int, timeout_s: float) -> bool: ...
     def call_at_abort(self, call: Callable[[], None] | None) -> None: ...
@@ -55,11 +57,15 @@ class NoAgent:
         self.page = Page.create("alone")
         self.may_persist = True
         self.has_stop_notice = self.is_interruptible = False
+        self.paused_generation = -1
 
     def send(self, message: wire.Message) -> None:
         pass
 
     def ask_for_stop_notice(self, *, always: bool) -> None:
+        pass
+
+    def abort(self, generation: int) -> None:
         pass
 
     def is_aborted(self, generation: int) -> bool:

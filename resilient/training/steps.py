@@ -32,6 +32,11 @@ If the generation is aborted, a call first commits the step that is made, and th
 first step, that of a held step, and one after a collective on GPUs (see votes.py). If no rank
 can commit a step that it has made, the job returns to the newest memory checkpoint.
 
+A *pause* is an abort that loses no step. A rank carries it out just before its optimizer. It has
+the gradients of all ranks then, so all have committed the step before. Its own state is still
+unchanged, and no other shard can change without its vote. With DiLoCo or without an optimizer, the
+rank pauses after its commit instead.
+
 With DiLoCo, a step is a round of many batches, and is made by the outer optimizer; see diloco.py.
 
 `TRANSITIONS` lists all changes of the phase. Nothing outside of this file sets the phase.
@@ -182,6 +187,7 @@ class Steps:
         self._context, self._generation_context = context, generation_context
         self._device, self._protected = device, context.protected
         self._num_uncommitted = 0  # see MAX_UNCOMMITTED
+        self._has_prepared = False  # an optimizer was about to step since the last commit
         self._may_name_gradients = generation_context.rank == generation_context.generation == 0
         self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
@@ -456,7 +462,20 @@ class Steps:
             self.check()
             self.others_may_commit()
         self._notice_local_step()
+        if not self._has_prepared and not self.is_after_batches and self._pause_if_asked():
+            self.check()
+        self._has_prepared = True
         self.votes.before_optimizer()
+
+    def _pause_if_asked(self) -> bool:
+        """Abort the generation if the agent has asked for a pause. Return whether it has."""
+        client, generation = self._context.client, self._generation_context.generation
+        if client.paused_generation != generation:
+            return False
+        if self._device.type != "cpu":  # the gradients of the other ranks may not be there yet
+            torch.accelerator.synchronize(self._device)
+        client.abort(generation)
+        return True
 
     def _notice_local_step(self) -> None:
         """Compare the ranks in the first two steps in `no_sync()`. One may end with an average."""
@@ -577,7 +596,7 @@ class Steps:
         # If an error has interrupted a section, the script has handled it.
         context.step, context.interrupted_section_step = step, -1
         context.page.commit(step)
-        self._num_uncommitted = 0
+        self._num_uncommitted, self._has_prepared = 0, False
         self._connections.update()
         if not self.has_committed or step == self._generation_context.resume_point.report_step:
             generation = self._generation_context.generation
@@ -588,6 +607,8 @@ class Steps:
                 context.client.send(wire.Imported(*imports.report()))
         for call in self.after_commit:
             call()
+        if not self.optimizers or self.rounds is not None:  # `_prepare_step` never runs
+            self._pause_if_asked()
 
     # ------------------------------------------------------------ epochs
 

@@ -79,6 +79,7 @@ class AgentClient:
         page: the progress page of the process. Only the training thread writes to it.
         may_persist: the agent allows checkpoints now.
         has_stop_notice: the node was asked to stop, and waits for the script.
+        paused_generation: the newest generation for which `wire.Pause` has come, or -1.
         is_interruptible: the training thread runs code of the script between two steps, such as an
             evaluation. This code may take long, and may never call a method that notices an abort.
             So an abort raises Interrupted at any place in this code.
@@ -109,6 +110,7 @@ class AgentClient:
         self._aborted_gloo = gloo.Aborted()
         self.may_persist = True
         self.has_stop_notice = False
+        self.paused_generation = -1
         self.is_interruptible = False
         self.is_connecting = False
         self._takes_interrupts = False
@@ -404,7 +406,10 @@ class AgentClient:
             say(f"{error}; this worker ends")
             os._exit(_AGENT_LOST_EXIT_CODE)
         if isinstance(message, wire.Abort):
-            self._on_abort(message)
+            self.abort(message.generation)
+            return
+        if isinstance(message, wire.Pause):
+            self.paused_generation = message.generation
             return
         if isinstance(message, wire.MayPersist):
             self.may_persist = message.allowed
@@ -446,9 +451,10 @@ class AgentClient:
             name = flight_recorder.unfinished_collective(self._entered_unix_ns)
             self.send(wire.CollectiveFound(name))
 
-    def _on_abort(self, abort: wire.Abort) -> None:
+    def abort(self, generation: int) -> None:
+        """Abort this generation and all older ones. The training thread does so for a pause."""
         with self._lock:
-            self._aborted = max(self._aborted, abort.generation)
+            self._aborted = max(self._aborted, generation)
             if self._inside is not None and self._aborted >= self._inside:
                 self._aborting = True
                 if self._at_abort is not None:

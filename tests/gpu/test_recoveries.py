@@ -80,7 +80,7 @@ def test_the_same_holds_for_each_group_of_a_mesh(launch, emulated_gpus, parallel
 def test_a_rank_leaves_its_broken_gpu_for_a_free_one(launch, unbroken):
     parallel = "shard_data=True, max_replicas=2"
     run = on_mesh(launch, parallel, 3, how=("--bad-gpu=1",))
-    assert "moving rank 1 from GPU 1 to GPU 2" in run.stderr and run.generations == 3, run.text()
+    assert "moving rank 1 from GPU 1 to GPU 2" in run.stderr and run.generations == 4, run.text()
     assert "local rank 1 is left out: the same error came again at step 4" in run.stderr, run.text()
     compare(run.out, unbroken_on_mesh(unbroken, parallel, 2).out, exactly=True, num_untold=1)
 
@@ -90,7 +90,7 @@ def test_an_error_that_stays_with_a_gpu_is_not_blamed_on_the_script(launch):
     arguments = ("--set=PARALLEL=shard_data=True", "--bad-gpu=1", str(TOY))
     options = ("--interrupt-timeout=2", "--min-world-size=2")
     run = launch(*options, script=SABOTAGE, arguments=arguments, num_ranks=2).wait()
-    assert run.code == 70 and run.generations == 3, run.text()
+    assert run.code == 70 and run.generations == 4, run.text()
     assert [its["slot"][1] for its in run.effects("ExcludeSlot")] == [1], run.text()
     assert "It stayed with this GPU" in run.stderr and "in the script" not in run.stderr, run.text()
 

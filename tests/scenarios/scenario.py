@@ -29,14 +29,14 @@ of each that is inside on these nodes (on all, if none is named).
     node n1 2 w4@n1/0:ready:g0:s41:live41:copy40@0 w7@n1:starting persisted=40 decorated
                                  it brings workers along: w4 in slot 0, w7 in none. g: the
                                  generation that it is or was in, s: its step, and what it holds
-    node n1 2 on=m1 listed faults=2 usual=0.5 serves
+    node n1 2 on=m1 listed needs-repair faults=2 usual=0.5 serves
                                  its machine, with its record; it serves the rendezvous
     cluster 3 2 machines         the nodes run on the machines m0, m1, m2
     command n1                   `resilient drain n1` on node n0
     drain 15 node=n1 unfit       the node leaves because of a health check
     node-left n1                 its agent is gone; "uncertain": only its lease has ended. inc=: of
                                  that incarnation, without it the one that is there
-    exited w1 -11 at=train.py:7  it has crashed at this place
+    exited w1 -11 at=train.py:7  it has crashed at this place; "raised": an exception has ended it
     hung w0 w1 stopped=w1        they stand still; w1 since the kernel has stopped it
     stacks 0:load 1:waits:all_reduce 2:stopped
                                  where these ranks are, according to their stacks
@@ -142,9 +142,12 @@ def show_effect(effect: ev.Effect) -> str:
         case ev.PublishPlan(plan):
             ranks = " ".join(f"{m.rank}={show_worker(m.worker)}" for m in plan.members)
             where = show_resume_point(plan.resume_point) + "; new processes" * plan.in_new_processes
+            where += f"; renews {show_workers(plan.renewed)}" * bool(plan.renewed)
             return f"publish {plan.generation}: {ranks}; {where}"
         case ev.AbortGeneration(generation, workers, _):
             return f"abort {generation}: {show_workers(workers)}"
+        case ev.PauseGeneration(generation, workers):
+            return f"pause {generation}: {show_workers(workers)}"
         case ev.DumpStacks(workers):
             return f"dump {show_workers(workers)}"
         case ev.TerminateWorker(worker, signum):
@@ -170,11 +173,11 @@ def show_effect(effect: ev.Effect) -> str:
         case ev.JudgeNode(node, standing):
             return f"{standing.value} {node}"
         case ev.ListMachine(name):
-            return f"list {name}"
+            return f"list {name}" + " until its repair" * effect.needs_repair
         case ev.ClearMachine(name, with_faults):
             return f"clear {name}" + " and its faults" * with_faults
-        case ev.CountFault(name, others):
-            return f"count {name}, not {' '.join(others)}"
+        case ev.CountFault(name, others, number):
+            return f"{'count' if number > 0 else 'take back'} {name}, not {' '.join(others)}"
         case ev.AnswerRelease(name, _, refusal):
             return f"answer {name}: {refusal or 'it leaves'}"
         case ev.Release(node):
@@ -303,7 +306,8 @@ def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
 def _exited(line: Line, state: JobState) -> ev.Event:
     steps = line.number("step", 0), line.number("persisted")
     place = line.options.get("at", "")
-    return ev.WorkerExited(line.worker(), int(line.words[1]), *steps, place=place)
+    error = ErrorInfo("builtins.OSError", place) if "raised" in line.words else None
+    return ev.WorkerExited(line.worker(), int(line.words[1]), *steps, place=place, error=error)
 
 
 def _persisted(line: Line, state: JobState) -> ev.Event:
@@ -349,6 +353,7 @@ def _node(line: Line, state: JobState) -> ev.Event:
             "it was broken" * ("listed" in words),
             line.number("faults", 0),
             float(line.options.get("usual", 0)),
+            "needs-repair" in words,
         ),
         serves="serves" in words,
     )

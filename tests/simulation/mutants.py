@@ -850,6 +850,23 @@ def uses_no_standby_node(right: Callable[..., bool], *_: Any, **__: Any) -> bool
     return False
 
 
+@mistake((machines, "_renew"), seed=26, has_machines=True)
+def blames_a_machine_for_an_old_process(right: Callable[..., Any], *_: Any) -> None:
+    """A rank moves at once, and passes its step only because it has a new process."""
+
+
+@mistake((machines, "replaceable_nodes"), seed=199, has_machines=True)
+def keeps_a_node_with_too_few_devices(right: Callable[..., Any], state: JobState) -> Any:
+    """A sharded job that has lost one device waits for nodes, although a standby node is there."""
+    return {}
+
+
+@mistake((policy, "_places_of_cause"), seed=306, has_machines=True)
+def needs_the_same_symptom_twice(right: Callable[..., Any], state: JobState) -> Any:
+    """A machine that fails in another way each time ends the job."""
+    return set()
+
+
 @mistake((exchange, "has_stayed"), seed=0, has_machines=True)
 def blames_the_script_after_an_exchange(right: Callable[..., bool], *_: Any) -> bool:
     """A fault that stays with its machine ends the job as a bug of the script."""

@@ -17,7 +17,7 @@ from typing import Any, TextIO
 
 from resilient.control import events as ev
 from resilient.control.job.coordinator import UNVERIFIED
-from resilient.control.job.machines import NODE_EXCLUDED
+from resilient.control.job.machines import NODE_EXCLUDED, RENEWED
 from resilient.control.job.policy import CONFIG_ERROR
 from resilient.control.job.resume_point import lost_text
 from resilient.control.model import (
@@ -41,7 +41,7 @@ from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
 
 PROGRAM = "resilient-run"
-_SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED, NODE_EXCLUDED)  # too many lines
+_SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED, NODE_EXCLUDED, RENEWED)  # too many lines
 _FOR_NODES = (WaitKind.NODES, WaitKind.NEWER_STEP, WaitKind.ORPHANS)
 _RAISED_BY_THE_SCRIPT = (FaultKind.RAISED, FaultKind.DEVICE)
 _TOLD_SEPARATELY = {*_RAISED_BY_THE_SCRIPT, FaultKind.DIED, FaultKind.COLLECTIVE}
@@ -218,9 +218,7 @@ class Console:
         if isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
             what = "{} ends" if effect.after_s else "killing {}"
             self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")
-        elif isinstance(effect, ev.ExcludeSlot):
-            self.say(f"local rank {effect.slot.local_rank} is left out: {effect.reason}")
-        elif isinstance(effect, (ev.JudgeNode, ev.MoveRanks)):
+        elif isinstance(effect, (ev.ExcludeSlot, ev.JudgeNode, ev.MoveRanks)):
             self.say(effect.text)
         elif isinstance(effect, ev.RunNodeTest) and not (effect.busy or self._told_network):
             self.say(f"testing the links and devices of {len(effect.nodes)} nodes")

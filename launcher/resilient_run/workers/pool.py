@@ -153,6 +153,7 @@ class WorkerPool:
         self._num_oom_kills = num_oom_kills()
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             ev.AbortGeneration: self._abort_generation,
+            ev.PauseGeneration: self._pause_generation,
             ev.DumpStacks: self._dump_stacks,
             ev.TerminateWorker: self._terminate,
             ev.KillWorker: self._kill,
@@ -367,7 +368,7 @@ class WorkerPool:
                 injections=its_injections,
                 mesh=plan.mesh,
                 donors=tuple(rank for _, rank in plan.donors),
-                in_new_process=in_new_processes,
+                in_new_process=in_new_processes or member.worker in plan.renewed,
                 has_next_node=plan.num_nodes > 1,
             )
             self._send(member.worker, start, () if page is None else (page.fd,))
@@ -442,6 +443,10 @@ class WorkerPool:
         """Return those of the workers that a signal has stopped."""
         return probe.stopped_among(workers, self.processes)
 
+    def _pause_generation(self, effect: ev.PauseGeneration) -> None:
+        for worker in effect.workers:
+            self._send(worker, wire.Pause(effect.generation))
+
     def _abort_generation(self, effect: ev.AbortGeneration) -> None:
         self._abort(effect.generation, effect.workers, effect.reason)
 
@@ -461,7 +466,7 @@ class WorkerPool:
             self._see(stopped)
         for process in processes:
             if process.ready and process.page.read().activity == Activity.STARTING:
-                self._feed(node.Restarting(process.worker))
+                self._feed(node.Restarting(process.worker, generation))
         for timer, spare in list(self._delayed_spares.values()):
             timer.cancel()
             self._launch_spare(spare)

@@ -401,7 +401,7 @@ def _nodes_of(effect: ev.Effect) -> set[str]:
             | ev.ScanCheckpoints()
         ):
             return {effect.worker.node}
-        case ev.AbortGeneration() | ev.DumpStacks() | ev.Close() | ev.Stop():
+        case ev.AbortGeneration() | ev.PauseGeneration() | ev.DumpStacks() | ev.Close() | ev.Stop():
             return {worker.node for worker in effect.workers}
         case ev.AnnouncePlan(plan):
             return set(plan.nodes)

@@ -215,10 +215,11 @@ class WritersProbed(Struct, frozen=True):
 
 
 class Restarting(Struct, frozen=True):
-    """A worker that was told to leave its generation is running the script up to the train
+    """A worker that was told to leave this generation is running the script up to the train
     function."""
 
     worker: Worker
+    generation: int
 
 
 class Signalled(Struct, frozen=True):
@@ -1057,7 +1058,7 @@ def _own_part(state: NodeState, effect: ev.Effect) -> ev.Effect | None:
             | ev.ScanCheckpoints()
         ):
             return effect if effect.worker.node == node else None
-        case ev.AbortGeneration() | ev.DumpStacks() | ev.Close() | ev.Stop():
+        case ev.AbortGeneration() | ev.PauseGeneration() | ev.DumpStacks() | ev.Close() | ev.Stop():
             workers = tuple(worker for worker in effect.workers if worker.node == node)
             return replace(effect, workers=workers) if workers else None
         case ev.RunNodeTest():
@@ -1179,6 +1180,8 @@ def _restarting(state: NodeState, event: Restarting, now_s: float) -> _Result:
     """
     known, before = state.workers.get(event.worker), state.before_entry.get(event.worker)
     if known is None or known.status is not Status.ENTERED or not before or before.generation < 0:
+        return state, [], ""
+    if known.generation > event.generation:  # it has got its next order, and will carry it out
         return state, [], ""
     left = ev.WorkerInterrupted(event.worker, known.generation, before.step, before.state_copies)
     return _seen(state, Seen(left), now_s)

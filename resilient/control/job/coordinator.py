@@ -85,7 +85,7 @@ from resilient.control.job.ending import note_written
 from resilient.control.job.membership import excluded_ranks
 from resilient.control.job.policy import explain, root_cause
 from resilient.control.job.recovery import continue_from
-from resilient.control.job.script import stop_script
+from resilient.control.job.script import avoid_node, stop_script
 from resilient.control.job.stop_requests import handle_command, handle_request, release_asked
 from resilient.control.job.transitions import advance, is_held_outside
 from resilient.control.job.workers import (
@@ -539,10 +539,11 @@ def _leave(draft: DecisionDraft, event: Leaving, ranks: Ranks, status: Status) -
 @_of_ranks
 def _interrupted(draft: DecisionDraft, event: ev.WorkerInterrupted, ranks: Ranks) -> None:
     """Note that ranks have left after an abort. An abort that the coordinator has not ordered came
-    from the agent of the node, so the other ranks have to leave too."""
+    from a pause or from the agent of the node, so the other ranks have to leave too."""
     left = _leave(draft, event, ranks, Status.READY)
     if left and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(draft, f"worker {event.worker} has left its generation")
+        reason = draft.state.generation.pause_reason
+        abort(draft, reason or f"worker {event.worker} has left its generation")
 
 
 @_of_ranks
@@ -552,6 +553,10 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
         return
     if event.kind is FaultKind.CORRUPTED:
         _discard_state(draft, event)
+        return
+    if event.kind is FaultKind.COLLECTIVE and (reason := draft.state.generation.pause_reason):
+        if draft.state.phase is Phase.RUNNING:  # a rank that has paused has closed its connections
+            abort(draft, reason)
         return
     draft.fault(event.kind, event.worker, event.step, error=event.error)
     if event.error.checkpoint is not None:
@@ -697,6 +702,8 @@ def _exited_forming(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     else:
         rank = draft.state.recovery.faults[-1].rank
         stop_script(draft, f"rank {rank} {describe_status(event.status)}")
+        if not event.optimizer_steps:
+            avoid_node(draft, event.worker.node)
 
 
 def _exited_closed(draft: DecisionDraft, event: ev.WorkerExited) -> None:

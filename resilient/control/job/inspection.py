@@ -58,7 +58,10 @@ def begin_with_newcomers(draft: DecisionDraft, plan: Plan) -> bool:
     they waited. Return whether the job waits."""
     state, last = draft.state, draft.state.plan
     assert last is not None
-    new = sorted(plan.nodes - last.nodes - state.generation.tested.keys())
+    tested, test = set(state.generation.tested), state.generation.test
+    if state.generation.has_devices and test is not None and test.is_of_standby:
+        tested -= state.losses.keys()  # they may have failed on a link that only devices use
+    new = sorted(plan.nodes - last.nodes - tested)
     if not new or state.phase is Phase.FORMING:
         return False
     draft.set_recovery(needs_test=False)
@@ -105,12 +108,18 @@ def _partners(state: JobState, nodes: Iterable[str], num_guests: int = 0) -> lis
 
 
 def _failed_in_a_test(state: JobState) -> list[str]:
-    """Return the excluded nodes that return if they pass a test now."""
+    """Return the excluded nodes that return if they pass a test now.
+
+    While the job trains, a test cannot use the links of its devices. So such a test is enough only
+    if the job could grow. The node is then tested on its devices before it gets ranks.
+    """
     is_weak = state.phase is Phase.RUNNING and state.generation.has_devices
+    is_weak = is_weak and len(usable_nodes(state)) >= state.config.max_nodes
     return [
         node
         for node, its in state.broken.items()
-        if not its.symptom and its.rank is None and (its.is_of_standby or not is_weak)
+        if not its.is_of_training and (its.is_of_standby or not is_weak)
+        if not (its.is_listed and state.machines[node].needs_repair)
     ]
 
 
@@ -131,7 +140,7 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
     # A new leader does not know the tests of the old one, but its clock has another value.
     number = max(last.number + 1 if last else 0, int(1000 * abs(draft.now_s)))
     order = ev.RunNodeTest(number, rounds, store, timeout_s, tuple(busy))
-    draft.set_generation(test=NodeTest(number, frozenset(order.nodes), draft.now_s))
+    draft.set_generation(test=NodeTest(number, frozenset(order.nodes), draft.now_s, bool(busy)))
     draft.do(order)
     draft.why(f"testing {len(order.nodes)} nodes")
     if not busy:  # the nodes answer within their own limit, unless they are lost

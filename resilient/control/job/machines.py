@@ -11,13 +11,17 @@ A node is excluded only if there is a comparison with other hardware. There are 
 * **Nobody is a suspect,** because all ranks wait for each other, or only a collective has failed.
   The nodes then run the *node test* (inspection.py).
 
+A symptom may also belong to an old process, as after a leak of file descriptors. It would pass on a
+standby node, and stay with its node in an exchange. So ranks that have survived it first get new
+processes on the same hardware. This is called a *renewal*.
+
 An excluded node stays in the job without workers. It returns if it passes the test that it had
 failed. If the job lacks nodes, it also takes other excluded nodes back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from math import sqrt
 
 from msgspec.structs import replace
@@ -27,13 +31,22 @@ from resilient.control.job import exchange
 from resilient.control.job.draft import DecisionDraft, without
 from resilient.control.job.membership import choose_members
 from resilient.control.job.next_members import find_state, too_few
-from resilient.control.job.policy import FaultVerdict, is_unexplained, nodes_of_cause
-from resilient.control.job.standby import standby_nodes
+from resilient.control.job.policy import (
+    ANY_FAULT,
+    FaultVerdict,
+    is_unexplained,
+    next_due_step,
+    nodes_of_cause,
+)
+from resilient.control.job.resume_point import newest_whole
+from resilient.control.job.standby import standby_nodes, usable_nodes
 from resilient.control.job.waits import describe_nodes
-from resilient.control.job.workers import staff
+from resilient.control.job.workers import staff, wait_for_killed
 from resilient.control.model import (
+    ErrorInfo,
     Exchange,
     Fault,
+    FaultKind,
     Finding,
     Machine,
     NodeStanding,
@@ -41,7 +54,7 @@ from resilient.control.model import (
     Phase,
     Slot,
 )
-from resilient.control.ranks import describe, from_ranks, has
+from resilient.control.ranks import Ranks, describe, from_ranks, has
 from resilient.control.state import JobState
 
 MIN_FAULTS, NUM_DEVIATIONS = 3, 4
@@ -49,6 +62,7 @@ MIN_FAULTS, NUM_DEVIATIONS = 3, 4
 many standard deviations of a Poisson distribution with this mean."""
 
 NODE_EXCLUDED = "its node is excluded"
+RENEWED = "it gets a new process"
 
 
 # ---------------------------------------------------------------- suspects
@@ -64,6 +78,8 @@ def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
     if verdict.outcome is None:
         _count_fault(draft)
         draft.set_recovery(needs_test=is_unexplained(draft.state))
+    elif verdict.outcome is Outcome.TRAIN_FUNCTION_FAILED:
+        _take_back_fault(draft)
     return verdict
 
 
@@ -74,14 +90,76 @@ def _move_repeated(draft: DecisionDraft, verdict: FaultVerdict, finding: Finding
     slots = frozenset(plan.members[rank].slot for rank in verdict.ranks)
     nodes = frozenset(slot.node for slot in slots)
     moved = state.suspects.keys() - plan.nodes
-    if tried := [node for node in moved if state.suspects[node].symptom == finding.symptom]:
+    if tried := [node for node in moved if _is_alike(state.suspects[node], finding)]:
         _clear(draft, tried, "the fault has followed the work to another node")
-        return _ends(verdict, f"It also came after the ranks of {describe_nodes(tried)} had moved")
-    has_exchanged = last is not None and last.finding.symptom == finding.symptom
+        draft.set(num_faults=state.num_faults)  # this says nothing about their earlier faults
+        return _acquits(draft, verdict, f"after the ranks of {describe_nodes(tried)} had moved")
+    has_exchanged = last is not None and _is_alike(last.finding, finding)
     if has_exchanged and (answer := _after_exchange(draft, verdict, slots)) is not None:
         return answer
     is_everywhere = len(slots) == plan.world_size or 1 < plan.num_nodes == len(nodes)
-    return verdict if not slots or is_everywhere else _move(draft, verdict, finding, nodes)
+    if is_everywhere:
+        _take_back_fault(draft)
+    if not slots or is_everywhere:
+        return verdict
+    return _renew(draft, verdict, finding, slots) or _move(draft, verdict, finding, nodes)
+
+
+def _is_alike(one: Finding, other: Finding) -> bool:
+    """Return whether two findings are about the same symptom."""
+    if one.symptom is None or other.symptom is None:
+        return False
+    return one.symptom == other.symptom or ANY_FAULT in (one.symptom[1], other.symptom[1])
+
+
+def _renew(
+    draft: DecisionDraft, verdict: FaultVerdict, finding: Finding, slots: frozenset[Slot]
+) -> FaultVerdict | None:
+    """Give new processes to the hardware that a move would put to the test. Return None if the
+    symptom is known to come in a new process, too, or if the ranks cannot move anyway."""
+    state, plan, last = draft.state, draft.state.plan, draft.state.renewal
+    assert plan is not None
+    nodes, ranks = frozenset(slot.node for slot in slots), from_ranks(verdict.ranks)
+    if state.exchange is not None or not _have_old_processes(state, ranks):
+        return None
+    if last is not None and (last.step == finding.step or _is_alike(last, finding)):
+        if not _is_alike(last, finding) or slots & last.slots:
+            return None
+        return _acquits(draft, verdict, f"on other hardware, in {describe(ranks)}")
+    moved = DecisionDraft(state, draft.now_s)
+    if _move(moved, verdict, finding, nodes).outcome is not None:
+        return None
+    if plan.num_nodes > 1 or moved.state.exchange is None:  # whole nodes are compared
+        slots = frozenset(slot for node in nodes for slot in _slots(state, node))
+        ranks = from_ranks(rank for node in nodes for rank in plan.ranks_on(node))
+    ranks &= state.roster.alive
+    text = f"starting {describe(ranks)} again, to see whether an old process is to blame"
+    draft.set(renewal=replace(finding, slots=slots))
+    draft.set_recovery(renewed=tuple(state.workers_of(ranks)))
+    draft.do(ev.MoveRanks(f"{text}: {finding.evidence}"))
+    # Otherwise each worker passes its state on through a file. A mesh might not wait for the
+    # replacement of a killed one, and would then change the hardware, too.
+    if state.config.replace and state.parallel is None and have_replicas(state, ranks):
+        draft.kill_ranks(ranks, RENEWED)
+        draft.enter(Phase.STOPPING)
+        wait_for_killed(draft)
+    return FaultVerdict(draft.state, None, text)
+
+
+def _have_old_processes(state: JobState, ranks: Ranks) -> bool:
+    """Return whether these ranks are all alive, and may have trained before their symptom."""
+    error = state.root_cause.error if state.root_cause else None
+    if error is not None and error.checkpoint:
+        return False
+    return state.has_trained and not ranks & ~state.roster.alive
+
+
+def have_replicas(state: JobState, ranks: Ranks) -> bool:
+    """Return whether the death of these ranks would lose no step. All must have reported."""
+    held = state.held()
+    others = [(its & ~ranks, what) for its, what in held if its & ~ranks]
+    before, after = newest_whole(held), newest_whole(others)
+    return before is not None and after is not None and after.step >= before.step
 
 
 def _after_exchange(
@@ -104,7 +182,7 @@ def _after_exchange(
     on_node = last.is_within_nodes and nodes <= {slot.node for slot in last.sources}
     if on_node and plan.num_nodes > 1 and not last.has_stayed:
         return None
-    return _ends(verdict, f"It also came after the job had moved {exchange.in_words(last)}")
+    return _acquits(draft, verdict, f"after the job had moved {exchange.in_words(last)}")
 
 
 def _move(
@@ -165,31 +243,64 @@ def _ends(verdict: FaultVerdict, tried: str) -> FaultVerdict:
     return verdict._replace(reason=f"{verdict.reason}. {tried}")
 
 
+def _acquits(draft: DecisionDraft, verdict: FaultVerdict, where: str) -> FaultVerdict:
+    """End the job with the proof that no machine is to blame."""
+    _take_back_fault(draft)
+    return _ends(verdict, f"It also came {where}")
+
+
 def _suspect(
     draft: DecisionDraft, nodes: frozenset[str], finding: Finding, *, may_shrink: bool = False
 ) -> bool:
-    """Let standby nodes take over from these nodes, if no rank and no step is lost by that. Return
-    whether they do.
+    """Let standby nodes take over from these nodes, if they can. Return whether they do."""
+    findings = dict.fromkeys(sorted(nodes), finding)
+    if not _can_hand_over(draft.state, findings, may_shrink=may_shrink):
+        return False
+    hand_over(draft, findings)
+    return True
+
+
+def _can_hand_over(
+    state: JobState, findings: Mapping[str, Finding], *, may_shrink: bool = False
+) -> bool:
+    """Return whether these nodes can become suspects, without the loss of a rank or a step.
 
     Args:
         may_shrink: ranks may be lost, as far as the user allows it.
     """
-    state = draft.state
-    if not nodes or not nodes <= state.nodes.keys() - state.barred_nodes:
+    if not findings or not findings.keys() <= state.nodes.keys() - state.barred_nodes:
         return False
     num_standby = sum(not its.num_excluded for its in standby_nodes(state))
-    if len(nodes) > num_standby * state.config.replace and not may_shrink:
+    if len(findings) > num_standby * state.config.replace and not may_shrink:
         return False
     if state.doubts_disk:  # the other nodes may well be able to read the checkpoint
         state = replace(state, persisted_step=state.persisted_step or state.doubted_step)
-    after = replace(state, suspects={**state.suspects, **dict.fromkeys(sorted(nodes), finding)})
-    step = next_step(after, nodes)
-    if step is None or step < (next_step(state) or 0):
-        return False
-    draft.set(suspects=after.suspects)
-    for node in sorted(nodes):
+    step = next_step(replace(state, suspects={**state.suspects, **findings}), findings)
+    return step is not None and step >= (next_step(state) or 0)
+
+
+def hand_over(draft: DecisionDraft, findings: Mapping[str, Finding]) -> None:
+    """Make these nodes suspects, which give their ranks and their state to other nodes."""
+    draft.set(suspects={**draft.state.suspects, **findings})
+    for node, finding in findings.items():
         draft.do(ev.JudgeNode(node, NodeStanding.SUSPECT, finding.evidence))
-    return True
+
+
+def replaceable_nodes(state: JobState) -> dict[str, Finding]:
+    """Return the nodes of the plan that have lost slots, if standby nodes can take over from them.
+
+    The other slots of such a node have shards that the job needs. So the node must hand them over.
+    """
+    assert state.plan is not None
+    findings = {}
+    damaged = {slot.node for slot in state.excluded} & state.plan.nodes
+    for node in sorted(damaged.intersection(usable_nodes(state))):
+        slots = _slots(state, node) & state.excluded
+        if any(map(state.plan.has_slot, slots)):
+            lost = describe(from_ranks(slot.local_rank for slot in slots))
+            evidence = f"the job cannot use it without its local {lost}"
+            findings[node] = Finding(evidence, state.committed_step, slots=slots)
+    return findings if _can_hand_over(state, findings) else {}
 
 
 def next_step(state: JobState, barred: Iterable[str] = ()) -> int | None:
@@ -217,14 +328,21 @@ def _count_fault(draft: DecisionDraft) -> None:
     """
     state, cause = draft.state, draft.state.root_cause
     nodes = nodes_of_cause(state)
-    if cause is None or cause.rank is None or len(nodes) != 1 or not state.generation.stepped:
+    if not state.generation.stepped or state.committed_step <= state.generation.reached_step:
+        return
+    draft.set(last_counted=())
+    if cause is None or cause.rank is None or len(nodes) != 1:
         return
     (node,), rank = nodes, cause.rank
     if rank in state.faulty_ranks or node in state.barred_nodes:
         return
+    error = cause.error if cause.kind is FaultKind.RAISED else None
+    if error is not None and _follows_rank(draft, rank, _suspects_with(state, error)):
+        return
     draft.set(num_faults={**state.num_faults, node: state.num_faults.get(node, 0) + 1})
     assert state.plan is not None
     counts, others = draft.state.num_faults, state.plan.nodes - {node}
+    draft.set(last_counted=(node, *sorted(others)))
     mean = sum(counts.get(its, 0) for its in others) / max(len(others), 1)
     # The faults of this job also count alone, because a long good record would hide them.
     past = state.machines.get(node, Machine())
@@ -232,16 +350,41 @@ def _count_fault(draft: DecisionDraft) -> None:
     number, mean = max((counts[node], mean), in_all_jobs, key=lambda both: _excess(*both))
     if _excess(number, mean) < 0:
         return
-    innocent = [name for name, its in state.broken.items() if its.rank == rank and not its.is_slow]
-    if innocent:
-        draft.set(faulty_ranks=state.faulty_ranks | {rank}, num_faults=without(counts, nodes))
-        readmit(draft, innocent, f"the faults have followed rank {rank} to another node")
+    if _follows_rank(draft, rank, state.broken):
+        draft.set(num_faults=without(draft.state.num_faults, nodes))
         return
     evidence = (
         f"it has had {number} faults, the last in rank {rank} at step "
         f"{cause.step}, and the other nodes have had {mean:.2g} on average"
     )
-    _suspect(draft, nodes, Finding(evidence, state.committed_step, rank=rank))
+    finding = Finding(evidence, state.committed_step, rank=rank)
+    if error is not None:  # it often belongs to the work, so it gets the time to follow its rank
+        symptom = cause.step, error.type_name, error.frame
+        finding = replace(finding, step=next_due_step(state, cause), symptom=symptom)
+    _suspect(draft, nodes, finding)
+
+
+def _suspects_with(state: JobState, error: ErrorInfo) -> dict[str, Finding]:
+    """Return the suspects on which this error has come, at whichever step."""
+    kind = error.type_name, error.frame
+    return {n: its for n, its in state.suspects.items() if its.symptom and its.symptom[1:] == kind}
+
+
+def _follows_rank(draft: DecisionDraft, rank: int, findings: Mapping[str, Finding]) -> bool:
+    """Let those of these nodes return that were blamed for the faults of this rank. Return whether
+    there are any."""
+    innocent = [name for name, its in findings.items() if its.rank == rank and not its.is_slow]
+    if innocent:
+        draft.set(faulty_ranks=draft.state.faulty_ranks | {rank})
+        readmit(draft, innocent, f"the faults have followed rank {rank} to another node")
+    return bool(innocent)
+
+
+def _take_back_fault(draft: DecisionDraft) -> None:
+    """Remove the newest fault from the record of its node, because the script has caused it."""
+    counts, counted = draft.state.num_faults, draft.state.last_counted
+    if counted and counts.get(counted[0]):
+        draft.set(num_faults={**counts, counted[0]: counts[counted[0]] - 1}, last_counted=())
 
 
 def _excess(num_faults: int, mean: float) -> float:
@@ -256,10 +399,11 @@ def suspect_slow(draft: DecisionDraft, fault: Fault) -> None:
 
 
 def deciding_step(state: JobState) -> int:
-    """Return the number of steps with which the job has passed the faults of all suspects and of
-    its exchange; 0 if there are none."""
-    findings = [*state.suspects.values(), *([state.exchange.finding] if state.exchange else [])]
-    return max((its.step + 1 for its in findings), default=0)
+    """Return the number of steps with which the job has passed the faults of all suspects, of its
+    renewal and of its exchange; 0 if there are none."""
+    exchanged = state.exchange.finding if state.exchange else None
+    findings = [*state.suspects.values(), state.renewal, exchanged]
+    return max((its.step + 1 for its in findings if its), default=0)
 
 
 def exclude_suspects(draft: DecisionDraft) -> None:
@@ -267,12 +411,18 @@ def exclude_suspects(draft: DecisionDraft) -> None:
     state, last = draft.state, draft.state.exchange
     if state.plan is None:
         return
+    if (renewal := state.renewal) is not None and state.generation.step > renewal.step:
+        draft.set(renewal=None, errors_seen=state.errors_seen - {renewal.symptom})
+        counted = (slot for slot in renewal.slots if slot.node in state.last_counted[:1])
+        if last is None and any(map(state.plan.has_slot, counted)):
+            _take_back_fault(draft)
     for node, finding in sorted(state.suspects.items()):
         if node not in state.plan.nodes and state.generation.step > finding.step:
             more = ". The job has passed this step without it" if finding.symptom else ""
             draft.set(suspects=without(draft.state.suspects, [node]))
             draft.set(errors_seen=draft.state.errors_seen - {finding.symptom})
-            exclude_node(draft, node, replace(finding, evidence=finding.evidence + more))
+            if not finding.slots:  # otherwise only these are bad, and they are excluded already
+                exclude_node(draft, node, replace(finding, evidence=finding.evidence + more))
     if last is not None and state.generation.step > last.finding.step:
         draft.set(exchange=None, errors_seen=draft.state.errors_seen - {last.finding.symptom})
         if last.is_within_nodes and not last.has_stayed and exchange.has_happened(last, state.plan):

@@ -305,7 +305,9 @@ def _givers(state: JobState) -> list[tuple[Worker, tuple[StateCopy, ...]]]:
     givers = []
     for worker in sorted({*state.workers_of(leaving_ranks(state)), *state.unranked}):
         known = state.worker(worker) if worker.node in nodes else None
-        if known and not known.killed and known.status in (Status.READY, Status.FINISHED):
+        if known is None or known.killed or known.slot in state.excluded:
+            continue  # the next plan ends the workers of excluded slots
+        if known.status in (Status.READY, Status.FINISHED):
             givers.append((worker, tuple(held for held in known.state_copies if held.sharding_id)))
     return givers
 

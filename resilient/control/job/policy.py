@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from resilient.control.job import hangs
 from resilient.control.job.draft import describe_status
 from resilient.control.job.resume_point import newest_whole
+from resilient.control.job.waits import describe_nodes
 from resilient.control.model import (
     DEVICE_LOST_EXIT_CODE,
     SIGKILL_STATUS,
@@ -32,6 +33,8 @@ from resilient.control.state import JobState
 CONFIG_ERROR = "resilient.errors.ConfigError"
 HANG = "hang"
 """The kind of the symptom of a hang."""
+ANY_FAULT = "any fault"
+"""The kind of the symptom of a node that fails in another way each time, as with bad memory."""
 
 _DEATHS = (FaultKind.NODE_LOST, FaultKind.DIED, FaultKind.DEVICE)
 _RAISED = (FaultKind.RAISED, FaultKind.DEVICE)
@@ -127,10 +130,29 @@ def judge(state: JobState) -> FaultVerdict:
     number = 0 if excluded else _num_without_progress(state, needs_new_process)
     state = replace(counted, num_without_progress=number)
     if number >= state.config.max_generations_without_progress:
-        reason = f"no new step was completed in {number} attempts in a row"
-        return FaultVerdict(state, Outcome.UNRECOVERABLE, reason)
+        return _without_progress(state)
+    state = replace(state, errors_seen=state.errors_seen | _places_of_cause(state))
     what = f"{cause.kind.value}, rank {cause.rank}" if cause else "interrupted"
     return FaultVerdict(state, None, f"continuing after: {what}", excluded)
+
+
+def _without_progress(state: JobState) -> FaultVerdict:
+    """Return the verdict after the last attempt. Different faults on one node count as one symptom,
+    so that its ranks can still move. After a move, each fault counts as this symptom."""
+    reason = f"no new step was completed in {state.num_without_progress} attempts in a row"
+    verdict, cause = FaultVerdict(state, Outcome.UNRECOVERABLE, reason), state.root_cause
+    places = _places_of_cause(state)
+    has_moved = state.exchange is not None or any(its.symptom for its in state.suspects.values())
+    if cause is None or len(places) != 1 or not (has_moved or places <= state.errors_seen):
+        return verdict
+    step = state.committed_step
+    evidence = f"faults of different kinds came at step {step} (the last one: {_details(cause)})"
+    finding = Finding(evidence, step, min(places))
+    return verdict._replace(repeated=finding, ranks=_ranks_with(state, cause))
+
+
+def _places_of_cause(state: JobState) -> set[Symptom]:
+    return {(state.committed_step, ANY_FAULT, node) for node in nodes_of_cause(state)}
 
 
 def _judge_checkpoint(state: JobState) -> FaultVerdict | None:
@@ -197,12 +219,15 @@ def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
 def _due_step(state: JobState, key: Symptom, fault: Fault) -> int:
     """Return the step by which a symptom would come again, if the script were to blame.
 
-    An error in a section comes only with the next section, and its last one has usually ended the
-    generation before this one. The job waits for twice this distance.
+    An error in a section comes only with the next section.
     """
+    return next_due_step(state, fault) if key[0] == _ANY_STEP else key[0]
+
+
+def next_due_step(state: JobState, fault: Fault) -> int:
+    """Return the step by which a periodic fault would come again. Its last one has usually ended
+    the generation before this one, and the job waits for twice this distance."""
     assert state.plan is not None
-    if key[0] != _ANY_STEP:
-        return key[0]
     return fault.step + 2 * max(fault.step - state.plan.resume_point.step, 1)
 
 
@@ -286,6 +311,20 @@ def _have_deaths_moved(state: JobState, suspects: Sequence[Slot]) -> bool:
     before = [its for its in state.excluded if state.deaths.get(its, 0) >= limit]
     nodes = {slot.node for slot in (*before, *suspects)}
     return bool(before and suspects) and (len(nodes) > 1 or state.plan.num_nodes == 1)
+
+
+def why_no_start(state: JobState) -> str:
+    """Say why more nodes would not help a job whose script fails before its train function; "" if
+    they might. Once the job has trained, such an error comes from outside, and may pass."""
+    cause, limit = state.root_cause, state.config.max_deaths_per_slot
+    if state.has_trained or cause is None or cause.kind is not FaultKind.DIED or not cause.error:
+        return ""
+    nodes = {slot.node for slot, number in state.deaths.items() if number >= limit}
+    if len(nodes) < 2:
+        return ""
+    return (
+        f"the script has failed {limit} times before its train function on {describe_nodes(nodes)}"
+    )
 
 
 def is_too_full_to_recover(cause: Fault | None) -> bool:

@@ -4,15 +4,16 @@ A *machine* is what a scheduler allocates, and a node runs on one. Each agent re
 its machine from the machine file (health/machine_file.py), and joins the job with it. The leader
 writes what the job finds out. It writes only changes, because other jobs share the file.
 
-* **A listed machine begins as excluded.** It returns when it passes the node test, and then leaves
-  the list. It keeps its faults, because the test does not refute them. If the job has too few nodes
-  without it, it gets ranks at once, and stays listed.
+* **A listed machine begins as excluded.** If it had failed a test or a health check, it returns
+  when it passes the node test, and then leaves the list. It keeps its faults, because the test does
+  not refute them. If the job has too few nodes without it, it gets ranks at once, and stays listed.
 * **A machine is listed only after a comparison with other hardware.** An excluded node has had one
   (machines.py). But a bug of the script can exclude every slot. So a slot counts only when the job
   has committed a new step without it. A failed health check counts at once, unless other nodes are
   leaving, too. A check of something that all nodes share would otherwise list all of them.
 * **A fault counts for its machine, and raises the usual number for the other ones.** So a record
   compares a machine with those that have trained at the same time, however long it has served.
+  A fault that turns out to be one of the script is taken back.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def note_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
         if machine.evidence == known.evidence:
             return  # the job has dealt with this record
         # The file also has the faults of this job now, which must not count twice.
-        machine = replace(known, evidence=machine.evidence)
+        machine = replace(known, evidence=machine.evidence, needs_repair=machine.needs_repair)
     elif known is not None:
         _forget(draft, node)
     if machine.name:
@@ -100,7 +101,7 @@ def note_decision(draft: DecisionDraft, before: JobState, event: ev.Event) -> No
     for verdict in verdicts:
         finding = draft.state.broken.get(verdict.node)
         if verdict.standing is NodeStanding.EXCLUDED and not (finding and finding.is_listed):
-            _list(draft, verdict.node, verdict.evidence)
+            _list(draft, verdict.node, verdict.evidence, finding is None or finding.is_of_training)
     for effect in [effect for effect in draft.effects if isinstance(effect, ev.ExcludeSlot)]:
         _note_slot(draft, effect)
     if isinstance(event, ev.DrainRequested) and event.evidence:
@@ -112,14 +113,15 @@ def note_decision(draft: DecisionDraft, before: JobState, event: ev.Event) -> No
 
 def _note_faults(draft: DecisionDraft, before: JobState) -> None:
     state = draft.state
-    if state.num_faults is before.num_faults or before.plan is None:
+    if state.num_faults is before.num_faults:
         return
-    for node, number in sorted(state.num_faults.items()):
-        faulty = _names(state, [node])
-        others = _names(state, before.plan.nodes) - faulty
-        # Without other machines, nothing says how many faults are usual.
-        if number > before.num_faults.get(node, 0) and faulty and others:
-            draft.do(ev.CountFault(faulty.pop(), tuple(sorted(others))))
+    for node, total in sorted(state.num_faults.items()):
+        if number := total - before.num_faults.get(node, 0):
+            faulty = _names(state, [node])
+            others = _names(state, (state if number > 0 else before).last_counted) - faulty
+            # Without other machines, nothing says how many faults are usual.
+            if faulty and others:
+                draft.do(ev.CountFault(faulty.pop(), tuple(sorted(others)), number))
 
 
 def _note_returns(draft: DecisionDraft, before: JobState, needed: set[str]) -> None:
@@ -131,7 +133,7 @@ def _note_returns(draft: DecisionDraft, before: JobState, needed: set[str]) -> N
     state = draft.state
     if state.excluded is before.excluded and state.num_faults is before.num_faults:
         return
-    forgiven = before.num_faults.keys() - state.num_faults.keys()
+    forgiven = {node for node, its in before.num_faults.items() if its} - state.num_faults.keys()
     freed = forgiven | {slot.node for slot in before.excluded - state.excluded}
     draft.set(unproven=without(state.unproven, freed))
     bad = _names(state, {slot.node for slot in state.excluded})
@@ -147,7 +149,7 @@ def _note_slot(draft: DecisionDraft, effect: ev.ExcludeSlot) -> None:
     slot = effect.slot
     evidence = f"local rank {slot.local_rank}: {effect.reason}"
     if effect.is_proven or slot in draft.state.unhealthy:
-        _list(draft, slot.node, evidence)
+        _list(draft, slot.node, evidence, effect.is_proven)
     else:
         _await_proof(draft, slot.node, evidence, slot)
 
@@ -158,7 +160,7 @@ def _await_proof(draft: DecisionDraft, node: str, evidence: str, *slots: Slot) -
     state = draft.state
     finding = Finding(evidence, state.committed_step, slots=frozenset(slots))
     if _trains_without(state, node, finding):
-        _list(draft, node, evidence)
+        _list(draft, node, evidence, bool(slots))
     else:
         draft.set(unproven={**state.unproven, node: finding})
 
@@ -179,11 +181,13 @@ def _list_proven(draft: DecisionDraft, before: JobState) -> None:
         has_trained = any(_trains_without(its, node, finding) for its in (before, state))
         if has_trained and state.committed_step > finding.step:
             draft.set(unproven=without(draft.state.unproven, [node]))
-            _list(draft, node, finding.evidence)
+            _list(draft, node, finding.evidence, bool(finding.slots))
 
 
-def _list(draft: DecisionDraft, node: str, evidence: str) -> None:
-    draft.do(*(ev.ListMachine(name, evidence) for name in _names(draft.state, [node])))
+def _list(draft: DecisionDraft, node: str, evidence: str, needs_repair: bool = False) -> None:
+    draft.do(
+        *(ev.ListMachine(name, evidence, needs_repair) for name in _names(draft.state, [node]))
+    )
 
 
 def _names(state: JobState, nodes: Iterable[str]) -> set[str]:

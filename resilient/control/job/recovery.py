@@ -19,7 +19,7 @@ wait for nodes has a limit of its own. When it is over, the workers get their wh
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -44,7 +44,12 @@ from resilient.control.job.placement import (
     show,
     without_waiting,
 )
-from resilient.control.job.policy import is_too_full_to_recover, root_cause, unreadable_text
+from resilient.control.job.policy import (
+    is_too_full_to_recover,
+    root_cause,
+    unreadable_text,
+    why_no_start,
+)
 from resilient.control.job.resume_point import (
     lost_shards,
     lost_text,
@@ -55,6 +60,7 @@ from resilient.control.job.workers import SIGTERM, TOO_LATE, kill_late, staff
 from resilient.control.model import (
     INSIDE,
     FaultKind,
+    Finding,
     Group,
     Outcome,
     Phase,
@@ -115,13 +121,19 @@ class Readmit(NamedTuple):
     reason: str
 
 
+class HandOver(NamedTuple):
+    """Let standby nodes take over from these nodes, which have too few slots left."""
+
+    findings: Mapping[str, Finding]
+
+
 class RetestNodes(NamedTuple):
     """Test the nodes, because the job could use those that it has excluded."""
 
 
 Action = (
     StartWorkers | KillLate | KeepNodes | Readmit | RetestNodes | ev.ScanCheckpoints | Wait | Plan
-) | (Drain | Ending)
+) | (HandOver | Drain | Ending)
 
 
 def notice_shards(draft: DecisionDraft) -> None:
@@ -163,6 +175,10 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
             advance(draft)
         case Readmit(nodes, reason):
             machines.readmit(draft, nodes, reason, is_needed=True)
+            draft.set(wait=None)
+            advance(draft)
+        case HandOver(findings):
+            machines.hand_over(draft, findings)
             draft.set(wait=None)
             advance(draft)
         case RetestNodes():
@@ -287,6 +303,9 @@ def _get_more(
         yield StartWorkers(chosen.to_start, standby=True)
         yield _for_workers(by_s)
         return
+    if findings := machines.replaceable_nodes(state):
+        yield HandOver(findings)
+        return
     if readmit := _readmit_at_once(state):
         yield readmit
         return
@@ -298,14 +317,21 @@ def _get_more(
     if broken and state.recovery.tests_until_s is None and not state.recovery.needs_test:
         yield RetestNodes()
         return
+    yield _for_more_nodes(state, now_s, shortage, broken | suspects)
+
+
+def _for_more_nodes(state: JobState, now_s: float, shortage: str, bad: frozenset[str]) -> Action:
+    """Return the wait for nodes, or what follows after it. bad: the suspects and excluded nodes."""
+    if reason := why_no_start(state):
+        return Ending(Outcome.TRAIN_FUNCTION_FAILED, reason)
     # If no node can join later and the job has never trained, the options ask for more ranks than
     # the user has started.
     never_began = state.plan is not None and not state.plan.first_world_size
     is_mistake = state.parallel is not None and never_began and not state.may_grow
     outcome = Outcome.MISCONFIGURED if is_mistake else Outcome.UNRECOVERABLE
     action = waits.for_nodes(state, now_s, shortage, outcome)
-    is_last_chance = (broken or suspects) and isinstance(action, Ending)
-    yield Readmit(broken | suspects, "no other node has come") if is_last_chance else action
+    is_last_chance = bad and isinstance(action, Ending)
+    return Readmit(bad, "no other node has come") if is_last_chance else action
 
 
 def _readmit_at_once(state: JobState) -> Readmit | None:
@@ -313,6 +339,8 @@ def _readmit_at_once(state: JobState) -> Readmit | None:
     if listed := records.needed(state):
         return Readmit(listed, records.NEEDED)
     suspects = state.nodes.keys() & state.suspects
+    if state.exchange is not None and state.exchange.has_stayed:
+        suspects -= {slot.node for slot in state.exchange.sources}
     unproven = frozenset(node for node in suspects if not state.suspects[node].is_proven)
     return Readmit(unproven, "no other node can take its ranks") if unproven else None
 
@@ -544,6 +572,7 @@ def _next_plan(
         return Ending(Outcome.UNRECOVERABLE, "no store could be opened for the ranks to meet at")
     is_full = is_too_full_to_recover(state.root_cause)
     plan = Plan(generation, (), store, resume_point, in_new_processes=is_full)
+    plan = replace(plan, renewed=tuple(filter(state.worker, state.recovery.renewed)))
     if state.parallel is not None:
         return _with_mesh(state, chosen, plan)
     resume_point = _with_history(state, resume_point)

@@ -10,8 +10,10 @@ from resilient.control import events as ev
 from resilient.control.job.draft import DecisionDraft
 from resilient.control.job.ending import close
 from resilient.control.job.scale_up import script_scale_up_due_s
+from resilient.control.job.standby import usable_nodes
 from resilient.control.job.workers import SIGTERM, kill_if_late, terminate_all
 from resilient.control.model import Fault, Outcome, Phase, Wait, WaitKind
+from resilient.control.ranks import count
 from resilient.control.state import JobState, RecoveryState, Roster
 
 
@@ -20,6 +22,22 @@ def stop_script(draft: DecisionDraft, reason: str, signum: int = SIGTERM) -> Non
     draft.enter(Phase.STOPPING)
     terminate_all(draft, signum)
     draft.why(reason)
+
+
+def avoid_node(draft: DecisionDraft, node: str) -> None:
+    """Let a standby node take the place of one on which the script has failed before its training.
+
+    A bad mount often ends a script before any rank has reached the train function. One fault is no
+    evidence, so the node only becomes a standby node. It is excluded if its workers keep dying.
+    """
+    state = draft.state
+    assert state.plan is not None
+    # A script without an optimizer may have done its work, which must not happen twice.
+    is_early = draft.now_s - state.generation.began_s < state.config.start_timeout_s
+    is_early = is_early and count(state.roster.alive) == state.plan.world_size - 1
+    if is_early and not state.avoided_node and len(usable_nodes(state)) > state.config.max_nodes:
+        draft.set(avoided_node=node)
+        draft.why(f"trying a standby node in place of node {node}")
 
 
 def advance_script(draft: DecisionDraft) -> None:
@@ -42,17 +60,21 @@ def advance_stopping_script(draft: DecisionDraft) -> None:
     if draft.anyone:
         return
     state = draft.state
-    max_restarts = state.config.max_restarts + state.num_scale_ups
+    max_restarts = state.config.max_restarts + state.num_scale_ups + bool(state.avoided_node)
+    moves = state.plan is not None and state.avoided_node in state.plan.nodes
     if state.drain is not None:
         close(draft, Outcome.SIGNALLED, state.drain.reason)
-    elif state.num_restarts < max_restarts and not _cannot_import(state.root_cause):
+    elif state.num_restarts < max_restarts and (moves or not _cannot_import(state.root_cause)):
         number = state.num_restarts + 1
         draft.set(num_restarts=number, plan=None, roster=Roster(), recovery=RecoveryState())
         draft.do(ev.OpenStore(number))
         draft.enter(Phase.FORMING)
         draft.why(f"restart {number} of {max_restarts}")
     else:
-        close(draft, Outcome.SCRIPT_FAILED, _why_script_ends(state))
+        reason = _why_script_ends(state)
+        if state.avoided_node and not moves:
+            reason += f". It has also failed without node {state.avoided_node}"
+        close(draft, Outcome.SCRIPT_FAILED, reason)
 
 
 def _cannot_import(cause: Fault | None) -> bool:

@@ -1,6 +1,6 @@
 """Gives a slow rank a new process or another node, without losing a step.
 
-slow_ranks.py chooses the remedy. The generation then ends as it does for a drain. Only when all
+slow_ranks.py chooses the remedy. The generation then ends with a pause. Only when all
 ranks have left it, their reports show whether another rank has the state of the slow one. If none
 has, the process must stay alive to hand its shard over, so only another node can help.
 
@@ -14,8 +14,7 @@ from resilient.control import events as ev
 from resilient.control.job import machines, recovery
 from resilient.control.job.draft import DecisionDraft
 from resilient.control.job.policy import root_cause
-from resilient.control.job.resume_point import newest_whole
-from resilient.control.job.workers import abort, wait_for_killed
+from resilient.control.job.workers import pause, wait_for_killed
 from resilient.control.model import Fault, FaultKind, Remedy
 from resilient.control.ranks import bit
 from resilient.control.state import JobState
@@ -32,9 +31,11 @@ def begin(draft: DecisionDraft, event: ev.WorkerSlow) -> None:
         former = [name for name, its in findings.items() if its.is_slow and its.rank in ranks]
         machines.readmit(draft, former, f"the slowness has followed rank {rank} to node {node}")
         return
+    if state.generation.pause_reason:
+        return
     draft.fault(FaultKind.SLOW, event.worker, state.committed_step, note=event.note)
     draft.set_recovery(remedy=event.remedy)
-    abort(draft, f"the training pauses to replace rank {rank}")
+    pause(draft, f"the training pauses to replace rank {rank}")
 
 
 def replace_process(draft: DecisionDraft) -> bool:
@@ -43,10 +44,7 @@ def replace_process(draft: DecisionDraft) -> bool:
     state, fault = draft.state, _living_slow_rank(draft.state)
     if fault is None or fault.rank is None or state.recovery.remedy is not Remedy.NEW_PROCESS:
         return False
-    held = state.held()
-    others = [(ranks & ~bit(fault.rank), what) for ranks, what in held if ranks != bit(fault.rank)]
-    before, after = newest_whole(held), newest_whole(others)
-    if before is None or after is None or after.step < before.step:
+    if not machines.have_replicas(state, bit(fault.rank)):
         return False
     draft.kill([fault.worker], "it is slow, and gets a new process")
     draft.why(f"rank {fault.rank} gets a new process")

@@ -50,7 +50,7 @@ def usable_nodes(state: JobState) -> Collection[str]:
 
 def standby_nodes(state: JobState) -> list[Standby]:
     """Return the nodes without a rank. Those without an excluded slot come first, then those with
-    the newest state, and then those that have passed the node test."""
+    the newest state, and then those that have passed the node test or may still pass it."""
     plan = state.plan
     if plan is None:
         return []
@@ -75,9 +75,9 @@ def standby_nodes(state: JobState) -> list[Standby]:
             full = some if whole else ()
             num_excluded = state.nodes[node] - len(slots)
             found.append(Standby(node, full, len(slots), held.get(node, -1), num_excluded))
-    tested = state.generation.tested
+    tested, order = state.generation.tested, (True, None, False)
     return sorted(
-        found, key=lambda one: (one.num_excluded, -one.held_step, not tested.get(one.node))
+        found, key=lambda one: (one.num_excluded, -one.held_step, order.index(tested.get(one.node)))
     )
 
 

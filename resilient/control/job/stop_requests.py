@@ -7,7 +7,8 @@ A scheduler that stops a job signals all nodes, and their requests come one afte
 first ones look like single nodes that leave. No state is lost in this case, because a node leaves
 in three steps:
 
-1. When the job trains, the generation is aborted. From now on, the node is *leaving*.
+1. When the job trains, the generation is aborted, or paused for `resilient drain`. From now on, the
+   node is *leaving*.
 2. The next plan gives it no rank. If only its workers have a shard, they are donors.
 3. It is *released* when no rank needs its state any more.
 
@@ -104,13 +105,13 @@ def _why_it_stays(state: JobState, node: str) -> str:
     return shortage and f"without it, {shortage}. Start a standby node first"
 
 
-def keep_drained(draft: DecisionDraft) -> bool:
+def keep_drained(draft: DecisionDraft, why: str = "the job has lost other nodes meanwhile") -> bool:
     """Let the nodes stay that only `resilient drain` has asked to leave. Call this before the job
-    stops for lack of nodes. Return whether there are any."""
+    stops for lack of nodes, or when it ends. Return whether there are any."""
     state = draft.state
     nodes = state.release_requests.keys() - state.released_nodes
     for node in sorted(nodes):
-        refusal = f"node {node} stays, because the job has lost other nodes meanwhile"
+        refusal = f"node {node} stays, because {why}"
         draft.do(ev.AnswerRelease(*state.release_requests[node], refusal))
         draft.why(refusal)
     draft.set(
@@ -183,7 +184,9 @@ def _is_done_without(state: JobState, node: str) -> bool:
 def release_asked(draft: DecisionDraft) -> None:
     """Release the nodes that were asked to leave, and that the job does not need any more."""
     state = draft.state
-    if state.plan is not None and state.phase is not Phase.CLOSED:
+    if state.phase is Phase.CLOSED and state.release_requests.keys() - state.released_nodes:
+        keep_drained(draft, "the job is ending")
+    elif state.plan is not None and state.phase is not Phase.CLOSED:
         asked = sorted(state.drain_requested_nodes - state.released_nodes)
         _release(draft, [node for node in asked if not _is_needed(state, state.plan, node)])
 

@@ -32,6 +32,7 @@ from resilient.control.job.workers import (
     exclude,
     kill_hung,
     kill_late,
+    pause,
     staff,
     wait_for_killed,
 )
@@ -132,7 +133,7 @@ def _note_asked_ranks(draft: DecisionDraft, sizes: Iterable[int]) -> None:
 
 def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
     """Make the first plan: one worker in every slot, with ranks in the order of nodes and slots."""
-    damaged = {slot.node for slot in draft.state.excluded}
+    damaged = {slot.node for slot in draft.state.excluded} | {draft.state.avoided_node}
     best = sorted(usable_nodes(draft.state), key=lambda node: (node in damaged, node))
     nodes = sorted(best[: draft.state.config.max_nodes])
     _note_asked_ranks(draft, (draft.state.nodes[node] for node in nodes))
@@ -258,6 +259,9 @@ def _has_unreported_source(state: JobState) -> bool:
 def _decide(draft: DecisionDraft) -> None:
     """Find the root cause, and begin to form the next generation. Call this when every rank has
     reported or is dead."""
+    if draft.state.recovery.renewed:  # the job has decided, and has waited for the old processes
+        draft.enter(Phase.COLLECTING)
+        return
     verdict = judge(draft.state)
     draft.state = verdict.state
     exclude(draft, verdict.excluded)
@@ -324,7 +328,13 @@ def _advance_running(draft: DecisionDraft) -> None:
         return
     if asked := sorted(draft.state.drain_requested_nodes & draft.state.plan.nodes):
         draft.set(leaving_nodes=draft.state.leaving_nodes.union(asked))
-        abort(draft, f"node {', '.join(asked)} hands over its ranks")
+        # After a signal, the node has only its grace period.
+        has_time = draft.state.release_requests.keys() >= set(asked)
+        (pause if has_time else abort)(draft, f"node {', '.join(asked)} hands over its ranks")
+    if draft.state.phase is not Phase.RUNNING:
+        return
+    if draft.state.generation.pause_reason:
+        draft.set(wait=None)
         return
     # An excluded slot keeps its rank if it has the only copy of the state. After a committed step,
     # the other ranks have a copy too, so the slot can be left out.

@@ -39,6 +39,23 @@ def abort(draft: DecisionDraft, reason: str) -> None:
     draft.why(reason)
 
 
+def pause(draft: DecisionDraft, reason: str) -> None:
+    """End a healthy generation without losing a step, however long this takes.
+
+    An abort can come when only some shards have made a step, or when all ranks have changed their
+    state and none has committed it. Only the ranks know a safe point (training/steps.py). The job
+    keeps running until the first of them has left there, and then aborts the others.
+    """
+    state = draft.state
+    assert state.plan is not None
+    if not state.committed_step:  # a script without steps has no such point
+        abort(draft, reason)
+    elif not state.generation.pause_reason:
+        draft.set_generation(pause_reason=reason)
+        draft.do(ev.PauseGeneration(state.plan.generation, tuple(state.workers_of(draft.inside()))))
+        draft.why(reason)
+
+
 def _compares_ranks(state: JobState) -> bool:
     """Return whether an abort must wait, because it matters which ranks fail by themselves.
 

@@ -39,15 +39,15 @@ parser.add_argument("--odd-section", choices=("alone", "fails"), help="what rank
 ARGS = parser.parse_args()
 
 
-def on_abort_late(client: AgentClient, abort, on_abort=AgentClient._on_abort) -> None:
+def on_abort_late(client: AgentClient, generation: int, on_abort=AgentClient.abort) -> None:
     if os.environ.get("RANK") == "0":
         if ARGS.late_after_garbage:
             wait_at_gate((ARGS.out / "garbage-0").exists)
         time.sleep(ARGS.late_s)
-    on_abort(client, abort)
+    on_abort(client, generation)
 
 
-AgentClient._on_abort = on_abort_late
+AgentClient.abort = on_abort_late
 if ARGS.no_votes:
     Votes.wait_for_all = lambda votes, *_: votes._wait_for_device() or True
     Votes._cast = lambda *_, **__: None

@@ -278,6 +278,8 @@ class Checks:
                 continue
             if not self.cluster.network.is_quiet(worker.node):
                 continue
+            if worker.node in self.machine_checks.cut_nodes:  # it cannot send its state
+                continue
             known = known + process.copies()
             if process.slot not in self.cluster.excluded and self.has_slots(process.agent):
                 known += process.agent.reported_memory

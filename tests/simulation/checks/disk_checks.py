@@ -77,6 +77,8 @@ class DiskChecks:
 
     def on_unusable(self, step: int, *, is_damaged: bool) -> None:
         (self._found_damaged if is_damaged else self._unread).add(step)
+        if is_damaged:  # if this step is written again, that is another checkpoint
+            self._unread.discard(step)
 
     def on_last_write(self, order: ev.Persist, shards: list[SimulatedCopy]) -> None:
         is_one_state = len({copy.content for copy in shards}) == 1

@@ -11,9 +11,9 @@ if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks
     from tests.simulation.world.cluster import Cluster
 
-MAX_ATTEMPTS = 4
-"""A bug ends the job after at most this many attempts at its step: two on the same hardware, one on
-a free device, and one on another node."""
+MAX_ATTEMPTS = 5
+"""A bug ends the job after at most this many attempts at its step: two in the same process, one in
+a new process, one on a free device, and one on another node."""
 
 
 class MachineChecks:
@@ -21,17 +21,33 @@ class MachineChecks:
 
     Attributes:
         bad_nodes: the nodes that are really broken.
+        repaired_nodes: those whose link has come back.
+        cut_nodes: those that are excluded because they have failed the node test.
     """
 
     def __init__(self, cluster: Cluster, checks: Checks) -> None:
         self._cluster, self._checks = cluster, checks
         self.bad_nodes: set[str] = set()
+        self.repaired_nodes: set[str] = set()
+        self.cut_nodes: set[str] = set()
         self._excluded: set[str] = set()  # the nodes with an excluded slot
+        self._not_due: set[str] = set()  # those that the job need not test again yet
+        self._first_failed: int | None = None  # the generation with the first symptom
         self._named: set[str] = set()  # those that had one before the end of the training
 
     def on_decision(self, state: JobState) -> None:
+        if self._first_failed is None and state.errors_seen and state.root_cause is not None:
+            self._first_failed = state.root_cause.generation
+        self.cut_nodes = {node for node, its in state.broken.items() if not its.is_of_training}
         self._excluded = {slot.node for slot in state.excluded}
         self._excluded |= {node for node, its in state.suspects.items() if its.is_proven}
+        if self._cluster.settings.has_devices and state.phase is Phase.RUNNING:
+            # Only a test on the devices can show that their link is repaired. It would stop the
+            # training, so it waits until the job can use the node.
+            is_full = len(state.nodes.keys() - self._excluded) >= state.config.max_nodes
+            self._not_due = {
+                n for n, its in state.broken.items() if is_full and not its.is_of_standby
+            }
         if state.phase is Phase.RUNNING and not state.roster.finished:
             self._named |= self._excluded
 
@@ -39,7 +55,7 @@ class MachineChecks:
         cluster, checks = self._cluster, self._checks
         if not cluster.settings.has_one_fault:
             return
-        healthy = sorted(self._excluded - self.bad_nodes)
+        healthy = sorted(self._excluded - self.bad_nodes - (self.repaired_nodes & self._not_due))
         checks.ensure(not healthy, "no healthy machine stays excluded", f"{healthy}")
         bugs = cluster.machines.bugs.keys() - {"leak"}
         text = f"the job has ended as {cluster.outcome}"
@@ -56,6 +72,6 @@ class MachineChecks:
             checks.ensure(not unnamed, "the bad machine is named", f"{unnamed} is not excluded")
         elif "deadlock" not in bugs:  # it may be a link that the test does not find
             has_ended = cluster.outcome is Outcome.TRAIN_FUNCTION_FAILED
-            num_moved = sum(plan.resume_point.step > 0 for plan in checks.plans.values())
-            text = f"{cluster.outcome} after {num_moved} generations"
-            checks.ensure(has_ended and num_moved <= MAX_ATTEMPTS, "a bug ends the job", text)
+            num_attempts = sum(its >= (self._first_failed or 0) for its in checks.plans)
+            text = f"{cluster.outcome} after {num_attempts} generations"
+            checks.ensure(has_ended and num_attempts <= MAX_ATTEMPTS, "a bug ends the job", text)

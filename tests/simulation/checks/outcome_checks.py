@@ -16,6 +16,7 @@ from resilient.control.model import SIGKILL_STATUS, Outcome, Worker
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks
+    from tests.simulation.world.agent import SimulatedAgent
     from tests.simulation.world.cluster import Cluster
     from tests.simulation.world.generation_model import GenerationModel
 
@@ -39,7 +40,7 @@ class OutcomeChecks:
         self._lack_since_s: float | None = 0.0
         self.told_term: int | None = None
         self._published_s = 0.0
-        self._before_plan_s = 0.0  # the time between the last two plans
+        self._before_plan_s = 0.0  # the longest time between two plans since the last step
         self._published_term = 0
         self._gone_s: dict[str, float] = {}
         self._is_managed = False
@@ -58,7 +59,8 @@ class OutcomeChecks:
             self.count_nodes()
             self._gone_s[change.node] = self.cluster.timeline.now_s
         elif isinstance(change, ch.Published):
-            self._before_plan_s = self.cluster.timeline.now_s - self._published_s
+            earlier_s = self._before_plan_s if self._stepped[-2:] == [None, None] else 0.0
+            self._before_plan_s = max(earlier_s, self.cluster.timeline.now_s - self._published_s)
             self._published_s = self.cluster.timeline.now_s
             self._published_term = self.cluster.store.term
             self._has_lacked_nodes = False
@@ -194,7 +196,7 @@ class OutcomeChecks:
         since_s = self._lack_since_s
         if since_s is not None and now_s - since_s >= config.min_nodes_timeout_s - SLACK_S:
             return True
-        # After its wait, a job makes a last attempt on a machine that is still broken.
+        # After its wait, a job makes its last attempts on a machine that is still broken.
         has_waited = self._before_plan_s >= config.min_nodes_timeout_s - SLACK_S
         if has_waited and cluster.machines.fails_in(self.checks.plans[max(self.checks.plans)]):
             return True
@@ -255,6 +257,8 @@ class OutcomeChecks:
                 continue
             if worker in self.to_be_killed or process.slot in self.cluster.excluded:
                 continue
+            if self._is_too_small(process.agent):
+                continue
             gone_s = self._gone_s.get(worker.node, -1.0)
             is_given_up = gone_s < self._published_s or now_s - gone_s >= patience_s - SLACK_S
             if worker.node not in self.cluster.store.nodes and is_given_up:
@@ -263,8 +267,16 @@ class OutcomeChecks:
         for name in self.cluster.store.nodes:
             host = self.cluster.host_of(name)
             if host and host.agent and host.agent.runs and self.checks.has_slots(host.agent):
-                copies += host.agent.reported_memory
+                copies += () if self._is_too_small(host.agent) else host.agent.reported_memory
         return not self.checks.continued(copies, base)
+
+    def _is_too_small(self, agent: SimulatedAgent) -> bool:
+        """Return whether no plan may have this node, because it has lost too many slots. Without a
+        mesh, only a rank can pass its state on."""
+        settings, num_slots = self.cluster.settings, agent.host.num_slots
+        num_lost = sum((agent.name, i) in self.cluster.excluded for i in range(num_slots))
+        most = settings.config.max_nodes * max(settings.slots) - num_lost
+        return settings.parallel is None and num_lost > 0 and most < settings.min_world_size
 
     def _too_few_slots(self) -> bool:
         """Return whether too few slots are left. Excluded slots do not count, and neither do slots

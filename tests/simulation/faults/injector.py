@@ -209,7 +209,7 @@ class FaultInjector:
         broken[key] += 1
         self._stays(fault, lambda: broken.subtract([key]))
 
-    _device = _flaky = _mount
+    _device = _erratic = _flaky = _mount
 
     def _link(self, fault: InjectedFault) -> None:
         self._cut_link(fault, self._training_node(fault))
@@ -232,6 +232,7 @@ class FaultInjector:
         def repair() -> None:
             network.links_down[name] -= 1
             self._cluster.checks.machine_checks.bad_nodes.discard(name)
+            self._cluster.checks.machine_checks.repaired_nodes.add(name)
 
         self._stays(fault, repair)
 
@@ -250,6 +251,11 @@ class FaultInjector:
         self._cluster.machines.bugs[fault.kind] = (newest + 1, fault.arg % 2)
 
     _leak = _deadlock = _race = _crashbug
+
+    def _wear(self, fault: InjectedFault) -> None:
+        training = [its for _, its in self._cluster.living() if its.stage == "training"]
+        if training:
+            training[fault.arg % len(training)].is_worn = True
 
     # ------------------------------------------------------------ the disk
 

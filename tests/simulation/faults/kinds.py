@@ -75,6 +75,8 @@ MACHINE_KINDS = ("link", "mount", "device", "flaky")
 BUG_KINDS = ("deadlock", "bug", "crashbug", "leak", "race")
 """The bugs of a script that look like these faults, in the same order. The last one is an error of
 all ranks that always comes first on the same node."""
+VARIANTS = {"device": "erratic", "leak": "wear"}
+"""A machine whose ranks crash in another way each time, and an error that stays with a process."""
 FOR_EVER_S = 1e6
 
 _TRIGGERED = (
@@ -305,6 +307,8 @@ def with_bad_machine(seed: int, num_nodes: int) -> tuple[Settings, list[Injected
         fault = one((*bad, *bad, "network", *BUG_KINDS), [FOR_EVER_S])
         if fault.kind in ("link", "standby") and rng.random() < 0.3:
             fault = dataclasses.replace(fault, duration_s=40.0)
+        if fault.kind in VARIANTS and rng.random() < 0.5:
+            fault = dataclasses.replace(fault, kind=VARIANTS[fault.kind])
         return dataclasses.replace(chosen, sloppy=False, has_one_fault=True), [fault]
     kinds = (*MACHINE_KINDS, "standby", "network")
     faults = [one(kinds, [5.0, 40.0, HURT_S]) for _ in range(rng.randint(1, 3))]

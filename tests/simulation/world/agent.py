@@ -242,7 +242,7 @@ class SimulatedAgent:
             if process is not None and process.stage != "gone":
                 process.slot, process.requested_generation = member.slot, plan.generation
                 process.progress()
-                process.enter(plan, in_new_processes)
+                process.enter(plan, in_new_processes or member.worker in plan.renewed)
         self._watched_hang = plan.generation
         hang_s = self.cluster.settings.hang_timeout_s
         self.host.later(hang_s, lambda: self._look_for_hangs(plan.generation))
@@ -258,7 +258,11 @@ class SimulatedAgent:
             return
         hang_s = self.cluster.settings.hang_timeout_s
         now_s = self.cluster.timeline.now_s
-        since = {p.worker: max(p.progress_s, self.host.thawed_s) for p in inside}
+        from_s = self.host.thawed_s
+        if self.cluster.settings.has_one_fault:
+            # A new process that outlasts the long limit of a first step would be a second fault.
+            from_s = min(max(its.restarted_s for its in self.cluster.processes.values()), now_s)
+        since = {p.worker: max(p.progress_s, from_s) for p in inside}
         still = [p for p in inside if now_s - since[p.worker] >= hang_s - 1e-6]
         next_s = min(since.values()) + hang_s if not still else now_s + hang_s
         if still:
@@ -287,6 +291,9 @@ class SimulatedAgent:
                 self._with(worker, lambda process: process.terminate(signum))
             case ev.AbortGeneration(generation, workers):
                 self._abort(generation, workers)
+            case ev.PauseGeneration(generation, workers):
+                for worker in self.processes.keys() & workers:
+                    self.processes[worker].paused = generation
             case ev.Persist(worker):
                 self.cluster.checks.on_persist(self)
                 self._with(worker, lambda process: process.persist(effect))
@@ -307,7 +314,7 @@ class SimulatedAgent:
             if process is not None and process.stage != "gone":
                 process.abort(generation)
                 if process.is_restarting:
-                    self._feed_next(node.Restarting(worker))
+                    self._feed_next(node.Restarting(worker, generation))
 
     def _kill(self, worker: Worker) -> None:
         self._with(worker, lambda process: process.kill())

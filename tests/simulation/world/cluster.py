@@ -321,6 +321,8 @@ class Cluster:
             self.note("world", f"generation {model.generation} takes step {step}")
         settled = self.is_healed and self.timeline.now_s > HURT_S + SETTLE_S
         if self.length is None and settled:
+            if self.settings.has_one_fault:  # a suspect is judged only after the step of its fault
+                step = max(self.lineage.steps)
             self.length = step + STEPS_AFTER_HEAL
             self.note("cluster", f"the training length is {self.length}")
 

@@ -264,6 +264,8 @@ class GenerationModel:
             self._stepping = False
             self._stalled()
             return
+        if self._some_pause():
+            return
         self._stall += 1
         self.num_steps += 1
         if self.num_steps == 1:
@@ -314,6 +316,13 @@ class GenerationModel:
 
         process.later(got_s, got)
         process.later(done_s, done)
+
+    def _some_pause(self) -> bool:
+        """Let the ranks leave that have heard of a pause. Nobody makes the step without them."""
+        asked = [its for _, its in sorted(self.ranks.items()) if its.paused == self.generation]
+        for process in asked:
+            process.abort(self.generation)
+        return bool(asked)
 
     def _one_raises(self) -> bool:
         for rank, process in sorted(self.ranks.items()):

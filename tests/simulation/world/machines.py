@@ -39,7 +39,7 @@ class Machines:
 
     def error_of(self, process: Process) -> ErrorInfo | None:
         """Return the error that this rank raises in its next step."""
-        return MOUNT_ERROR if self.broken["mount", process.worker.node] else None
+        return MOUNT_ERROR if self.broken["mount", process.worker.node] or process.is_worn else None
 
     def status_of(self, process: Process, rank: int) -> int:
         """Return the exit status with which this rank ends in its next step, or 0."""
@@ -47,6 +47,9 @@ class Machines:
         if self.broken["device", node] or self.bugs.get("crashbug") == (step, rank):
             self._num_deaths[node] += 1
             return SIGSEGV_STATUS
+        if self.broken["erratic", node]:
+            self._num_deaths[node] += 1
+            return 100 + self._num_deaths[node]
         leaks = self.bugs.get("leak", (0, -1))[1] == rank
         if (leaks or self.broken["flaky", node]) and step >= self._killed_step + FLAKY_STEPS:
             self._killed_step = step
@@ -58,11 +61,14 @@ class Machines:
         """Return whether a job can know that this node is bad. A mesh may leave it idle after its
         first death, because other workers are ready sooner."""
         needed = 3 if self.broken["flaky", node] else 2 if self.broken["device", node] else 0
+        if self.broken["erratic", node]:
+            needed = 1 + self._cluster.settings.config.max_generations_without_progress
         return self._num_deaths[node] >= needed
 
     def fails_in(self, plan: Plan) -> bool:
         """Return whether a node of this plan cannot make a step."""
-        return any(self.broken[kind, node] for kind in ("mount", "device") for node in plan.nodes)
+        kinds = "mount", "device", "erratic"
+        return any(self.broken[kind, node] for kind in kinds for node in plan.nodes)
 
     def races(self, ranks: Mapping[int, Process]) -> bool:
         """Let all ranks raise an error if the next step has this bug, and return whether it has.

@@ -57,6 +57,7 @@ class Process:
         stopped: the kernel has stopped the process.
         doomed: the process is about to end.
         lags: the process needs longer for its work than the others.
+        is_worn: the process raises an error in each step, and a new one would not.
         is_restarting: the worker continues in a new process, which keeps its copies. It reads no
             order until it has run the script up to the train function.
         requested_generation: the newest generation that the agent has told it to enter.
@@ -75,13 +76,15 @@ class Process:
         self.live: SimulatedCopy | None = None
         self.dirty = False
         self.leaving = False
-        self.aborted = -1
+        self.aborted = self.paused = -1
         self.stuck = False
         self.stopped = False
         self.unkillable = False
         self.doomed = False
         self.lags = False
+        self.is_worn = False
         self.is_restarting = False
+        self.restarted_s = 0.0  # when its newest restart ends
         self.error: ErrorInfo | None = None
         self.step = 0
         self.persisted: int | None = None
@@ -214,6 +217,7 @@ class Process:
     def _restart(self, plan: Plan) -> None:
         """Continue in a new process, which then enters the generation unless it was aborted."""
         self.stage, self.is_restarting, self._has_trained = "ready", True, False
+        self.is_worn = False
         self._next_plan, self._rank_seen = None, plan.rank_of(self.worker)
         self.agent.note(f"{self.cluster.show(self.worker)} continues in a new process")
 
@@ -228,7 +232,9 @@ class Process:
                 self.later(0.0, action)
             self.cluster.poke()
 
-        self.later(self.cluster.rng.choice(self.cluster.settings.restart_s), restarted, forced=True)
+        delay_s = self.cluster.rng.choice(self.cluster.settings.restart_s)
+        self.restarted_s = self.cluster.timeline.now_s + delay_s
+        self.later(delay_s, restarted, forced=True)
 
     def _enter(self, plan: Plan) -> None:
         self._next_plan = self._copying = None

@@ -785,7 +785,10 @@ def test_the_late_report_of_a_restarted_worker_does_not_hide_its_new_generation(
     agent.enter(plan(0, "n0"))
     agent.tell(LEFT)
     agent.tell(published(plan(1, "n0")))
-    agent.tell(n.Restarting(W0))
+    outbox = agent.state.outbox
+    agent.tell(n.Restarting(W0, 0))  # the fence of an older generation does not end this one
+    assert agent.state.outbox == outbox
+    agent.tell(n.Restarting(W0, 1))
     left = ev.WorkerInterrupted(W0, 1, 5, (StateCopy(5, "live", 0),))
     assert agent.state.outbox[-1].event == left
     agent.tell(published(plan(2, "n0")))

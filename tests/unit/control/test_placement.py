@@ -416,6 +416,24 @@ def fill_memories(world: World, step: int) -> None:
         world.tell(ev.CheckpointsInMemory(node, held))
 
 
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_a_standby_node_replaces_a_node_with_one_bad_device(is_dead: bool) -> None:
+    config = Config(num_spares=0, min_nodes=2, min_world_size=None, max_deaths_per_slot=1)
+    world = World(2, Parallel(shard_data=True), config)
+    world.begin(40)
+    world.join("c")
+    fill_memories(world, 36)
+    if is_dead:
+        world.die("b/1")
+    else:
+        world.tell(ev.HealthCheckFailed(Slot("b", 1), "too hot"))
+    world.out(40, world.own)
+    assert world.slots == "a/0 a/1 c/0 c/1"
+    assert world.plan.resume_point.step == 36
+    world.begin(41)
+    assert world.state.excluded == {Slot("b", 1)} and not world.state.suspects
+
+
 def test_an_equally_fast_mesh_does_not_drop_a_node_below_the_minimum() -> None:
     world = World(3, Parallel(max_replicas=6), replace(NO_SPARES, min_nodes=3))
     world.begin(5)

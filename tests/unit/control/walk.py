@@ -289,6 +289,8 @@ class Walk:
                 delay_s = self.rng.choice([4.0, 20.0])
             self.tell(delay_s, lambda w=worker, g=effect.generation: self._leave(w, g))
 
+    _do_PauseGeneration = _do_AbortGeneration
+
     def _leave(self, worker: Worker, generation: int) -> None:
         process = self.processes[worker]
         inside = process.stage in ("joining", "restoring", "training")

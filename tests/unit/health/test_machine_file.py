@@ -29,7 +29,8 @@ def test_a_machine_is_listed_until_it_is_cleared(path: Path, capsys) -> None:
     assert main(["excluded", str(path)]) == 0
     found = update(path, ev.CountFault("b", ("a", "c")), ev.ListMachine("b", "no link"))
     assert found["b"] == Machine("b", "no link", 1) and found["a"] == Machine("a", "", 0, 0.5)
-    update(path, ev.ListMachine("c", "hot"))
+    found = update(path, ev.ListMachine("c", "no mount", needs_repair=True))
+    assert found["c"] == Machine("c", "no mount", 0, 0.5, needs_repair=True)
     assert main(["excluded", str(path)]) == 0
     assert capsys.readouterr().out == "\nb,c\n"
     assert update(path, ev.ClearMachine("b"))["b"] == Machine("b", "", 1)
@@ -43,6 +44,13 @@ def test_equal_machines_have_the_usual_faults_however_long_they_have_served(path
     assert (found["a"].num_faults, found["g"].num_faults) == (3, 1)
     for machine in found.values():
         assert machine.usual_faults == pytest.approx(machine.num_faults, abs=1e-3)
+
+
+def test_a_fault_is_taken_back(path: Path) -> None:
+    others = "b", "c", "d"
+    update(path, ev.CountFault("a", others))
+    found = update(path, ev.CountFault("a", others, -1))
+    assert found == {name: Machine(name) for name in "abcd"}
 
 
 def test_jobs_that_write_at_once_lose_nothing(path: Path) -> None:
@@ -60,6 +68,7 @@ def test_old_records_end_but_what_a_person_has_written_stays(path: Path) -> None
     path.chmod(0o664)
     found = update(path, ev.ClearMachine("b"), ev.CountFault("e", ("d",)))
     assert machine_file.listed(str(path)) == ["b", "c", "d"] and found["b"].evidence == "its fan"
+    assert found["b"].needs_repair and not found["d"].needs_repair
     assert by_hand in path.read_text() and f"d  # {last_day}" in path.read_text()
     assert old not in path.read_text() and path.stat().st_mode & 0o777 == 0o664
 
