@@ -41,6 +41,8 @@ from multinode_tests.hosts import TRAINING, Host, Network, network, why_not
 FAULTS = ("mount", "crash", "hang", "link", "lossy", "slow", "network", "lost")
 LAUNCHERS = ("resilient-run", "torchrun")
 PAUSE_MS = 50
+NUM_STEPS_AFTER = 40
+"""A job has recovered when it has made this many new steps."""
 SETTLE_S = 10.0, 13.0
 """The range of the time from the start of the standby node to the fault."""
 
@@ -93,8 +95,8 @@ def measure(
     began_s = time.monotonic()
     cause(fault, net, net.hosts["beta"], out)
     repair_s = 2 * args.timeout_s if fault == "network" else None
-    # The step in progress may still end. The step that counts follows the longest pause.
-    while max(times_ns := first_times_ns(out)) < last + 4:
+    # A link that loses packets lets some steps pass. The one that counts follows the longest pause.
+    while max(times_ns := first_times_ns(out)) < last + NUM_STEPS_AFTER:
         took_s = time.monotonic() - began_s
         if repair_s is not None and took_s >= repair_s:
             repair_s = None
@@ -103,7 +105,7 @@ def measure(
         if first.poll() is not None:
             return f"never: the job ends after {took_s:.0f} s"
         if took_s > args.limit_s:
-            return f"none within {args.limit_s:g} s"
+            return f"not within {args.limit_s:g} s, with {max(times_ns) - last} new steps"
         time.sleep(0.1)
     newer_ns = sorted(ns for num_steps, ns in times_ns.items() if num_steps >= last)
     _, end_ns = max(pairwise(newer_ns), key=lambda pair: pair[1] - pair[0])
