@@ -236,6 +236,7 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     )
     draft.why(f"node {node} joined with {event.num_slots} slots")
     records.note_joined(draft, event)
+    machines.note_joined(draft, node)
     if draft.state.phase is Phase.FORMING and draft.state.plan is None:
         if first and not draft.state.stores:
             draft.do(ev.OpenStore(draft.state.num_restarts))

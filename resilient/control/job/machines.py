@@ -174,7 +174,9 @@ def _after_exchange(
         # Another fault has changed the job, so that the exchange did not fit any more.
         number = draft.state.num_without_progress + 1
         draft.set(exchange=None, num_without_progress=number)
-        may_try = number < draft.state.config.max_generations_without_progress
+        limit = draft.state.config.max_generations_without_progress
+        # Different faults count as one symptom only at this limit, so they need a higher one.
+        may_try = number < (3 * limit if verdict.outcome is Outcome.UNRECOVERABLE else limit)
         return None if may_try else _ends(verdict, "Its ranks could not move to other hardware")
     if slots and exchange.has_stayed(last, slots):
         return _blame(draft, verdict, last, slots)
@@ -276,7 +278,8 @@ def _can_hand_over(
     if state.doubts_disk:  # the other nodes may well be able to read the checkpoint
         state = replace(state, persisted_step=state.persisted_step or state.doubted_step)
     step = next_step(replace(state, suspects={**state.suspects, **findings}), findings)
-    return step is not None and step >= (next_step(state) or 0)
+    newest = find_state(state, choose_members(state)).resume_point
+    return step is not None and (newest is None or step >= newest.step)
 
 
 def hand_over(draft: DecisionDraft, findings: Mapping[str, Finding]) -> None:
@@ -425,9 +428,20 @@ def exclude_suspects(draft: DecisionDraft) -> None:
                 exclude_node(draft, node, replace(finding, evidence=finding.evidence + more))
     if last is not None and state.generation.step > last.finding.step:
         draft.set(exchange=None, errors_seen=draft.state.errors_seen - {last.finding.symptom})
-        if last.is_within_nodes and not last.has_stayed and exchange.has_happened(last, state.plan):
-            evidence = f"{last.finding.evidence}. The job has passed this step on a free GPU"
-            _exclude_slots(draft, last.sources.intersection(state.plan.idle), evidence)
+        if not last.has_stayed and exchange.has_happened(last, state.plan):
+            _exclude_idle_sources(draft, last)
+
+
+def _exclude_idle_sources(draft: DecisionDraft, last: Exchange) -> None:
+    """Exclude the hardware that the ranks of an exchange have left, if the mesh leaves it idle."""
+    plan, evidence = draft.state.plan, f"{last.finding.evidence}. The job has passed this step"
+    assert plan is not None
+    idle = last.sources.intersection(plan.idle)
+    if last.is_within_nodes:
+        _exclude_slots(draft, idle, f"{evidence} on a free GPU")
+        return
+    for node in sorted({slot.node for slot in idle} - plan.nodes - draft.state.broken.keys()):
+        exclude_node(draft, node, replace(last.finding, evidence=f"{evidence} without it"))
 
 
 # ---------------------------------------------------------------- exclusions
@@ -444,6 +458,14 @@ def exclude_node(draft: DecisionDraft, node: str, finding: Finding) -> None:
         draft.do(ev.JudgeNode(node, NodeStanding.EXCLUDED, finding.evidence))
     if state.phase is not Phase.COLLECTING:  # otherwise the next plan may need their state
         draft.kill(sorted(its for its in state.unranked if its.node == node), NODE_EXCLUDED)
+
+
+def note_joined(draft: DecisionDraft, node: str) -> None:
+    """Exclude the slots of a node that was away at its exclusion, when they were not known."""
+    state, finding = draft.state, draft.state.broken.get(node)
+    if finding is not None and (slots := _slots(state, node) - state.excluded):
+        broken = {**state.broken, node: replace(finding, slots=finding.slots | slots)}
+        draft.set(broken=broken, excluded=state.excluded | slots)
 
 
 def _exclude_slots(draft: DecisionDraft, slots: frozenset[Slot], evidence: str) -> None:

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from resilient.control import events as ev
 from resilient.control.job import exchange, inspection, machines, records, waits
-from resilient.control.job.draft import DecisionDraft
+from resilient.control.job.draft import DecisionDraft, without
 from resilient.control.job.ending import end, end_drain
 from resilient.control.job.membership import (
     Membership,
@@ -245,6 +245,8 @@ def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
         chosen = choose_members(state, give_up_waiting=late, adds_sources=False)
     if shortage := too_few(state, chosen):
         yield from _get_more(state, now_s, chosen, shortage, by_s)
+    elif readmit := _readmit_source(state):
+        yield readmit
     else:
         yield from _get_state(state, now_s, chosen, by_s)
 
@@ -338,11 +340,27 @@ def _readmit_at_once(state: JobState) -> Readmit | None:
     """Return the nodes against which this job has no proof, so that it waits for no other ones."""
     if listed := records.needed(state):
         return Readmit(listed, records.NEEDED)
+    unproven = _unproven_suspects(state)
+    return Readmit(unproven, "no other node can take its ranks") if unproven else None
+
+
+def _unproven_suspects(state: JobState) -> frozenset[str]:
+    """Return the suspects that are there, except those with which a fault has stayed."""
     suspects = state.nodes.keys() & state.suspects
     if state.exchange is not None and state.exchange.has_stayed:
         suspects -= {slot.node for slot in state.exchange.sources}
-    unproven = frozenset(node for node in suspects if not state.suspects[node].is_proven)
-    return Readmit(unproven, "no other node can take its ranks") if unproven else None
+    return frozenset(node for node in suspects if not state.suspects[node].is_proven)
+
+
+def _readmit_source(state: JobState) -> Readmit | None:
+    """Return a suspect with a step that the others have lost since it gave up its ranks."""
+    for node in filter(state.may_hold, sorted(_unproven_suspects(state))):
+        step = machines.next_step(state)
+        if step is not None and step < state.committed_step:
+            after = replace(state, suspects=without(state.suspects, [node]))
+            if (machines.next_step(after) or 0) > step:
+                return Readmit(frozenset({node}), "it has the newest copy of the state")
+    return None
 
 
 def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -> Iterator[Action]:

@@ -223,6 +223,7 @@ class OutcomeChecks:
         plan = self.checks.plans[max(self.checks.plans)]
         barred = [its.slot for its in plan.members if its.slot in self.cluster.excluded]
         is_bound = plan.mesh is not None or plan.nodes <= {slot.node for slot in barred}
+        is_bound = is_bound or self._is_lost_in_memory()  # only this node may have the state
         is_few = plan.world_size - len(barred) < self.cluster.settings.min_world_size
         return bool(barred) and is_bound and is_few
 

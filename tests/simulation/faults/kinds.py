@@ -309,6 +309,8 @@ def with_bad_machine(seed: int, num_nodes: int) -> tuple[Settings, list[Injected
             fault = dataclasses.replace(fault, duration_s=40.0)
         if fault.kind in VARIANTS and rng.random() < 0.5:
             fault = dataclasses.replace(fault, kind=VARIANTS[fault.kind])
+        # A new process that needs longer than the hang timeout would be a second fault.
+        chosen = dataclasses.replace(chosen, restart_s=(1.0, 3.0))
         return dataclasses.replace(chosen, sloppy=False, has_one_fault=True), [fault]
     kinds = (*MACHINE_KINDS, "standby", "network")
     faults = [one(kinds, [5.0, 40.0, HURT_S]) for _ in range(rng.randint(1, 3))]

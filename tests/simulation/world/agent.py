@@ -258,11 +258,7 @@ class SimulatedAgent:
             return
         hang_s = self.cluster.settings.hang_timeout_s
         now_s = self.cluster.timeline.now_s
-        from_s = self.host.thawed_s
-        if self.cluster.settings.has_one_fault:
-            # A new process that outlasts the long limit of a first step would be a second fault.
-            from_s = min(max(its.restarted_s for its in self.cluster.processes.values()), now_s)
-        since = {p.worker: max(p.progress_s, from_s) for p in inside}
+        since = {p.worker: max(p.progress_s, self.host.thawed_s) for p in inside}
         still = [p for p in inside if now_s - since[p.worker] >= hang_s - 1e-6]
         next_s = min(since.values()) + hang_s if not still else now_s + hang_s
         if still:

@@ -322,7 +322,7 @@ class Cluster:
         settled = self.is_healed and self.timeline.now_s > HURT_S + SETTLE_S
         if self.length is None and settled:
             if self.settings.has_one_fault:  # a suspect is judged only after the step of its fault
-                step = max(self.lineage.steps)
+                step = max(*self.lineage.steps, self.machines.telling_step())
             self.length = step + STEPS_AFTER_HEAL
             self.note("cluster", f"the training length is {self.length}")
 

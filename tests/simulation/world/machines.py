@@ -65,6 +65,11 @@ class Machines:
             needed = 1 + self._cluster.settings.config.max_generations_without_progress
         return self._num_deaths[node] >= needed
 
+    def telling_step(self) -> int:
+        """Return the step by which a leak has killed its rank three times on each of two nodes.
+        Until then, nobody can tell it from a flaky machine."""
+        return self.bugs["leak"][0] + 6 * FLAKY_STEPS if "leak" in self.bugs else 0
+
     def fails_in(self, plan: Plan) -> bool:
         """Return whether a node of this plan cannot make a step."""
         kinds = "mount", "device", "erratic"

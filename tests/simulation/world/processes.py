@@ -84,7 +84,6 @@ class Process:
         self.lags = False
         self.is_worn = False
         self.is_restarting = False
-        self.restarted_s = 0.0  # when its newest restart ends
         self.error: ErrorInfo | None = None
         self.step = 0
         self.persisted: int | None = None
@@ -232,9 +231,7 @@ class Process:
                 self.later(0.0, action)
             self.cluster.poke()
 
-        delay_s = self.cluster.rng.choice(self.cluster.settings.restart_s)
-        self.restarted_s = self.cluster.timeline.now_s + delay_s
-        self.later(delay_s, restarted, forced=True)
+        self.later(self.cluster.rng.choice(self.cluster.settings.restart_s), restarted, forced=True)
 
     def _enter(self, plan: Plan) -> None:
         self._next_plan = self._copying = None
