@@ -910,7 +910,9 @@ def _elected(state: NodeState, event: Elected, now_s: float) -> _Result:
     if not may_enter(state, now_s):
         return state, [], "elected without a lease, so the election is ignored"
     if event.term < state.leader_term or event.term == state.term:
-        return state, [], "elected for a term that is over"
+        # This answer has ended the campaign. The newer term may be of this node, too, and nobody
+        # would lead if its answer was lost.
+        return state, [Campaign()] if state.term is None else [], "elected for a term that is over"
     return replace(state, term=event.term), [Lead(event.term)], f"leads, term {event.term}"
 
 

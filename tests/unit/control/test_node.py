@@ -445,7 +445,7 @@ def test_a_term_is_led_once() -> None:
     assert n.StepDown() in agent.at(8.0)
     agent.tell(n.Renewed(20.0))
     agent.tell(n.Changed(ch.LeaderChanged(None, 4)))
-    assert n.Lead(3) not in agent.tell(n.Elected(3))
+    assert agent.tell(n.Elected(3)) == [n.Campaign()]
 
 
 def test_the_end_of_its_own_lease_in_the_stream_is_its_end() -> None:
