@@ -141,8 +141,10 @@ class _SumsOfRank(Fields):
     def write(self, values: dict[str, Any]) -> None:
         self._values = {name: values[name] for name in self._values}
         self._trainer._tr_loss.fill_(values["loss"])
-        self._trainer.current_flos = values["operations"]
         self._attributes.write(values)
+        # A subclass has this attribute, too, and it is the integer 0 on a rank that is behind. The
+        # next log gathers it as a tensor, which must have the same type on all ranks.
+        self._trainer.current_flos = values["operations"]
 
 
 class HuggingFaceAdapter(TrainerCallback):

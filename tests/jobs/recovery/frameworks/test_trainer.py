@@ -46,6 +46,14 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, unbroken, arg
     assert_same_state(run, reference(unbroken, "trainer", *arguments))
 
 
+@pytest.mark.cpu_only
+def test_a_rank_that_is_behind_takes_part_in_the_log_of_its_step(launch):
+    """Rank 0 commits the step alone. Rank 1 has counted no operations since the last log."""
+    faults = ["--inject=kill:rank=1,step=3,at=after-step"]
+    run = finish(launch, "trainer", options(logging_steps=1, max_steps=6), faults=faults)
+    assert run.generations == 2 and final_state(run.out)["steps"] == 6, run.text()
+
+
 @pytest.mark.parametrize("size, accumulate", [(4, 1), (1, 4)])
 def test_fewer_ranks_train_on_the_same_batches(launch, unbroken, size, accumulate):
     """The losses are means over tokens, of which each rank has another number."""
