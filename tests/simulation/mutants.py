@@ -586,7 +586,7 @@ def never_kills_who_stays(right: Callable[..., None], draft: DecisionDraft, insi
     draft.wait(WaitKind.LEAVE, "", draft.state.config.kill_timeout_s)
 
 
-@mistake((transitions, "_enforce"), seed=416, nodes=SEVERAL)
+@mistake((transitions, "_enforce"), seed=469, nodes=SEVERAL)
 def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
     """After the timeout, the job kills all ranks, and not only those that did not leave."""
     roster = draft.state.roster
