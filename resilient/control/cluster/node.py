@@ -1336,7 +1336,8 @@ def _has_reacted(state: NodeState, seen: ev.Event) -> bool:
     """Return whether the train function has ended on this node, without an exit code of its own."""
     if isinstance(seen, ev.WorkerFailed):
         return not seen.error.exit_code
-    return isinstance(seen, ev.WorkerFinished) and not _inside(state)
+    # A process that does not die stays in its old generation for ever.
+    return isinstance(seen, ev.WorkerFinished) and _generation_inside(state) != seen.generation
 
 
 def _end_notice_if_due(state: NodeState, event: NodeEvent, now_s: float) -> _Result | None:

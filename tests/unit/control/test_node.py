@@ -859,6 +859,18 @@ def outbox(agent: Agent) -> list[ev.Event]:
     return [report.event for report in agent.state.outbox]
 
 
+def test_a_process_that_does_not_die_does_not_turn_a_stop_into_a_success() -> None:
+    agent = Agent()
+    agent.enter(plan(0, "n0", "n0"))
+    agent.tell(LEFT)  # the second worker never leaves
+    agent.tell(published(plan(1, "n0")))
+    agent.tell(n.ScriptHandles((15,)))
+    agent.tell(n.Signalled(15))
+    assert ev.DrainRequested(15) not in outbox(agent)
+    agent.tell(n.Seen(ev.WorkerFinished(W0, 1, 9, (StateCopy(9),))))
+    assert ev.DrainRequested(15) in outbox(agent)
+
+
 def test_a_script_that_returns_after_the_notice_stops_the_whole_job() -> None:
     agent, finished = notified(), [ev.WorkerFinished(w, 0, 5, (StateCopy(5),)) for w in (W0, W1)]
     for report in finished:
