@@ -41,8 +41,9 @@ from multinode_tests.hosts import TRAINING, Host, Network, network, why_not
 FAULTS = ("mount", "crash", "hang", "link", "lossy", "slow", "network", "lost")
 LAUNCHERS = ("resilient-run", "torchrun")
 PAUSE_MS = 50
-NUM_STEPS_AFTER = 40
-"""A job has recovered when it has made this many new steps."""
+NUM_STEPS_AFTER, WITHIN_S = 40, 10.0
+"""A job has recovered when it makes this many new steps in this time. A link that loses packets
+lets steps pass, too, but far more slowly."""
 SETTLE_S = 10.0, 13.0
 """The range of the time from the start of the standby node to the fault."""
 
@@ -83,6 +84,12 @@ def first_times_ns(out: Path) -> dict[int, int]:
     return {step.num_steps: step.ns for step in reversed(logged_steps(out))}
 
 
+def has_recovered(times_ns: dict[int, int], last: int) -> bool:
+    """Return whether the job trains at a usual speed again. last: its steps before the fault."""
+    newest_ns = sorted(ns for step, ns in times_ns.items() if step > last)[-NUM_STEPS_AFTER:]
+    return len(newest_ns) == NUM_STEPS_AFTER and newest_ns[-1] - newest_ns[0] < 1e9 * WITHIN_S
+
+
 def measure(
     fault: str, net: Network, first: subprocess.Popen[bytes], out: Path, args: argparse.Namespace
 ) -> str:
@@ -95,8 +102,8 @@ def measure(
     began_s = time.monotonic()
     cause(fault, net, net.hosts["beta"], out)
     repair_s = 2 * args.timeout_s if fault == "network" else None
-    # A link that loses packets lets some steps pass. The one that counts follows the longest pause.
-    while max(times_ns := first_times_ns(out)) < last + NUM_STEPS_AFTER:
+    # The step in progress may still end. The step that counts follows the longest pause.
+    while not has_recovered(times_ns := first_times_ns(out), last):
         took_s = time.monotonic() - began_s
         if repair_s is not None and took_s >= repair_s:
             repair_s = None
