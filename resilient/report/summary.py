@@ -292,10 +292,14 @@ class Summarizer:
         """Take in the next record."""
         now_s = record.now_s
         event = record.event.event if isinstance(record.event, ev.Alike) else record.event
+        was_running = self.phase == Phase.RUNNING.value
         if record.phase is not None:
             self.last_s, self.phase = now_s, record.phase.value
         if self.ended_s is None:
             self._add_faults(record)
+        has_left = was_running and self.phase != Phase.RUNNING.value
+        if has_left and isinstance(event, ev.WorkerInterrupted) and self.open is None:
+            self._begin(now_s).step = event.step  # a pause needs no abort if all ranks have left
         self._note(event, record)
         self._count_steps(event, now_s)
         for effect in record.effects:

@@ -271,7 +271,7 @@ def never_comes_back(
     return replace(after, attempts=state.attempts), effects, reason
 
 
-@mistake((node._HANDLERS, node.Renewed), seed=213)
+@mistake((node._HANDLERS, node.Renewed), seed=434)
 def renewed_and_stays_out(
     right: _OfNode, state: node.NodeState, event: node.Renewed, now_s: float
 ) -> _NodeResult:
@@ -342,7 +342,7 @@ def does_not_wait_for_inventories(right: Callable[..., None], turn: Any) -> None
     turn.set(nodes=known)
 
 
-@mistake((leader._HANDLERS, leader.WriteFailed), seed=71)
+@mistake((leader._HANDLERS, leader.WriteFailed), seed=341)
 def writes_a_record_once(right: Callable[..., None], turn: Any, event: Any) -> None:
     """A leader does not repeat a write that was not answered."""
     turn.set(in_flight=False, queue=turn.state.queue[1:])
@@ -473,7 +473,7 @@ def never_starts_a_replacement(
     return dataclasses.replace(right(state, **keywords), to_start=())
 
 
-@mistake((membership, "_take"), seed=42)
+@mistake((membership, "_take"), seed=93)
 def takes_who_is_not_ready(
     right: Callable[..., Any], extra: dict[Worker, WorkerState], slot: Slot, *, ready: bool
 ) -> Worker | None:
@@ -503,7 +503,7 @@ def resumes_one_step_too_early(
     return resume_point and replace(resume_point, step=max(0, resume_point.step - 1))
 
 
-@mistake((next_members, "newest_resume_point"), seed=4)
+@mistake((next_members, "newest_resume_point"), seed=41)
 def resumes_from_the_oldest(
     right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
 ) -> ResumePoint | None:
@@ -524,7 +524,7 @@ def forgets_the_disk(
     return right(held, **{**known, "persisted_step": None})
 
 
-@mistake((next_members, "newest_resume_point"), seed=4)
+@mistake((next_members, "newest_resume_point"), seed=41)
 def takes_everybody_for_a_source(
     right: Callable[..., ResumePoint | None], held: Iterator[Group], **known: Any
 ) -> ResumePoint | None:

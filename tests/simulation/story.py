@@ -5,6 +5,7 @@ without reaching the old mistake. So each file in stories/ has the job itself, a
 only the delays of messages and processes.
 
 python -m tests.simulation.story SEED NODES     shrinks a seed that fails, and prints its story
+python -m tests.simulation.story SEED NODES --machines      does so for a job with broken machines
 python -m tests.simulation.story FILE           prints everything that happens in a story
 """
 
@@ -20,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from tests.simulation.faults.kinds import InjectedFault, Settings, settings
+from tests.simulation.faults.kinds import InjectedFault, Settings, settings, with_bad_machine
 from tests.simulation.run import Result, run
 from tests.simulation.shrink import shrink
 
@@ -74,22 +75,25 @@ def _without_defaults(fault: InjectedFault) -> dict[str, Any]:
     return {its.name: value for its, value in values if value != its.default}
 
 
-def of_seed(seed: int, num_nodes: int) -> Story:
+def of_seed(seed: int, num_nodes: int, *, machines: bool = False) -> Story:
     """Return the story of a seed that fails.
 
     Raises:
         ValueError: the seed breaks no promise.
     """
-    simulate = functools.partial(run, num_nodes=num_nodes)
+    simulate = functools.partial(run, num_nodes=num_nodes, machines=machines)
     shrunk = shrink(simulate, seed, simulate(seed))
     assert shrunk.violation is not None
-    return Story(seed, shrunk.violation.checker, settings(seed, num_nodes), shrunk.faults)
+    chosen = with_bad_machine(seed, num_nodes)[0] if machines else settings(seed, num_nodes)
+    return Story(seed, shrunk.violation.checker, chosen, shrunk.faults)
 
 
 def main(arguments: Sequence[str]) -> None:
     match arguments:
         case [seed, num_nodes]:
             print(dumps(of_seed(int(seed), int(num_nodes))), end="")
+        case [seed, num_nodes, "--machines"]:
+            print(dumps(of_seed(int(seed), int(num_nodes), machines=True)), end="")
         case [path]:
             print(*load(Path(path)).run().trace, sep="\n")
         case _:

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from resilient.control.cluster import log as ch
 from resilient.control.cluster import node
 from resilient.control.cluster.liveness import Liveness
 from resilient.control.job import slow_ranks
@@ -83,6 +84,29 @@ def test_of_two_nodes_the_leader_stays_and_the_other_one_waits() -> None:
     assert trace.count("cannot be reached: continuing without it") == 1
     assert "cannot reach the agent of the leader" in trace and "term 2" not in trace
     assert trace.count("registered as") == 3
+
+
+@pytest.mark.parametrize("has_new_leader", [False, True])
+def test_a_plan_waits_for_the_lease_only_until_the_next_inventory(
+    monkeypatch: pytest.MonkeyPatch, has_new_leader: bool
+) -> None:
+    """A new leader may give other ranks to the workers that an inventory shows as free."""
+    step, seen = node.step, []
+
+    def record(state: node.NodeState, event: Any, now_s: float) -> node.NodeDecision:
+        if isinstance(getattr(event, "change", None), ch.Published) and state.term is None:
+            seen.append((state, event))
+        return step(state, event, now_s)
+
+    monkeypatch.setattr(node, "step", record)
+    Case((1, 1), []).trace()
+    state, published = seen[0]
+    assert state.lease_ends_s is not None
+    late_s = state.lease_ends_s - state.config.fence_margin_s / 2
+    for event in [published, *[node.Changed(ch.LeaderChanged("other", 2))] * has_new_leader]:
+        state = step(state, event, late_s).state
+    effects = step(state, node.Renewed(late_s + 10.0), late_s).effects
+    assert any(isinstance(its, node.EnterGeneration) for its in effects) is not has_new_leader
 
 
 def test_a_dead_agent_is_expelled_by_another_one_or_evicted_by_its_successor() -> None:

@@ -17,8 +17,17 @@ from msgspec.structs import replace
 from resilient.control import events as ev
 from resilient.control.cluster import leader, node
 from resilient.control.cluster import log as ch
-from resilient.control.job import failover, policy, recovery, waits
-from resilient.control.model import Outcome
+from resilient.control.job import (
+    failover,
+    machines,
+    placement,
+    policy,
+    recovery,
+    transitions,
+    waits,
+    workers,
+)
+from resilient.control.model import Outcome, Phase, WaitKind
 from resilient.control.state import JobState
 from tests.simulation import story as stories
 from tests.simulation.checks.node_checks import NodeChecks
@@ -138,7 +147,47 @@ def a_leaving_node_has_the_last_copy(patch: pytest.MonkeyPatch) -> None:
     wrap(patch, JobState, "may_hold", may_hold)
 
 
+# ---------------------------------------------------------------- broken machines
+
+
+@story(Outcome.DONE)
+def a_bad_node_passes_the_last_copy_on(patch: pytest.MonkeyPatch) -> None:
+    """The next fault of this node ends the job, although the others have the state by then."""
+    patch.setattr(machines, "_have_handed_over", lambda state, nodes: False)
+
+
+@story(Outcome.DONE)
+def a_bad_node_has_a_shard_but_no_worker(patch: pytest.MonkeyPatch) -> None:
+    """Nobody reads its memory checkpoint, so the node gets its ranks back."""
+    patch.setattr(recovery, "slots_for_givers", lambda state, chosen: [])
+
+
+@story(Outcome.DONE)
+def a_node_with_an_excluded_slot_has_the_last_shards(patch: pytest.MonkeyPatch) -> None:
+    """The node is too small for the mesh, so its memory checkpoint does not count."""
+    patch.setattr(placement, "_giving_nodes", lambda state, chosen: state.giving_nodes)
+
+
 # ---------------------------------------------------------------- orders and reports
+
+
+@story(Outcome.DONE)
+def a_node_joins_while_the_only_rank_changes_its_state(patch: pytest.MonkeyPatch) -> None:
+    """The scale-up interrupts the rank at once."""
+    patch.setattr(transitions, "pause", workers.abort)
+
+
+@story(Outcome.DONE)
+def a_worker_hangs_in_the_first_look_at_the_disk(patch: pytest.MonkeyPatch) -> None:
+    """The wait for its answer begins anew each time that it is over."""
+    right = transitions._ADVANCE[Phase.FORMING]
+
+    def advance(draft: Any) -> None:
+        if draft.expired and draft.state.waits_for(WaitKind.SCAN):
+            draft.set(wait=None)
+        right(draft)
+
+    patch.setitem(transitions._ADVANCE, Phase.FORMING, advance)
 
 
 @story(Outcome.DONE)
@@ -154,29 +203,17 @@ def an_abort_arrives_just_before_a_worker_restarts(patch: pytest.MonkeyPatch) ->
     wrap(patch, Process, "abort", abort)
 
 
-def let_plans_wait(patch: pytest.MonkeyPatch, applies: Callable[[node.NodeState], bool]) -> None:
-    """Let a node keep a plan for later, although its inventory shows the members as free."""
+@story(Outcome.DONE)
+def the_plan_was_meant_for_the_last_incarnation(patch: pytest.MonkeyPatch) -> None:
+    """A new incarnation keeps a plan for later, although it reports the members as free."""
 
     def report_inventory(right: Any, state: node.NodeState, *rest: Any) -> Any:
         with pytest.MonkeyPatch.context() as inner:
-            if applies(state):
+            if (state.inventory_reported or (None,))[0] != state.incarnation:
                 inner.setattr(node, "_plan_to_enter", lambda state: None)
             return right(state, *rest)
 
     wrap(patch, node, "_report_inventory", report_inventory)
-
-
-@story(Outcome.DONE)
-def a_lease_is_renewed_after_the_inventory_was_sent(patch: pytest.MonkeyPatch) -> None:
-    let_plans_wait(patch, lambda state: True)
-
-
-@story(Outcome.DONE)
-def the_plan_was_meant_for_the_last_incarnation(patch: pytest.MonkeyPatch) -> None:
-    def is_new(state: node.NodeState) -> bool:
-        return (state.inventory_reported or (None,))[0] != state.incarnation
-
-    let_plans_wait(patch, is_new)
 
 
 @story(Outcome.DONE)
@@ -308,7 +345,11 @@ def test_a_story_fails_only_without_its_fix(name: str) -> None:
     pytest.fail(f"the story no longer breaks the promise {told.promise!r} without its fix")
 
 
-KNOWN_LIMITS = ("a_slot_is_excluded_while_its_shard_is_on_its_way",)
+KNOWN_LIMITS = (
+    "a_slot_is_excluded_while_its_shard_is_on_its_way",
+    "the_leader_reads_no_reports_while_a_node_leaves",
+    "nodes_that_are_cut_off_write_a_damaged_step_again",
+)
 """The stories that have no fix yet. CHANGELOG.md names each of them."""
 
 

@@ -224,7 +224,7 @@ def _blame(
     draft.set(exchange=replace(last, has_stayed=True))
     if last.is_within_nodes:
         _exclude_slots(draft, slots, finding.evidence)
-    elif _suspect(draft, nodes, finding, may_shrink=True):
+    elif _have_handed_over(draft.state, nodes) or _suspect(draft, nodes, finding, may_shrink=True):
         return _goes_on(draft, nodes)
     else:
         proven = dict.fromkeys(sorted(nodes), replace(finding, is_proven=True))
@@ -235,6 +235,12 @@ def _blame(
     outcome = Outcome.UNRECOVERABLE if last.is_within_nodes else Outcome.NODE_LOST
     reason = f"{describe_nodes(nodes)} cannot train, and no other has come: {finding.evidence}"
     return FaultVerdict(draft.state, outcome, reason)
+
+
+def _have_handed_over(state: JobState, nodes: frozenset[str]) -> bool:
+    """Return whether these are suspects that had a rank only to pass their state on, and have done
+    so."""
+    return nodes <= state.suspects.keys() and next_step(state, nodes) is not None
 
 
 def _goes_on(draft: DecisionDraft, nodes: frozenset[str]) -> FaultVerdict:

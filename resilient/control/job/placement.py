@@ -146,7 +146,7 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
         layout = dataclasses.replace(layout, slots=slots[:size], idle=tuple(sorted(slots[size:])))
     members = [Member(rank, slot, workers[slot]) for rank, slot in enumerate(layout.slots)]
     held, others = _held_by(state, chosen, workers, layout)
-    givers = _givers(state)
+    givers = _givers(state, chosen)
     others += [(worker, state_copies) for worker, state_copies in givers if state_copies]
     readers = {worker.node: worker for worker in sorted([*workers.values(), *dict(givers)])}
     in_memory = {node: in_memory_of(state, node) for node in readers}
@@ -220,7 +220,7 @@ def held_by_all(state: JobState, chosen: Membership) -> list[Group]:
     groups = _held_by_workers(state, chosen)
     if any(state.in_memory.values()):
         nodes = [slot.node for slot, _ in _ready(state, chosen)]
-        for node in dict.fromkeys([*nodes, *(worker.node for worker, _ in _givers(state))]):
+        for node in dict.fromkeys([*nodes, *(worker.node for worker, _ in _givers(state, chosen))]):
             shards = tuple(its for its in in_memory_of(state, node) if its.num_shards > 1)
             groups += [(bit(0), shards)] if shards else []
     return groups
@@ -234,7 +234,7 @@ def _held_by_workers(state: JobState, chosen: Membership) -> list[Group]:
     groups = [(ranks & stay, what) for ranks, what in state.roster.state_copies]
     others = sorted({*chosen.substitutes.values(), *chosen.idle.values()})
     held = [state.unranked[worker].state_copies for worker in others]
-    held += [state_copies for _, state_copies in _givers(state)]
+    held += [state_copies for _, state_copies in _givers(state, chosen)]
     groups += [(bit(rank), what) for rank, what in enumerate(held, state.plan.world_size)]
     return [(ranks, what) for ranks, what in groups if ranks and what]
 
@@ -297,9 +297,31 @@ def _ready(state: JobState, chosen: Membership) -> Iterator[tuple[Slot, Worker]]
     yield from chosen.idle.items()
 
 
-def _givers(state: JobState) -> list[tuple[Worker, tuple[StateCopy, ...]]]:
+def slots_for_givers(state: JobState, chosen: Membership) -> list[Slot]:
+    """Return a slot on each node that has shards to hand over in its memory, but no ready worker
+    that could read them."""
+    served = {worker.node for worker, _ in _givers(state, chosen)}
+    found = []
+    for node in sorted(state.nodes.keys() & _giving_nodes(state, chosen) - served):
+        if any(its.num_shards > 1 for its in in_memory_of(state, node)):
+            slots = (Slot(node, local_rank) for local_rank in range(state.nodes[node]))
+            found += [slot for slot in slots if slot not in state.excluded][:1]
+    return found
+
+
+def _giving_nodes(state: JobState, chosen: Membership) -> frozenset[str]:
+    """Return the nodes that hand over their state, and those that are left out because they have
+    lost a slot."""
+    damaged = {slot.node for slot in state.excluded} - state.barred_nodes - state.broken.keys()
+    if damaged:
+        damaged -= {slot.node for slot, _ in _ready(state, chosen)}
+        damaged -= {slot.node for slot in _waited_for(state, chosen)}
+    return state.giving_nodes | damaged
+
+
+def _givers(state: JobState, chosen: Membership) -> list[tuple[Worker, tuple[StateCopy, ...]]]:
     """Return the waiting workers on the nodes that hand over their state, with their shards."""
-    nodes = state.giving_nodes
+    nodes = _giving_nodes(state, chosen)
     if not nodes:
         return []
     givers = []

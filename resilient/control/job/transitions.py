@@ -81,8 +81,10 @@ def _advance_forming(draft: DecisionDraft) -> None:
     if draft.expired and state.waits_for(*recovery.FOR_WORKERS):
         # A single worker that never reaches the train function would block the job for ever.
         starting = draft.living(Status.STARTING)
-        kill_late(draft, [w for w in starting if w not in state.unranked or state.unranked[w].slot])
-        draft.set(wait=None)  # their replacements get the whole time
+        late = [w for w in starting if w not in state.unranked or state.unranked[w].slot]
+        kill_late(draft, late)
+        if late:
+            draft.set(wait=None)  # their replacements get the whole time
     recovery.advance(draft)
 
 
@@ -348,7 +350,8 @@ def _advance_running(draft: DecisionDraft) -> None:
     elif draft.now_s < due_s:
         draft.set(wait=Wait(WaitKind.SCALE_UP, "the time to add the standby nodes", due_s))
     else:
-        abort(draft, "adding standby nodes")
+        draft.set(wait=None)
+        pause(draft, "adding standby nodes")
 
 
 _ADVANCE: dict[Phase, Callable[[DecisionDraft], None]] = {

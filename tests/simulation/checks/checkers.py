@@ -66,6 +66,7 @@ class Checks:
         self.machine_checks = MachineChecks(cluster, self)
         self._excluded: frozenset[Slot] = frozenset()
         self._broken: Mapping[str, Finding] = {}  # the excluded nodes of the last plan
+        self.expelled: set[tuple[str, int]] = set()  # the name and the incarnation of each node
         self._workers: set[Worker] = set()
         self._arrived_s: dict[str, float] = {}
         self.is_ending = False
@@ -348,7 +349,9 @@ class Checks:
             "one plan a generation",
             f"{agent.name} enters a plan {plan.generation} that was not published",
         )
-        self._ensure_lease(agent, f"enters generation {plan.generation}")
+        # A node learns of its expulsion only when it has read the plans that came before it.
+        if (agent.name, agent.incarnation) not in self.expelled or agent.state.lost_lease:
+            self._ensure_lease(agent, f"enters generation {plan.generation}")
 
     def on_persist(self, agent: SimulatedAgent) -> None:
         self._ensure_lease(agent, "persists")
@@ -381,6 +384,8 @@ class Checks:
             if other is not process and not other.doomed and other.agent.runs
             for content in self.valid_copies(other, base)
         ]
+        agents = [host.agent for host in self.cluster.hosts if host.agent and host.agent.runs]
+        others.append(self.newest([its for one in agents for its in one.reported_memory], base))
         self.ensure(
             own - 1 <= max([*others, self.cluster.disk.newest() or 0]),
             "no copy is killed",

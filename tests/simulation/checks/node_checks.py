@@ -62,6 +62,7 @@ class NodeChecks:
 
     def _on_expel(self, agent: SimulatedAgent, peer: ch.NodeArrived) -> None:
         text = f"{agent.name} expels {peer.node}"
+        self.checks.expelled.add((peer.node, peer.incarnation))
         self.checks.ensure(
             agent.peers.dial(peer) != "answers", "expulsion", f"{text}, which answers"
         )

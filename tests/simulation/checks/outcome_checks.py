@@ -42,6 +42,7 @@ class OutcomeChecks:
         self._published_s = 0.0
         self._before_plan_s = 0.0  # the longest time between two plans since the last step
         self._published_term = 0
+        self._num_raised_before_plan = 0
         self._gone_s: dict[str, float] = {}
         self._is_managed = False
         self._ended_as_script = False
@@ -64,6 +65,7 @@ class OutcomeChecks:
             self._published_s = self.cluster.timeline.now_s
             self._published_term = self.cluster.store.term
             self._has_lacked_nodes = False
+            self._num_raised_before_plan = len(self.raised)
             self._stepped.append(None)
             self._newest_steps_before.append(self._newest_step)
         elif isinstance(change, ch.Reported):
@@ -196,9 +198,12 @@ class OutcomeChecks:
         since_s = self._lack_since_s
         if since_s is not None and now_s - since_s >= config.min_nodes_timeout_s - SLACK_S:
             return True
-        # After its wait, a job makes its last attempts on a machine that is still broken.
+        # After its wait, a job makes its last attempts on a machine that is still broken. It cannot
+        # know that other errors in these attempts have another cause.
         has_waited = self._before_plan_s >= config.min_nodes_timeout_s - SLACK_S
         if has_waited and cluster.machines.fails_in(self.checks.plans[max(self.checks.plans)]):
+            return True
+        if has_waited and len(self.raised) > self._num_raised_before_plan:
             return True
         waited_s = now_s - self._published_s
         has_bad_start = cluster.bad_start_s >= self._published_s

@@ -258,7 +258,11 @@ class SimulatedAgent:
             return
         hang_s = self.cluster.settings.hang_timeout_s
         now_s = self.cluster.timeline.now_s
-        since = {p.worker: max(p.progress_s, self.host.thawed_s) for p in inside}
+        start_s = max(self.cluster.settings.restart_s)  # a new process gets more time
+        since = {
+            p.worker: max(p.progress_s, self.host.thawed_s) + start_s * p.is_restarting
+            for p in inside
+        }
         still = [p for p in inside if now_s - since[p.worker] >= hang_s - 1e-6]
         next_s = min(since.values()) + hang_s if not still else now_s + hang_s
         if still:

@@ -116,7 +116,7 @@ class Process:
     def is_due(self, generation: int) -> bool:
         """Return whether the process must show progress, because it is in this generation or was
         told to enter it."""
-        if self.stage == "gone" or self.is_restarting or self.requested_generation != generation:
+        if self.stage == "gone" or self.requested_generation != generation:
             return False
         return self.generation < generation or (self.inside and self.generation == generation)
 

@@ -295,13 +295,13 @@ def test_scale_up_is_told_with_its_phases_and_is_time_lost(growing_job: Job) -> 
     job = growing_job
     job.start()
     others_come(job, 3.0, "b")
-    assert job.state.phase is Phase.STOPPING
+    assert job.state.generation.pause_reason  # the job trains until its first rank has paused
     for rank in range(4):
         job.interrupt(3.6 + rank / 100, rank, 41)
     job.enter(3.7, joined_s=3.8, restored_s=4.0)
     others_come(job, 4.1, "c")  # before the first step: it waits for it
     job.step_all(4.7, 42)
-    assert job.state.phase is Phase.STOPPING  # again
+    assert job.state.generation.pause_reason  # again
     for rank in range(6):
         job.interrupt(4.8, rank, 42)
     job.enter(4.8, joined_s=4.9, restored_s=5.0)
@@ -313,11 +313,11 @@ def test_scale_up_is_told_with_its_phases_and_is_time_lost(growing_job: Job) -> 
     assert (second.old_world_size, second.world_size, second.step) == (6, 8, 42)
     assert [span_s for _, span_s in first.phases.items()] == [
         None,
-        *map(pytest.approx, (0.13, 0.0, 0.17, 0.0, 0.2, 0.7)),
+        *map(pytest.approx, (0.03, 0.0, 0.17, 0.0, 0.2, 0.7)),
     ]
-    assert first.total_s == pytest.approx(1.2)
-    assert summary.lost_s == pytest.approx(1.2 + 0.5)
-    assert "scale-up 1: from 4 to 6 ranks, at step 41: 1.20 s" in summary_text(summary)
+    assert first.total_s == pytest.approx(1.1)
+    assert summary.lost_s == pytest.approx(1.1 + 0.4)
+    assert "scale-up 1: from 4 to 6 ranks, at step 41: 1.10 s" in summary_text(summary)
 
 
 def test_a_node_that_is_lost_in_the_end_is_lost_at_the_newest_step(growing_job: Job) -> None:
@@ -350,10 +350,10 @@ def test_the_pace_of_each_mesh_is_told(growing_job: Job) -> None:
     summary = summary_of(job)
     assert [use.mesh for use in summary.meshes][:2] == [(1, 2, 2), (1, 3, 2)]
     first, second = summary.meshes[:2]
-    assert (first.num_steps, first.seconds) == (40, pytest.approx(1.5))
+    assert (first.num_steps, first.seconds) == (40, pytest.approx(1.6))
     assert (second.num_steps, second.seconds) == (50, pytest.approx(5.0))
     text = summary_text(summary)
-    assert "mesh 1: pp 1 x dp 2 x tp 2; 0.0375 s a step, over 40" in text
+    assert "mesh 1: pp 1 x dp 2 x tp 2; 0.04 s a step, over 40" in text
     assert "mesh 2: pp 1 x dp 3 x tp 2; 0.1 s a step, over 50" in text
 
 
@@ -361,8 +361,9 @@ def test_scale_up_with_a_fault_on_the_way_is_a_recovery(growing_job: Job) -> Non
     job = growing_job
     job.start()
     others_come(job, 3.0, "b")
+    job.interrupt(3.5, 0, 41)
     job.die(3.55, rank=1, step=41)
-    for rank in (0, 2, 3):
+    for rank in (2, 3):
         job.interrupt(3.6, rank, 41)
     job.ready_all(3.7)
     job.enter(3.7, joined_s=3.8, restored_s=4.0)
