@@ -586,7 +586,7 @@ def never_kills_who_stays(right: Callable[..., None], draft: DecisionDraft, insi
     draft.wait(WaitKind.LEAVE, "", draft.state.config.kill_timeout_s)
 
 
-@mistake((transitions, "_enforce"), seed=469, nodes=SEVERAL)
+@mistake((transitions, "_enforce"), seed=388, nodes=SEVERAL)
 def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside: Ranks) -> None:
     """After the timeout, the job kills all ranks, and not only those that did not leave."""
     roster = draft.state.roster
@@ -867,7 +867,7 @@ def needs_the_same_symptom_twice(right: Callable[..., Any], state: JobState) -> 
     return set()
 
 
-@mistake((exchange, "has_stayed"), seed=0, has_machines=True)
+@mistake((exchange, "has_stayed"), seed=12, has_machines=True)
 def blames_the_script_after_an_exchange(right: Callable[..., bool], *_: Any) -> bool:
     """A fault that stays with its machine ends the job as a bug of the script."""
     return False

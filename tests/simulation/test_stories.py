@@ -163,6 +163,17 @@ def a_bad_node_has_a_shard_but_no_worker(patch: pytest.MonkeyPatch) -> None:
 
 
 @story(Outcome.DONE)
+def a_bad_node_is_found_before_the_first_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    """It gets its ranks back for some useless shards, although the job could begin again."""
+
+    def without_resume_point(right: Any, state: JobState, *rest: Any) -> Any:
+        holders = frozenset(filter(state.may_hold, state.suspects))
+        return recovery.Readmit(holders, "it has a copy") if holders else right(state, *rest)
+
+    wrap(patch, recovery, "_without_resume_point", without_resume_point)
+
+
+@story(Outcome.DONE)
 def a_node_with_an_excluded_slot_has_the_last_shards(patch: pytest.MonkeyPatch) -> None:
     """The node is too small for the mesh, so its memory checkpoint does not count."""
     patch.setattr(placement, "_giving_nodes", lambda state, chosen: state.giving_nodes)

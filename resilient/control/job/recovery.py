@@ -511,9 +511,11 @@ def _without_resume_point(
     # on its way, or lost with its leader.
     if holders := frozenset(filter(state.may_hold, state.leaving_nodes)):
         return KeepNodes(holders)
-    if holders := frozenset(filter(state.may_hold, state.suspects)):
+    may_begin_again = _has_had_no_copy(state)  # this is better than a node that cannot train
+    suspects = _unproven_suspects(state) if may_begin_again else state.suspects
+    if holders := frozenset(filter(state.may_hold, suspects)):
         return Readmit(holders, "it has the last copy of the state")
-    return None if _has_had_no_copy(state) else _without_state(state, found.held)
+    return None if may_begin_again else _without_state(state, found.held)
 
 
 def _has_had_no_copy(state: JobState) -> bool:
