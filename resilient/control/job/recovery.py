@@ -379,8 +379,7 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
     is_blind = needs_scan and _may_discard(state, found.resume_point)
     if needs_scan and (scanner := _scanner(state, chosen)) is not None:
         wait = (yield from _scan(state, now_s, scanner, by_s, is_blind)) or wait
-    if found.resume_point is None and wait is None and now_s < by_s:
-        wait = yield from _start_givers(state, chosen, by_s)
+    wait = wait or (yield from _start_givers(state, now_s, chosen, found, by_s))
     # Give up only if no copy of the state can appear any more. A worker that is still starting may
     # find a checkpoint on disk.
     may_appear = wait is not None or (chosen.waiting and state.config.persists)
@@ -399,11 +398,13 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
 
 
 def _start_givers(
-    state: JobState, chosen: Membership, by_s: float
+    state: JobState, now_s: float, chosen: Membership, found: Found, by_s: float
 ) -> Generator[Action, None, Wait | None]:
     """Start workers that read the memory checkpoints of nodes without a rank. Return the wait for
     them, or None if none is needed. Only a mesh can receive its state from such a worker."""
-    if state.parallel is None or not (slots := slots_for_givers(state, chosen)):
+    if found.resume_point is not None or state.parallel is None or now_s >= by_s:
+        return None
+    if not (slots := slots_for_givers(state, chosen)):
         return None
     taken = {known.slot for known in state.unranked.values()}
     yield StartWorkers(tuple(slot for slot in slots if slot not in taken))
