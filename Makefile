@@ -68,7 +68,7 @@ test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
 
 test-cpu: $(VENV)/.dev ## run the quick and the slow tests on CPUs, with those on several hosts (root)
 	@test $$(id -u) = 0 || { echo 'Run this as root: the tests on several hosts would all be skipped.'; exit 1; }
-	$(PYTEST) -n 5 --dist worksteal -m '$(BY_DAY) not scheduler and not frameworks' tests multinode_tests
+	$(PYTEST) $(PARALLEL) -m '$(BY_DAY) not scheduler and not frameworks' tests multinode_tests
 
 test-frameworks: $(VENV)-frameworks/.frameworks ## test Hugging Face Trainer, Accelerate and Lightning
 	$(PYTEST) -n 3 --dist worksteal -m '$(BY_DAY) frameworks' tests/jobs
